@@ -22,6 +22,8 @@ pub struct GatewayAccess {
     pub port: u16,
     /// Whether that speaks TLS.
     pub tls: bool,
+    /// The name that its primary channel must have.
+    pub channel: String,
 }
 
 impl std::fmt::Debug for GatewayAccess {

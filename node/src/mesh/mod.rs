@@ -59,11 +59,12 @@ async fn add(args: &GatewayArgs) -> Result<(), Failure> {
     for (name, value) in &settings {
         say!("  {name:<width$}  {value}");
     }
+    say!("\nThe channel is its primary one. Where your mesh calls that otherwise, or has a key of");
+    say!("its own, tell the nodes first: `mesh.channel`, `mesh.channel-key-file`.");
     say!("\nOr with the radio on a cable:\n");
     let set = settings.iter().map(|(name, value)| match name.strip_prefix("channel ") {
-        Some(name) => format!(" --ch-set {name} {value}"),
-        // Shells have a use of their own for the id's first sign.
-        None => format!(" --set {name} '{value}'"),
+        Some(name) => format!(" --ch-set {name} {}", quoted(value)),
+        None => format!(" --set {name} {}", quoted(value)),
     });
     say!("  meshtastic --ch-index 0{}", set.collect::<String>());
     say!(
@@ -72,8 +73,13 @@ async fn add(args: &GatewayArgs) -> Result<(), Failure> {
     Ok(())
 }
 
+/// As one word of a shell, which has a use of its own for an id's first sign.
+fn quoted(value: &str) -> String {
+    format!("'{}'", value.replace('\'', r"'\''"))
+}
+
 /// The settings of a Meshtastic node, as its own tools name them.
-fn settings(access: &GatewayAccess) -> [(&'static str, String); 9] {
+fn settings(access: &GatewayAccess) -> [(&'static str, String); 11] {
     let host = access.host.as_deref().unwrap_or(SOMEWHERE);
     let (on, tls) = ("true".to_owned(), access.tls.to_string());
     [
@@ -85,6 +91,10 @@ fn settings(access: &GatewayAccess) -> [(&'static str, String); 9] {
         ("mqtt.enabled", on.clone()),
         // Acknowledgements reach us by it.
         ("lora.config_ok_to_mqtt", on.clone()),
+        // Fresh radios in Europe drop all that comes from us.
+        ("lora.ignore_mqtt", "false".to_owned()),
+        // A radio takes only what names its channel, letter by letter.
+        ("channel name", access.channel.clone()),
         ("channel uplink_enabled", on.clone()),
         ("channel downlink_enabled", on),
     ]

@@ -10,7 +10,9 @@ use std::{
 };
 
 use rustix::process::Signal;
-use rustls::{ClientConfig, ClientConnection, RootCertStore, Stream};
+use rustls::{
+    ClientConfig, ClientConnection, RootCertStore, StreamOwned, SupportedProtocolVersion,
+};
 use rustls_pki_types::{CertificateDer, ServerName, pem::PemObject as _};
 
 use crate::support::{self, text};
@@ -137,20 +139,30 @@ pub(crate) fn init_tls(dir: &Path, args: &[&str]) {
     assert!(made.status.success(), "{}", text(&made.stderr));
 }
 
-/// Sends a request to a port of this machine and answers what comes until the connection ends, believing
-/// the authorities in `TLS/client-ca.crt` alone.
-pub(crate) fn ask(tls: &Path, port: u16, request: &[u8]) -> Option<String> {
+/// A connection to a node.
+pub(crate) type Tls = StreamOwned<ClientConnection, TcpStream>;
+
+/// Connects to a port of this machine, believing the authorities in `TLS/client-ca.crt` alone.
+pub(crate) fn connect(
+    tls: &Path,
+    port: u16,
+    versions: &[&'static SupportedProtocolVersion],
+) -> Option<Tls> {
     let mut roots = RootCertStore::empty();
     for root in CertificateDer::pem_file_iter(tls.join("client-ca.crt")).unwrap() {
         roots.add(root.unwrap()).unwrap();
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider);
-    let config = config.with_safe_default_protocol_versions().unwrap();
+    let config = config.with_protocol_versions(versions).unwrap();
     let config = Arc::new(config.with_root_certificates(roots).with_no_client_auth());
-    let mut tls = ClientConnection::new(config, ServerName::try_from(HOST).unwrap()).unwrap();
-    let mut tcp = TcpStream::connect(("127.0.0.1", port)).ok()?;
-    let mut stream = Stream::new(&mut tls, &mut tcp);
+    let tls = ClientConnection::new(config, ServerName::try_from(HOST).unwrap()).unwrap();
+    Some(StreamOwned::new(tls, TcpStream::connect(("127.0.0.1", port)).ok()?))
+}
+
+/// Sends a request there and answers what comes until the connection ends.
+pub(crate) fn ask(tls: &Path, port: u16, request: &[u8]) -> Option<String> {
+    let mut stream = connect(tls, port, rustls::DEFAULT_VERSIONS)?;
     stream.write_all(request).ok()?;
     let mut answer = Vec::new();
     // What was read counts, however the connection ends.

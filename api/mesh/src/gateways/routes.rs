@@ -50,6 +50,7 @@ impl Desk {
             "host": self.config.public_name(),
             "port": self.config.listen.port(),
             "tls": !matches!(self.config.security, Security::Plain),
+            "channel": self.config.channel,
         });
         Ok(answer_json(StatusCode::OK, &body))
     }
