@@ -27,6 +27,9 @@ use crate::{
     exit::{Failure, OrExit as _, Reason},
 };
 
+/// The histograms of all doors that measure waits of up to a day.
+pub(crate) const LONG_WAITS: &[&str] = mesh::LONG_WAITS;
+
 /// All doors that the configuration asks for. `recorder` has what the process measures, `acme` gets certificates,
 /// `security` is that of clients.
 pub(crate) fn open(

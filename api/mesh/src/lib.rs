@@ -37,4 +37,5 @@ pub use accounts::{IssuerKeys, OutsideIssuer};
 pub use billing::Billing;
 pub use config::{Config, ConfigError};
 pub use door::{Mesh, domains};
+pub use metrics::LONG_WAITS;
 pub use plans::Plan;

@@ -25,6 +25,9 @@ pub(crate) const REFUNDS: &str = "heliograph_mesh_refunds_total";
 /// Orders that somebody has to look at.
 pub(crate) const ORDERS_ODD: &str = "heliograph_mesh_orders_odd";
 
+/// The histograms of waits that last up to a day: buckets that are made for requests say nothing of them.
+pub const LONG_WAITS: &[&str] = &[QUEUED];
+
 pub(crate) const METRICS: Metrics = Metrics {
     counters: &[
         (TRANSMITTED, "Packets that gateways have taken, by kind"),

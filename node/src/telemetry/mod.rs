@@ -11,7 +11,10 @@ use tracing_subscriber::{
     util::SubscriberInitExt as _,
 };
 
-use crate::config::{LogFormat, LogSection};
+use crate::{
+    config::{LogFormat, LogSection},
+    doors::LONG_WAITS,
+};
 
 /// How often the recorder folds what was measured into its buckets: often enough that nothing
 /// piles up between two scrapes that never come.
@@ -21,6 +24,9 @@ const SECONDS: [f64; 16] = [
     0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
     5.0, 10.0,
 ];
+/// The buckets of long waits, in seconds: a packet's time in the air to the day after which nothing waits any more.
+const LONG_SECONDS: [f64; 13] =
+    [1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 900.0, 1_800.0, 3_600.0, 10_800.0, 43_200.0, 86_400.0];
 /// The buckets of every size, in bytes: a small frame to the largest batch.
 const BYTES: [f64; 10] = [
     64.0,
@@ -75,11 +81,16 @@ pub(crate) fn start_logging(config: &LogSection) -> LogLevel {
 /// # Errors
 /// When one is installed already.
 pub(crate) fn start_metrics() -> Result<PrometheusHandle, BuildError> {
-    PrometheusBuilder::new()
+    let mut builder = PrometheusBuilder::new()
         .set_buckets(&COUNTS)?
         .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &SECONDS)?
-        .set_buckets_for_metric(Matcher::Suffix("_bytes".to_owned()), &BYTES)?
-        .install_recorder()
+        .set_buckets_for_metric(Matcher::Suffix("_bytes".to_owned()), &BYTES)?;
+    for name in LONG_WAITS {
+        // A whole name counts before an ending.
+        builder =
+            builder.set_buckets_for_metric(Matcher::Full((*name).to_owned()), &LONG_SECONDS)?;
+    }
+    builder.install_recorder()
 }
 
 /// Keeps the recorder tidy, and tells it of the process, until `stopping`.

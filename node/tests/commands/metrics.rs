@@ -34,6 +34,14 @@ fn every_documented_metric_is_there_before_its_first_event() {
     });
     node.kill().unwrap();
     node.wait().unwrap();
+    let has_day = |name: &str| told.contains(&format!("{name}_bucket{{le=\"86400\"}}"));
+    assert!(has_day("heliograph_mesh_queued_seconds"), "{told}");
+    assert!(!has_day("heliograph_mesh_airtime_seconds"), "{told}");
+    let of_process: Vec<_> = REFERENCE.split('`').filter(|it| it.starts_with("process_")).collect();
+    assert!(of_process.len() > 5, "{of_process:?}");
+    for name in of_process {
+        assert!(told.contains(&format!("\n{name} ")), "no value of {name}:\n{told}");
+    }
     let documented = documented();
     assert!(documented.len() > 80, "{documented:?}");
     for (name, kind) in documented {
