@@ -8,6 +8,7 @@ use heliograph_server::Problem;
 use metrics::{counter, gauge};
 
 use crate::{
+    billing::Rounds,
     desk::Desk,
     gateways::{gateway, rows::list, rules},
     metrics::{ORDERS_ODD, REFUNDS, WAITING, WAITING_SECONDS},
@@ -28,16 +29,17 @@ struct Waiting {
 impl Desk {
     /// Looks after it, for ever.
     pub(crate) async fn oversee(self: Arc<Self>) {
+        let mut rounds = Rounds::default();
         loop {
             tokio::time::sleep(PAUSE).await;
-            if let Err(problem) = self.look().await {
-                // The billing server or the cluster is away: the next turn does it.
+            if let Err(problem) = self.look(&mut rounds).await {
+                // The cluster is away: the next turn does it.
                 tracing::debug!(code = problem.code().as_str(), "nobody looked after the mesh");
             }
         }
     }
 
-    async fn look(&self) -> Result<(), Problem> {
+    async fn look(&self, rounds: &mut Rounds) -> Result<(), Problem> {
         let all = self.entities.read(&list(), self.deadline(), rules::all).await?;
         let has_it = !(all.is_empty() && self.btcpay.is_none()) && self.take_turn().await?;
         let mut waiting = Waiting::default();
@@ -58,7 +60,8 @@ impl Desk {
         }
         // Last: who waits for a gateway is seen also while the billing server is away.
         let orders = has_it && self.btcpay.is_some();
-        gauge!(ORDERS_ODD).set(if orders { self.look_after_orders().await? } else { 0 });
+        let odd = if orders { self.look_after_orders(rounds).await? } else { 0 };
+        gauge!(ORDERS_ODD).set(odd as f64);
         Ok(())
     }
 

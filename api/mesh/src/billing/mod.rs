@@ -17,6 +17,7 @@ use zeroize::Zeroizing;
 
 pub(crate) use amount::Amount;
 pub(crate) use btcpay::BtcPay;
+pub(crate) use reconcile::Rounds;
 pub(crate) use rules::OpenOrders;
 
 /// Where invoices are made and paid.

@@ -28,6 +28,8 @@ struct Store {
     /// Answers that get lost after the invoice was made.
     lost: usize,
     is_away: bool,
+    /// The order of which it tells nonsense.
+    garbled: Option<String>,
 }
 
 #[derive(Clone)]
@@ -83,6 +85,9 @@ fn answer(store: &Mutex<Store>, request: &Request<Bytes>) -> Result<Response<Ful
     let answer = match request.uri().query() {
         Some(query) => {
             let id = query.strip_prefix("orderId=").unwrap();
+            if store.garbled.as_deref() == Some(id) {
+                return Ok(Response::new(Full::from("<html>")));
+            }
             let of_order = |invoice: &&Value| invoice["metadata"]["orderId"] == id;
             store.invoices.iter().filter(of_order).cloned().collect()
         }
@@ -176,6 +181,28 @@ async fn without_a_webhook_it_is_found_when_somebody_looks() {
     assert_eq!(orders["orders"][0]["is_overpaid"], true, "{orders}");
     let stranger = User::sign_in(user.node, 2).await;
     assert_eq!(stranger.ask("GET", &path, Value::Null).await.0, 404);
+}
+
+#[tokio::test]
+async fn who_has_paid_has_the_plan_though_nobody_tells_and_another_order_fails() {
+    let (server, _node, user) = shop().await;
+    let mut ids = Vec::new();
+    for number in 0..2 {
+        ids.push(buy(&user, 1).await.1["order_id"].as_str().unwrap().to_owned());
+        server.set(number, &json!({ "status": "Settled" }));
+    }
+    // The one that is asked for first.
+    server.store.lock().unwrap().garbled = ids.into_iter().min();
+    assert_eq!(plan(&user).await.0, "free");
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(60)).await;
+    tokio::time::resume();
+    let granted = async {
+        while plan(&user).await != ("wanderer".into(), 1) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(PATIENCE / 2, granted).await.expect("the first round finds it");
 }
 
 #[tokio::test]
