@@ -100,7 +100,8 @@ mesh:
   # Words that no text has which a gateway sends in its own name, and no web user's name.
   refusedWords: []
   # What web users may do, the first plan for all who have none, e.g.
-  # [{ name: free, messages: 0, answers: 5 }, { name: wanderer, messages: 50, price: "4.99" }]
+  # [{ name: free, messages: 0, answers: 5 }, { name: wanderer, messages: 50, price: "4.99" },
+  #  { name: guardian, messages: 500, nodes: 5, price: "12" }, { name: sanctuary, api: true, price: "50" }]
   plans: []
   # Who else says who a web user is, e.g. { issuer: https://id.example.org, audience: heliograph,
   # keysUrl: https://id.example.org/jwks.json }; in place of keysUrl secretName, a secret with the key `secret`.
