@@ -236,6 +236,16 @@ mod tests {
     }
 
     #[test]
+    fn a_packet_tells_how_it_was_heard() {
+        let outgoing = Outgoing::new(NodeNumber(7), NodeNumber(8), 5);
+        let mut envelope = outgoing.sealed(vec![1; 20].into(), NodeNumber(9));
+        let packet = envelope.packet.as_mut().unwrap();
+        (packet.hop_start, packet.hop_limit, packet.rx_rssi, packet.rx_snr) = (5, 3, -71, 6.25);
+        let uplink = Uplink::read(&envelope.write(), 9, &Channel::new("LongFast", &[1]).unwrap());
+        assert_eq!(uplink.unwrap().heard, Heard { gateway: 9, hops: 2, rssi: -71, snr: 6.25 });
+    }
+
+    #[test]
     fn nobody_is_called_as_the_relay_is() {
         for name in [
             "STOP ends web messages",

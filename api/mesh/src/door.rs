@@ -147,6 +147,7 @@ fn for_people(routes: &mut Routes<'_>, desk: &Arc<Desk>, gates: &Arc<Gates>) {
 fn for_programs(routes: &mut Routes<'_>, desk: &Arc<Desk>) {
     let (hooks, hook) = (at("/webhooks"), at("/webhooks/{webhook}"));
     routes
+        .get(&at("/inbox"), "mesh_changes", desk, Desk::inbox)
         .post(&at("/messages/bulk"), "mesh_send", desk, Desk::send_bulk)
         .get(&hooks, "mesh_webhooks", desk, Desk::list_webhooks)
         .post(&hooks, "mesh_webhooks", desk, Desk::add_webhook)

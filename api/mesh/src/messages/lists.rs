@@ -1,6 +1,6 @@
-//! An account's messages: as they change, and by whom they were said with.
+//! An account's messages: as they change, those from radios alone, and by whom they were said with.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures_util::{FutureExt as _, Stream, stream};
@@ -44,6 +44,18 @@ fn numbers<const N: usize>(call: &Call, names: [&str; N]) -> Result<[u64; N], Pr
     Ok(numbers)
 }
 
+/// A radio's message, also in the words that bridges have for it; `None` for one to a radio.
+fn describe_inbound((id, kept): &(String, Kept)) -> Option<Value> {
+    let (heard, (_, at_ms)) = (kept.heard?, kept.states.first()?);
+    let at = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(*at_ms));
+    let mut message = describe(id, kept);
+    message["source_node_id"] = json!(NodeNumber(kept.node));
+    message["packet_id"] = kept.content.packet.into();
+    message["hop_count"] = heard.hops.into();
+    message["received_at"] = at.to_string().into();
+    Some(message)
+}
+
 impl Desk {
     /// Messages that changed after this number, as soon as there are some; none once it is `until`, or the node goes
     /// away.
@@ -81,7 +93,24 @@ impl Desk {
         Ok(answer_json(StatusCode::OK, &json!({ "messages": messages, "after": last })))
     }
 
-    /// `GET messages/stream`: the same as Server-Sent Events.
+    /// `GET inbox`: of the changes, what radios wrote. It is empty only where there is no more.
+    pub(crate) async fn inbox(&self, call: &mut Call) -> Result<Answer, Problem> {
+        let name = self.authorize(call).await?;
+        let [mut after, wait] = numbers(call, ["after", "wait"])?;
+        let until = Instant::now() + Duration::from_secs(wait.min(WAIT_MAX));
+        let mut watch = self.entities.watch(&account(&name))?;
+        let mut messages = Vec::new();
+        // Each turn gets further through what the account keeps, which is bounded.
+        while messages.is_empty() {
+            let changed = self.changed(&name, &mut watch, (after, until)).await?;
+            let Some((_, last)) = changed.last() else { break };
+            after = last.change;
+            messages.extend(changed.iter().filter_map(describe_inbound));
+        }
+        Ok(answer_json(StatusCode::OK, &json!({ "messages": messages, "after": after })))
+    }
+
+    /// `GET messages/stream`: the changes as Server-Sent Events.
     pub(crate) async fn stream(&self, call: &mut Call) -> Result<Answer, Problem> {
         let name = self.authorize(call).await?;
         let after = match call.parts.headers.get("last-event-id") {

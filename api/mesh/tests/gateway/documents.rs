@@ -3,15 +3,19 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_mesh::Config;
 use heliograph_mesh_wire::NodeNumber;
+use heliograph_server::Subnet;
+use http::{Request, Response};
+use hyper::body::Bytes;
 use mqtt_proto::v3::Packet;
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
+    sync::mpsc,
     time::timeout,
 };
 
-use crate::support::{Node, PATIENCE, Writer, cluster, free};
+use crate::support::{Node, PATIENCE, User, Writer, cluster, free, serve};
 
 const GATEWAY: NodeNumber = NodeNumber(0xa1b2_c3d4);
 const RADIO: NodeNumber = NodeNumber(0x55b5_52b4);
@@ -55,10 +59,54 @@ impl Bridge {
     }
 }
 
+/// Subscribes a browser at a push service; answers what that is asked for.
+async fn subscribe(user: &User) -> mpsc::Receiver<Request<Bytes>> {
+    let (push, pushed) = mpsc::channel(8);
+    let service = serve(move |request| {
+        push.try_send(request).unwrap();
+        Ok(Response::default())
+    });
+    // Those of RFC 8291, appendix A.
+    let keys = json!({
+        "p256dh": "BCVxsr7N_eNgVRqvHtD0zTZsEc6-VV-JvLexhqUzORcxaOzi6-AYWXvTBHm4bjyPjs7Vd8pZGH6SRpkNtoIAiw4",
+        "auth": "BTBZMqHH6r4Tts7J_aSIgg",
+    });
+    let wish = json!({ "endpoint": format!("http://{}/browser", service.await), "keys": keys });
+    assert_eq!(user.ask("PUT", "push", wish).await.0, 200);
+    pushed
+}
+
+/// The radio answers: that, and nothing else, is in the inbox, with how it was heard, and the browser is woken.
+async fn it_answers(bridge: &mut Bridge, user: &User) {
+    let mut pushed = subscribe(user).await;
+    assert_eq!(user.ask("GET", "inbox", Value::Null).await.1["messages"], json!([]));
+    let waits = user.ask("GET", "inbox?wait=30", Value::Null);
+    let ((_, inbox), ()) = tokio::join!(waits, bridge.hears("two", "hello yourself"));
+    let [message] = &inbox["messages"].as_array().unwrap()[..] else { panic!("{inbox}") };
+    let expected = json!({
+        "source_node_id": RADIO, "gateway_node_id": GATEWAY, "text": "hello yourself",
+        "hop_count": 3, "hops": 3, "rssi": -90, "snr": 8.5,
+    });
+    for (field, value) in expected.as_object().unwrap() {
+        assert_eq!(&message[field], value, "{field}");
+    }
+    humantime::parse_rfc3339(message["received_at"].as_str().unwrap()).unwrap();
+    let rest = format!("inbox?after={}", inbox["after"]);
+    assert_eq!(user.ask("GET", &rest, Value::Null).await.1["messages"], json!([]));
+
+    let push = timeout(PATIENCE, pushed.recv()).await.expect("the browser is woken").unwrap();
+    assert_eq!(push.uri().path(), "/browser");
+    assert_eq!(push.headers()["content-encoding"], "aes128gcm");
+    let (_, ours) = user.ask("GET", "push", Value::Null).await;
+    let signed = push.headers()["authorization"].to_str().unwrap();
+    assert!(signed.contains(ours["push_key"].as_str().unwrap()), "{signed}");
+}
+
 #[tokio::test]
 async fn a_bridge_may_speak_of_texts_alone() {
     let refused_words = vec!["casino".to_owned()];
-    let config = Config { hops_max: 2, refused_words, ..Config::at(free()) };
+    let networks = Subnet::LOOPBACK.to_vec();
+    let config = Config { hops_max: 2, refused_words, networks, ..Config::at(free()) };
     let node = Node::with(&cluster(), config);
     let alice = Writer::join(node.web, 1).await;
     let mut bridge = Bridge::new(&node).await;
@@ -93,7 +141,7 @@ async fn a_bridge_may_speak_of_texts_alone() {
     let [high, low] = id.to_be_bytes();
     bridge.0.write_all(&[0x40, 2, high, low]).await.unwrap();
     alice.user.becomes("m", "TRANSMITTED").await;
-    bridge.hears("two", "hello yourself").await;
+    it_answers(&mut bridge, &alice.user).await;
     alice.user.becomes("m", "DELIVERED").await;
     let path = format!("messages/conversations/{RADIO}");
     let (_, talk) = alice.user.ask("GET", &path, Value::Null).await;

@@ -69,6 +69,9 @@ pub(crate) async fn they_talk(radio: &mut Handle, one: &Node, other: &Node) {
     }
     assert_eq!(states, ["PENDING", "QUEUED", "TRANSMITTED", "DELIVERED"]);
     assert_eq!(text.as_deref(), Some("hello yourself"));
+    let (_, inbox) = elsewhere.ask("GET", "inbox", Value::Null).await;
+    let [answer] = &inbox["messages"].as_array().unwrap()[..] else { panic!("{inbox}") };
+    assert!(answer["packet_id"].is_u64() && answer["packet_id"] == answer["sealed"]["packet_id"]);
     let (_, all) = elsewhere.ask("GET", "messages/conversations", Value::Null).await;
     let talk = &all["conversations"][0];
     assert_eq!((&talk["node_id"], &talk["messages"]), (&json!(number), &json!(2)), "{all}");
