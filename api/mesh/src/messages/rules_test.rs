@@ -257,6 +257,28 @@ fn a_radios_message_comes_once() {
 }
 
 #[test]
+fn the_free_plan_takes_five_messages_a_month_and_acknowledges_no_more() {
+    let mut mesh = Mesh::new(&[9]);
+    let free = Plans(vec![plans::Plan { answers: Some(5), ..plans::Plan::default() }]);
+    let is_acknowledged = |mesh: &mut Mesh, packet| {
+        let heard = Heard { gateway: 9, hops: 2, rssi: -100, snr: 1.0 };
+        let content = Content::sealed(packet, vec![1; 20]);
+        let inbound = Inbound { from: RADIO, key: None, content, heard };
+        let received = mesh.0.change(&account("alice"), |rows| receive(rows, &free, WEB, &inbound));
+        received.unwrap().packet.is_some()
+    };
+    for month in 0..2 {
+        // What is repeated counts once, and is acknowledged also when the month is spent.
+        let answers =
+            [1, 1, 2, 3, 4, 5, 6, 5].map(|id| is_acknowledged(&mut mesh, 10 * month + id));
+        assert_eq!(answers, [true, true, true, true, true, true, false, true], "month {month}");
+        mesh.0.pass(plans::MONTH);
+    }
+    let all = mesh.0.change(&account("alice"), |rows| changes(rows, 0, 99)).unwrap();
+    assert_eq!(all.len(), 10);
+}
+
+#[test]
 fn changes_tell_each_message_as_it_is() {
     let mut mesh = Mesh::new(&[9]);
     mesh.send("a", &[5]).unwrap();

@@ -19,6 +19,28 @@ fn message(packet: u32) -> Value {
 }
 
 #[tokio::test]
+async fn bulk_and_webhooks_need_a_plan_for_programs() {
+    let plans = vec![plan("wanderer", 9, false), plan("sanctuary", 9, true)];
+    let node = Node::with(&cluster(), Config { plans, ..Config::at(free()) });
+    let Writer { user: alice, number, .. } = Writer::join(node.web, 1).await;
+    let wishes = [
+        ("messages/bulk", json!({ "messages": [message(1), message(2)] }), 202),
+        ("webhooks", json!({ "url": "https://program.invalid/" }), 201),
+    ];
+    for (path, wish, _) in wishes.clone() {
+        let (status, problem) = alice.ask("POST", path, wish).await;
+        assert_eq!((status, &problem["code"]), (403, &json!("api_needed")), "{path}");
+    }
+    let (_, has) = alice.ask("GET", "billing/subscription", Value::Null).await;
+    assert_eq!(has["messages_left"], 9, "it has cost nothing");
+    let grant = json!({ "account": number, "plan": "sanctuary" });
+    assert_eq!(node.operate("grants", grant).await.0, 200);
+    for (path, wish, status) in wishes {
+        assert_eq!(alice.ask("POST", path, wish).await.0, status, "{path}");
+    }
+}
+
+#[tokio::test]
 async fn a_request_that_is_repeated_is_done_once() {
     let plans = vec![plan("free", 0, false), plan("sanctuary", 9, true)];
     let node = Node::with(&cluster(), Config { plans, ..Config::at(free()) });
