@@ -3,6 +3,7 @@
 // leaves nothing behind. It fits a phone's width, works by keyboard, and reports no errors.
 //
 // node messages.js ADDRESS RADIO ANSWER: the radio's name, and what it answers. Prints "they talked".
+// Where SCREENSHOTS names a folder, each view is kept there: narrow and wide, light and dark.
 
 const assert = require("node:assert");
 const { execFileSync } = require("node:child_process");
@@ -23,7 +24,22 @@ async function open(browser, width, serviceWorkers = "allow") {
   return page;
 }
 
+const inDays = (days) => Math.round(Date.now() / 1000) + days * 86_400;
 const fits = (page) => page.evaluate(() => document.documentElement.scrollWidth <= innerWidth);
+
+async function shoot(page, view) {
+  const folder = process.env.SCREENSHOTS;
+  if (!folder) return;
+  const before = page.viewportSize();
+  for (const [size, width] of Object.entries({ narrow: 360, wide: 1200 })) {
+    await page.setViewportSize({ ...before, width });
+    for (const colorScheme of ["dark", "light"]) {
+      await page.emulateMedia({ colorScheme });
+      await page.screenshot({ path: `${folder}/messages-${view}-${size}-${colorScheme}.png`, animations: "disabled" });
+    }
+  }
+  await page.setViewportSize(before);
+}
 
 // Answers what the message went through, as it was seen.
 async function write(page, text) {
@@ -48,7 +64,7 @@ async function pay(page) {
   const plan = { name: "wanderer", messages: 50, answers: null, nodes: null, members: null, api: false, price: "4.99" };
   const checkout = "https://pay.example.org/i/1";
   const order = { order_id: "1", checkout, amount: "4.99", currency: "USD", state: "open" };
-  const subscription = { plan, until: null, messages_left: 0, answers_left: null, resting: [], webhooks_off: 0, nodes: [] };
+  const subscription = { plan, until: inDays(8), messages_left: 0, answers_left: null, resting: [], webhooks_off: 0, nodes: [] };
   const answers = { "mesh/plans": { plans: [plan], currency: "USD" }, "mesh/billing/invoices": order };
   answers["mesh/billing/invoices/1"] = order;
   answers["mesh/billing/subscription"] = subscription;
@@ -60,13 +76,20 @@ async function pay(page) {
   await code.waitFor();
   assert(await code.evaluate((image) => image.decode().then(() => image.src.endsWith(encodeURIComponent("/i/1")))));
   assert.equal(await page.getByRole("link", { name: "Pay", exact: true }).getAttribute("href"), checkout);
+  assert((await page.getByRole("link", { name: "Pay", exact: true }).boundingBox()).height >= 48, "for gloves");
+  await shoot(page, "pay");
   order.state = "paid";
   await page.getByRole("button", { name: "Receipt" }).waitFor();
   assert(await code.isHidden());
   await page.getByRole("button", { name: "Close" }).click();
+  // In its last week the plan says so, unasked.
+  subscription.until = inDays(6);
+  await page.reload();
+  const day = new Date(1000 * subscription.until).getDate();
+  await page.getByRole("button", { name: new RegExp(`^Your plan ends on .*\\b${day}\\b`) }).waitFor();
 }
 
-// Finds the radio on a map whose tiles are answered here, as is where the radio is.
+// Finds the radio on a map whose tiles are answered here, as is where the radio is, and that it takes texts in clear.
 async function find(page) {
   const tiles = new Set();
   const pixel = Buffer.from("R0lGODlhAQABAAAAACwAAAAAAQABAAA=", "base64");
@@ -76,7 +99,7 @@ async function find(page) {
   });
   await page.route("**/api/v1/mesh/nodes", async (route) => {
     const json = await (await route.fetch()).json();
-    for (const node of json.nodes) node.position = [47.14, 9.52];
+    for (const node of json.nodes) Object.assign(node, { position: [47.14, 9.52], takes_texts: true });
     return route.fulfill({ json });
   });
   await page.reload();
@@ -99,10 +122,32 @@ async function find(page) {
   await map.waitFor({ state: "hidden" });
 }
 
+// Of that radio: how far it is from Zurich, and who can read what is written to it in clear.
+async function learn(page) {
+  await page.context().grantPermissions(["geolocation"]);
+  await page.context().setGeolocation({ latitude: 47.37, longitude: 8.54 });
+  const more = page.getByLabel("More about this radio");
+  await more.click();
+  await page.getByRole("button", { name: "How far is it?" }).click();
+  await page.getByRole("button", { name: /^78(\.\d)?\skm → 109°$/ }).waitFor();
+  const readers = page.getByText("Whoever runs that gateway can read it, and so can this relay.");
+  const clear = page.getByRole("button", { name: "Write in clear" });
+  assert(await readers.isHidden());
+  await clear.click();
+  await readers.waitFor();
+  await page.getByRole("button", { name: "✓ Write in clear" }).waitFor();
+  await shoot(page, "clear");
+  await clear.click();
+  await readers.waitFor({ state: "hidden" });
+  await more.click();
+}
+
 async function main() {
   const executablePath = execFileSync("which", ["chromium"], { encoding: "utf8" }).trim();
   const browser = await chromium.launch({ executablePath });
   const phone = await open(browser, 360);
+  await phone.getByRole("button", { name: "Begin" }).waitFor();
+  await shoot(phone, "begin");
   await phone.getByLabel("Your name").first().fill("Ann");
   await phone.keyboard.press("Enter");
   // Names are there once the radio has said who it is.
@@ -116,8 +161,10 @@ async function main() {
   await phone.getByText("202 / 200").waitFor();
   assert(await phone.getByRole("button", { name: "Send", exact: true }).isDisabled());
   assert(await fits(phone));
+  await shoot(phone, "talk");
 
   await phone.getByRole("link", { name: "All radios" }).click();
+  await shoot(phone, "radios");
   await phone.getByRole("button", { name: "Write down your twelve words" }).click();
   const shown = phone.locator("#keep li");
   await shown.last().waitFor();
@@ -144,6 +191,7 @@ async function main() {
   await desk.getByRole("textbox", { name: `Write to ${radio}` }).waitFor();
   await pay(desk);
   await find(desk);
+  await learn(desk);
   await desk.getByRole("button", { name: "Ann" }).click();
   const kept = desk.waitForEvent("download");
   await desk.getByRole("button", { name: "Save all messages" }).click();
