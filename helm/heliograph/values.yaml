@@ -9,7 +9,9 @@ imagePullSecrets: []
 # The nodes of the cluster, each a pod with a volume of its own. Once it has formed, more of them need a token to join, and
 # those that go are to be emptied first: docs/operations.md.
 nodes: 3
-# The secret with these tokens, also for who lost a disk, each under its node's number. It need not be there before the first
+# Those that `heliograph cluster remove` has emptied, e.g. [4, 5]: a lower `nodes` ends no pod that is not named here.
+removedNodes: []
+# The secret with the tokens to join, also for who lost a disk, each under its node's number. It need not be there before the first
 # of them is.
 joinSecretName: heliograph-join
 # How many of them hold each mailbox: 1 (for trying out), 3 or 5.

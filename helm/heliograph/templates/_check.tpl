@@ -10,6 +10,22 @@
 {{- if lt (int $values.nodes) (int $values.replicas) -}}
 {{- fail (printf "nodes is %d, but each mailbox is to be on %d of them: raise nodes, or lower replicas" (int $values.nodes) (int $values.replicas)) -}}
 {{- end -}}
+{{- $removed := list -}}
+{{- range $values.removedNodes -}}
+{{- /* Else what was said once would count the next time, too. */ -}}
+{{- if le (int .) (int $values.nodes) -}}
+{{- fail (printf "node %d is to run, and is in removedNodes: take it out there (all of them: --set-json 'removedNodes=[]')" (int .)) -}}
+{{- end -}}
+{{- $removed = append $removed (int .) -}}
+{{- end -}}
+{{- /* Nothing is found where Helm asks no cluster, as with `helm template`. */ -}}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (include "heliograph.fullname" .) -}}
+{{- range untilStep (int .spec.replicas) (int $values.nodes) -1 -}}
+{{- if not (has . $removed) -}}
+{{- fail (printf "nodes is %d, which ends node %d with all that it holds: first `heliograph cluster remove %d --wait`, then name it in removedNodes" (int $values.nodes) . .) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
 {{- if and $values.client.tlsSecretName $values.acme.names -}}
 {{- fail "client.tlsSecretName and acme.names both bring a certificate: leave one of them empty" -}}
 {{- end -}}

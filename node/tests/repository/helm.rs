@@ -3,8 +3,11 @@
 
 use std::{
     env, fs,
+    io::{BufRead as _, BufReader, Write as _},
+    net::TcpListener,
     path::{Path, PathBuf},
     process::{Command, Output},
+    thread,
 };
 
 use serde_json::{Value, json};
@@ -101,6 +104,24 @@ fn with_certificate(mut values: Value, key: &str, value: Value) -> Value {
     values
 }
 
+/// Each pod and each container is as Kubernetes' standard "restricted" wants it, and volumes outlive their pods.
+fn assert_restricted_and_retained(made: &str) {
+    let count = |start: &str| made.lines().filter(|line| line.trim().starts_with(start)).count();
+    let (pods, containers) = (count("containers:"), count("image:"));
+    assert!(pods > 0 && containers >= pods);
+    for (line, times) in [
+        ("runAsNonRoot: true", pods),
+        ("type: RuntimeDefault", pods),
+        ("allowPrivilegeEscalation: false", containers),
+        ("readOnlyRootFilesystem: true", containers),
+        (r#"drop: ["ALL"]"#, containers),
+        ("whenDeleted: Retain", 1),
+        ("whenScaled: Retain", 1),
+    ] {
+        assert_eq!(count(line), times, "{line}");
+    }
+}
+
 #[test]
 fn kubernetes_takes_what_the_chart_makes() {
     let acme = json!({ "names": ["relay.example.org"], "http": true });
@@ -117,7 +138,9 @@ fn kubernetes_takes_what_the_chart_makes() {
     for (index, values) in all_values.iter().enumerate() {
         let Some(made) = made(values) else { return };
         let file = dir.path().join(format!("{index}.yaml"));
-        fs::write(&file, made.unwrap()).unwrap();
+        let made = made.unwrap();
+        assert_restricted_and_retained(&made);
+        fs::write(&file, made).unwrap();
         files.push(file.to_str().unwrap().to_owned());
     }
     let package = run("python3", &["-c", "import kubernetes_validate"]);
@@ -172,6 +195,51 @@ fn the_chart_refuses_what_would_not_work() {
         let id = format!("clusterId={id}");
         let Some(output) = run("helm", &["template", CHART, "--set-literal", &id]) else { return };
         assert!(text(&output).contains("take the id from the cluster.toml"), "{}", text(&output));
+    }
+}
+
+/// As much of Kubernetes as tells that five nodes run; answers its address.
+fn kubernetes_with_five_nodes() -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = format!("http://{}", listener.local_addr().unwrap());
+    thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            let head: String = lines.take_while(|line| !line.is_empty()).collect();
+            let body = match head.split([' ', '?']).nth(1) {
+                Some("/apis/apps/v1") => json!({
+                    "resources": [{ "name": "statefulsets", "kind": "StatefulSet", "namespaced": true }],
+                }),
+                Some("/apis/apps/v1/namespaces/relay/statefulsets/heliograph") => {
+                    json!({ "apiVersion": "apps/v1", "kind": "StatefulSet", "spec": { "replicas": 5 } })
+                }
+                _ => json!({}),
+            };
+            write!(stream, "HTTP/1.0 200 OK\r\ncontent-type: application/json\r\n\r\n{body}")
+                .unwrap();
+        }
+    });
+    address
+}
+
+#[test]
+fn the_chart_ends_no_node_that_is_not_said_to_be_removed() {
+    let kubernetes = kubernetes_with_five_nodes();
+    let live = ["--dry-run=server", "--kubeconfig=/dev/null", "--kube-apiserver", &kubernetes];
+    for (values, refusal) in [
+        ("nodes=5", None),
+        ("nodes=6", None),
+        ("nodes=4", Some("cluster remove 5")),
+        ("nodes=3,removedNodes={5}", Some("cluster remove 4")),
+        ("nodes=3,removedNodes={4,5}", None),
+        ("nodes=5,removedNodes={5}", Some("take it out there")),
+    ] {
+        let values = format!("clusterId={},{values}", "ab".repeat(16));
+        let command = ["template", "heliograph", CHART, "-n", "relay", "--set", &values];
+        let Some(output) = run("helm", &[&command[..], &live].concat()) else { return };
+        let said = text(&output);
+        assert_eq!(output.status.success(), refusal.is_none(), "{values}: {said}");
+        assert!(refusal.is_none_or(|refusal| said.contains(refusal)), "{values}: {said}");
     }
 }
 
