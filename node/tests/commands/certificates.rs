@@ -78,5 +78,12 @@ fn nodes_renew_their_certificates_once_the_cluster_has_their_authority() {
     nodes[2].restart();
     nodes[2].wait_until_ready();
     assert!(nodes[2].days_left("peer") > 390.0);
+
+    // Other files are found without a signal. Nodes look each minute, and at once when the authority changes.
+    init_tls(dir.path(), &["--renew"]);
     cluster(&["certificates", "--forget"]);
+    support::within(90, || match nodes[0].days_left("client") {
+        left if left > 390.0 => Ok(()),
+        left => Err(left),
+    });
 }

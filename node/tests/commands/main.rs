@@ -17,6 +17,7 @@ mod document;
 mod files;
 mod forgetting;
 mod life;
+mod log;
 mod metrics;
 mod mosaic;
 mod mosaic_roles;

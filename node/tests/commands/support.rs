@@ -74,7 +74,7 @@ pub(crate) fn heliograph(args: &[&str]) -> Output {
 }
 
 /// One process, started by hand. Dropping it kills it.
-pub(crate) struct Serve(Child);
+pub(crate) struct Serve(pub(crate) Child);
 
 impl Serve {
     pub(crate) fn start(config: &str) -> Self {
