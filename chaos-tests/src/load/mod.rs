@@ -10,6 +10,7 @@
 //!   the same with idle connections.
 //! * [`entities`] changes and keeps what is no message: rates, memory, starts, each beside messages.
 //! * [`calls`] are frames that nobody stores, beside a plain TCP forwarder.
+//! * [`mod@file`] sends and fetches a large file: speed beside `cp`, memory.
 //! * [`kill`] kills leaders' nodes under load.
 //! * [`cold`] starts a node that has much data.
 //! * [`disk`] measures what one `fdatasync` takes here: the floor under all of it. [`stalls`] tells
@@ -29,6 +30,7 @@ mod counts;
 pub mod crowd;
 pub mod disk;
 pub mod entities;
+pub mod file;
 mod fill;
 pub mod fleet;
 pub mod idle;

@@ -131,6 +131,11 @@ impl Target {
         &self.doors
     }
 
+    /// The directory in which the first node has its own.
+    pub(super) fn directory(&self) -> Result<&Path> {
+        self.nodes.first().and_then(|node| node.data_dir.parent()).context("there is no node")
+    }
+
     /// Where the nodes serve radios.
     pub(super) fn mqtt(&self) -> Result<Vec<Door>> {
         let door = |node: &NodeInfo| node.mqtt.map(Door::plain);

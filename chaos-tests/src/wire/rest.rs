@@ -4,7 +4,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
-use hyper::{Method, Request, StatusCode, client::conn::http1, header};
+use hyper::{Method, Request, Response, StatusCode, body::Incoming, client::conn::http1, header};
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::time::timeout;
@@ -117,6 +117,23 @@ impl Rest {
     pub async fn fetch(&mut self, path: &str, deadline: Duration) -> Result<Answer, WireError> {
         let request = self.request(Method::GET, path, None);
         self.call(request, deadline).await
+    }
+
+    /// A GET over a connection of its own, whose body is yet to be read.
+    ///
+    /// # Errors
+    /// When no answer began within `deadline`.
+    pub async fn open(
+        &self,
+        path: &str,
+        deadline: Duration,
+    ) -> Result<Response<Incoming>, WireError> {
+        let call = async {
+            let mut connection = connect(self.node, &self.security).await?;
+            let request = self.request(Method::GET, path, None);
+            connection.send_request(request).await.map_err(WireError::Broken)
+        };
+        timeout(deadline, call).await.map_err(|_| WireError::Timeout)?
     }
 
     /// A POST of a text that is JSON already; the answer is not looked into.

@@ -111,6 +111,15 @@ pub(crate) enum Command {
         #[arg(long, default_value_t = 20, value_parser = value_parser!(u64).range(1..))]
         seconds: u64,
     },
+    /// Send a large file and fetch it: speed beside `cp`, and memory
+    File {
+        /// How large, in MiB: 2 GB. Each node takes as much of the disk
+        #[arg(long, default_value_t = 1_908, value_parser = value_parser!(u32).range(1..=2_048))]
+        mib: u32,
+        /// Chunks under way at a time, of a MiB each
+        #[arg(long, default_value_t = 4, value_parser = value_parser!(u32).range(1..=32))]
+        at_once: u32,
+    },
     /// Do nothing: processor time of an idle cluster
     IdleCpu {
         /// For how long

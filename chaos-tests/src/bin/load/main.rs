@@ -10,8 +10,8 @@ use clap::Parser as _;
 use heliograph_chaos_tests::{
     descriptors,
     load::{
-        beside, calls, closed, cold, crowd::Crowd, disk, entities, idle, idle_cpu, kill, open,
-        stalls, stored, suite, sweep, target::Target,
+        beside, calls, closed, cold, crowd::Crowd, disk, entities, file, idle, idle_cpu, kill,
+        open, stalls, stored, suite, sweep, target::Target,
     },
 };
 use serde::Serialize;
@@ -86,6 +86,9 @@ async fn on_target(cli: Cli) -> Result<String> {
         Command::Calls { pairs, rate, bytes, seconds } => {
             let time = Duration::from_secs(seconds);
             pretty(&calls::run(&target, calls::Plan { pairs, rate, bytes, time }).await?)
+        }
+        Command::File { mib, at_once } => {
+            pretty(&file::run(&target, file::Plan { mib, at_once }).await?)
         }
         Command::IdleCpu { seconds } => {
             let shards = cli.cluster.is_none().then_some(cli.fresh().shards);
