@@ -17,12 +17,12 @@ pub(crate) struct NotBase64;
 
 /// Decodes `text`; one alphabet at a time, no stray bits at the end. Lines and blanks between them do not count.
 pub(crate) fn decode(text: &str) -> Result<Vec<u8>, NotBase64> {
-    if text.bytes().any(|byte| byte.is_ascii_whitespace()) {
-        return decode(&text.split_ascii_whitespace().collect::<String>());
+    // What nearly all send is read once; the rest fails at its first line's end, or soon.
+    if let Ok(bytes) = STANDARD.decode(text).or_else(|_| URL_SAFE.decode(text)) {
+        return Ok(bytes);
     }
-    let url_safe = text.bytes().any(|byte| matches!(byte, b'-' | b'_'));
-    let engine = if url_safe { &URL_SAFE } else { &STANDARD };
-    engine.decode(text).map_err(|_| NotBase64)
+    let joined: String = text.split_ascii_whitespace().collect();
+    if joined.len() < text.len() { decode(&joined) } else { Err(NotBase64) }
 }
 
 /// Encodes in the standard alphabet, padded, onto `out`.
