@@ -5,7 +5,7 @@ use std::{
     ops::Range,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -74,10 +74,10 @@ impl Gateway {
         };
         let source = Source {
             store: self.store.clone(),
-            reader: (is_new && range.end == file.bytes).then_some(device),
-            end: range.end,
+            reader: is_new.then_some(device),
+            start: range.start,
             holder,
-            is_sent: AtomicBool::new(false),
+            end: AtomicU64::new(range.start),
         };
         let source = Arc::new(source);
         // One at a time: whoever reads slowly holds up nobody else.
@@ -184,12 +184,12 @@ fn parts(blobs: Arc<[Blob]>, range: Range<u64>) -> impl Iterator<Item = (Blob, R
 struct Source {
     store: Store,
     holder: EntityId,
-    /// Who is sent the file's last bytes.
+    /// Who is sent them, unless it has all of the file.
     reader: Option<DeviceId>,
-    /// Where the answer ends in the file.
-    end: u64,
-    /// Whether all pieces were handed out.
-    is_sent: AtomicBool,
+    /// Where the answer begins in the file.
+    start: u64,
+    /// Up to where pieces were handed out.
+    end: AtomicU64,
 }
 
 impl Source {
@@ -204,7 +204,7 @@ impl Source {
         loop {
             match self.store.blobs.read(&self.holder, &blob, part.clone(), deadline).await {
                 Ok(piece) => {
-                    self.is_sent.store(end == self.end, Ordering::Relaxed);
+                    self.end.store(end, Ordering::Relaxed);
                     return Ok(piece);
                 }
                 Err(BlobError::Unavailable) if Instant::now() < deadline => {}
@@ -217,13 +217,12 @@ impl Source {
 /// The answer is over.
 impl Drop for Source {
     fn drop(&mut self) {
-        let (Some(reader), true) = (self.reader.take(), self.is_sent.load(Ordering::Relaxed))
-        else {
-            return;
-        };
+        // Also where it broke off: the next one goes on from there, or from before.
+        let part = self.start..*self.end.get_mut();
+        let Some(reader) = self.reader.take().filter(|_| !part.is_empty()) else { return };
         let (store, holder) = (self.store.clone(), self.holder.clone());
         let note = async move {
-            let code = |rows: &mut Rows<'_>| fetched(rows, &reader);
+            let code = |rows: &mut Rows<'_>| fetched(rows, &reader, &part);
             let (once, deadline) = (store.entities.once(), store.deadline());
             // Where that fails the file stays until its time is over.
             let _ = store.entities.change(&holder, once, deadline, code).await;

@@ -74,8 +74,11 @@ pub(super) struct Reader {
     pub(super) device: DeviceId,
     /// Whether the message was sent that tells of the file.
     pub(super) is_told: bool,
-    /// Whether it was sent the file's last bytes.
+    /// Whether it was sent all of the file.
     pub(super) has_fetched: bool,
+    /// From where to where it was sent the file, in order; none touches the next.
+    #[serde(default)]
+    pub(super) parts: Vec<(u64, u64)>,
 }
 impl Row for Reader {}
 

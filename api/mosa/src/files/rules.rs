@@ -1,6 +1,6 @@
 //! What becomes of files.
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
 use heliograph_contracts::{
     entities::{Domain, EntityKind, Failure, Message, Rows, Stop},
@@ -17,6 +17,9 @@ use crate::wire::write_text;
 pub(crate) const FILE_BYTES_MAX: u64 = 2 * 1024 * 1024 * 1024;
 /// Whom one file is for at most.
 const READERS_MAX: usize = 256;
+/// Parts apart from each other that are remembered of a reader: as many as download managers fetch at once. Further
+/// ones count as not sent, and the file stays until its time is over.
+const PARTS_MAX: usize = 16;
 /// How long a file stays that was sent to all: a line may break when the last bytes are on it, and come back days
 /// later.
 const FETCHED: Duration = Duration::from_secs(7 * 24 * 60 * 60);
@@ -197,7 +200,7 @@ fn address(rows: &mut Rows<'_>, recipient: &DeviceId) -> Result<bool, Refusal> {
         return Err(Refusal::TooMany);
     }
     let device = recipient.clone();
-    rows.put(place, &Reader { device, is_told: false, has_fetched: false });
+    rows.put(place, &Reader { device, is_told: false, has_fetched: false, parts: Vec::new() });
     Ok(true)
 }
 
@@ -354,16 +357,40 @@ pub(super) fn blobs(rows: &mut Rows<'_>) -> Result<Vec<Blob>, Stop> {
     Ok(chunks.into_iter().map(|(_, chunk)| chunk.blob).collect())
 }
 
-/// Notes that a device was sent the file's last bytes. Once that is so for all its end comes nearer.
-pub(super) fn fetched(rows: &mut Rows<'_>, device: &DeviceId) -> Result<(), Stop> {
+/// Notes that a device was sent a part of the file. Once all have it whole its end comes nearer.
+pub(super) fn fetched(
+    rows: &mut Rows<'_>,
+    device: &DeviceId,
+    part: &Range<u64>,
+) -> Result<(), Stop> {
     let (place, file) = (reader(device), rows.get::<File>("")?);
     let (Some(file), Some(found)) = (file, rows.get::<Reader>(&place)?) else { return Ok(()) };
-    rows.put(&place, &Reader { has_fetched: true, ..found });
-    if readers(rows)?.iter().all(|reader| reader.has_fetched) {
+    let parts = joined(&found.parts, part);
+    if parts == found.parts {
+        return Ok(());
+    }
+    let has_fetched = parts == [(0, file.bytes)];
+    rows.put(&place, &Reader { has_fetched, parts, ..found });
+    if has_fetched && readers(rows)?.iter().all(|reader| reader.has_fetched) {
         let left = left(rows, &file)?;
         rows.later("over", FETCHED.min(left), &Over);
     }
     Ok(())
+}
+
+/// The parts and one more, those that touch as one.
+fn joined(parts: &[(u64, u64)], part: &Range<u64>) -> Vec<(u64, u64)> {
+    let mut parts = [parts, &[(part.start, part.end)]].concat();
+    parts.sort_unstable();
+    parts.dedup_by(|next, before| {
+        let touches = next.0 <= before.1;
+        if touches {
+            before.1 = before.1.max(next.1);
+        }
+        touches
+    });
+    parts.truncate(PARTS_MAX);
+    parts
 }
 
 /// Its sender takes the file back from somebody who has not heard of it, or from nobody in particular where it is for

@@ -188,10 +188,14 @@ fn its_end_comes_nearer_once_all_have_it() {
     let (_, change) = come(&mut file, &arrival(0, 1, Some("carol"))).unwrap();
     assert_eq!(end(&change), Some(30));
     let fetch = |file: &mut OnMap, who: &str| {
-        end(&file.change(|rows| fetched(rows, &device(who))).unwrap().1)
+        end(&file.change(|rows| fetched(rows, &device(who), &(0..10))).unwrap().1)
     };
     assert_eq!((fetch(&mut file, "bob"), fetch(&mut file, "alice")), (None, None));
-    assert_eq!(fetch(&mut file, "carol"), Some(7));
+    // A player looks at the end of a film first.
+    for (part, days) in [(8..10, None), (0..3, None), (2..7, None), (3..4, None), (7..8, Some(7))] {
+        let ((), change) = file.change(|rows| fetched(rows, &device("carol"), &part)).unwrap();
+        assert_eq!(end(&change), days, "{part:?}");
+    }
     let (_, change) = come(&mut file, &arrival(0, 1, Some("dave"))).unwrap();
     assert_eq!(end(&change), Some(30));
 }
