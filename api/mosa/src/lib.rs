@@ -19,6 +19,7 @@ mod challenge;
 pub mod codes;
 mod config;
 mod contacts;
+mod cursor;
 mod devices;
 mod door;
 mod fields;

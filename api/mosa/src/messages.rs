@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use crate::{
     address::Address,
     codes,
+    cursor::Cursor,
     fields::{self, Gather, Object, field, missing, parse_priority},
     gateway::{Gateway, body},
     wire::{MessageRequest, parse_acknowledgement, write_message},
@@ -28,6 +29,9 @@ pub(crate) const RECEIVE_WAIT_MAX: Duration = Duration::from_secs(60);
 const RECEIVE_WAITED_MAX: Duration = Duration::from_secs(55);
 /// Content that one receive answers at most; the rest comes with the next one.
 const RECEIVE_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// How often a long poll looks for what is more urgent than messages that the device has and did not acknowledge: the
+/// cluster waits behind one place alone.
+const LOOK_AHEAD_EVERY: Duration = Duration::from_secs(1);
 
 impl Gateway {
     pub(crate) async fn send(&self, call: &mut Call) -> Result<Answer, Problem> {
@@ -74,13 +78,13 @@ impl Gateway {
         if user != device {
             return Err(codes::FORBIDDEN.into());
         }
-        let fetch = parse_fetch(call.parts.uri.query().unwrap_or(""))?;
+        let (fetch, cursor) = parse_fetch(call.parts.uri.query().unwrap_or(""))?;
         let has_waited = !fetch.wait.is_zero();
         let deadline = Instant::now() + fetch.wait + self.config.request_timeout;
         let messages = tokio::select! {
             // What is there goes out even while the node goes away.
             biased;
-            messages = self.relay.receive(&device, fetch, deadline) => messages?,
+            messages = self.fetch_new(&device, fetch, cursor, deadline) => messages?,
             () = self.departures.leaving(), if has_waited => Vec::new(),
             () = call.place_is_wanted(), if has_waited => {
                 call.answer.insert(header::CONNECTION, HeaderValue::from_static("close"));
@@ -91,8 +95,36 @@ impl Gateway {
             // Its key may have ended since it began to wait.
             self.relay.confirm(&principal, self.deadline()).await?;
         }
-        let body = write_messages(&messages, &device, &self.address(&call.origin()));
+        let body = write_messages(&messages, cursor, &device, &self.address(&call.origin()));
         Ok(answer_as(StatusCode::OK, "application/json", body))
+    }
+
+    /// What waits and is new to who has this cursor.
+    async fn fetch_new(
+        &self,
+        device: &DeviceId,
+        mut fetch: Fetch,
+        cursor: Option<Cursor>,
+        deadline: Instant,
+    ) -> Result<Vec<Message>, RelayError> {
+        let Some(mut cursor) = cursor else {
+            return self.relay.receive(device, fetch, deadline).await;
+        };
+        let until = Instant::now() + fetch.wait;
+        loop {
+            let left = until.saturating_duration_since(Instant::now());
+            fetch.wait = if fetch.after.is_some() { left.min(LOOK_AHEAD_EVERY) } else { left };
+            let mut messages = self.relay.receive(device, fetch, deadline).await?;
+            fetch.after = messages.last().map(|last| cursor.place(last.priority));
+            messages.retain(|one| cursor.take(one.priority, one.seq, one.accepted_ms));
+            if !messages.is_empty() || fetch.after.is_none() && fetch.wait == left {
+                return Ok(messages);
+            }
+            if fetch.after.is_none() {
+                // From the start again, where one message tells as much as a page.
+                fetch.limit = 1;
+            }
+        }
     }
 
     pub(crate) async fn acknowledge(&self, call: &mut Call) -> Result<Answer, Problem> {
@@ -152,7 +184,12 @@ fn answer_fate(call: &Call, fate: Option<Fate>) -> Result<Answer, Problem> {
     Ok(answer_json(StatusCode::OK, &body))
 }
 
-fn write_messages(messages: &[Message], recipient: &DeviceId, address: &Address) -> Vec<u8> {
+fn write_messages(
+    messages: &[Message],
+    mut cursor: Option<Cursor>,
+    recipient: &DeviceId,
+    address: &Address,
+) -> Vec<u8> {
     let mut body = Vec::with_capacity(
         256 + messages.iter().map(|m| m.content.len() * 2).sum::<usize>().min(RECEIVE_BYTES_MAX),
     );
@@ -167,13 +204,20 @@ fn write_messages(messages: &[Message], recipient: &DeviceId, address: &Address)
             body.push(b',');
         }
         write_message(&mut body, message, recipient, address);
+        if let Some(cursor) = &mut cursor {
+            cursor.take(message.priority, message.seq, message.accepted_ms);
+            // In place of the closing brace.
+            body.pop();
+            body.extend(format!(",\"mailbox_cursor\":\"{}\"}}", cursor.text()).bytes());
+        }
     }
     body.push(b']');
     body
 }
 
 /// Reads `limit`, `wait` and `after`; other parameters are somebody else's.
-fn parse_fetch(query: &str) -> Result<Fetch, Problem> {
+fn parse_fetch(query: &str) -> Result<(Fetch, Option<Cursor>), Problem> {
+    let mut cursor = None;
     let mut fetch = Fetch { limit: RECEIVE_LIMIT_DEFAULT, wait: Duration::ZERO, after: None };
     let mut errors = Gather::default();
     for (name, value) in form_urlencoded::parse(query.as_bytes()) {
@@ -187,12 +231,16 @@ fn parse_fetch(query: &str) -> Result<Fetch, Problem> {
                 let wait = errors.take(wait).map_or(fetch.wait, Duration::from_secs);
                 fetch.wait = wait.min(RECEIVE_WAITED_MAX);
             }
-            "after" => fetch.after = errors.take(parse_after(&value)),
+            "after" => {
+                cursor = Cursor::parse(&value);
+                fetch.after =
+                    if cursor.is_some() { None } else { errors.take(parse_after(&value)) };
+            }
             _ => {}
         }
     }
     errors.finish()?;
-    Ok(fetch)
+    Ok((fetch, cursor))
 }
 
 fn in_range(name: &'static str, text: &str, min: u64, max: u64) -> Result<u64, FieldError> {
@@ -207,7 +255,7 @@ fn parse_after(text: &str) -> Result<(Priority, u64), FieldError> {
         let (priority, seq) = text.split_once(':')?;
         Some((parse_priority(priority)?, seq.parse().ok()?))
     };
-    let detail = "must be priority:seq of the last message seen, such as normal:42";
+    let detail = "must be a cursor, at first 0.0.0.0.0, or priority:seq, such as normal:42";
     parse().ok_or_else(|| field("after", "invalid", detail))
 }
 
@@ -217,13 +265,13 @@ mod tests {
 
     #[test]
     fn query_has_defaults_and_limits() {
-        let fetch = parse_fetch("").unwrap();
+        let fetch = parse_fetch("").unwrap().0;
         assert_eq!((fetch.limit, fetch.wait, fetch.after), (100, Duration::ZERO, None));
-        let fetch = parse_fetch("limit=5&wait=60&after=urgent%3A9&other=1").unwrap();
+        let fetch = parse_fetch("limit=5&wait=60&after=urgent%3A9&other=1").unwrap().0;
         assert_eq!(fetch.limit, 5);
         assert_eq!(fetch.wait, Duration::from_secs(55), "before proxies give up");
         assert_eq!(fetch.after, Some((Priority::Urgent, 9)));
-        assert_eq!(parse_fetch("after=2:7").unwrap().after, Some((Priority::High, 7)));
+        assert_eq!(parse_fetch("after=2:7").unwrap().0.after, Some((Priority::High, 7)));
     }
 
     #[test]

@@ -75,7 +75,7 @@ fn too_large(terms: &Terms) -> Problem {
 }
 
 /// What a message's sender says to us, and what we say to its recipient.
-const KNOWN: [&str; 16] = [
+const KNOWN: [&str; 17] = [
     "type",
     "message_id",
     "sender_message_id",
@@ -86,6 +86,7 @@ const KNOWN: [&str; 16] = [
     "timestamp",
     "timestamp_ms",
     "seq",
+    "mailbox_cursor",
     "ttl_seconds",
     "receipt",
     "file_id",

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::Stream;
 use heliograph_contracts::{
     Principal, Session, Window,
-    model::{Message, PRIORITIES, Priority},
+    model::{Message, Priority},
 };
 use heliograph_server::{Answer, Broken, Budget, Call, Problem, answer_events, metrics::Held};
 use tokio::time::{Interval, interval};
@@ -24,6 +24,7 @@ use super::{
 };
 use crate::{
     address::Address,
+    cursor::Cursor,
     gateway::Gateway,
     metrics::{self, DEVICES},
     wire::write_message,
@@ -32,49 +33,11 @@ use crate::{
 /// Between two signs of life: proxies cut what is silent for a minute.
 const PULSE: Duration = Duration::from_secs(25);
 
-/// How far a device is: the last number that it got in each priority, the lowest first, and when the newest message of
-/// all was accepted. As text what `Last-Event-ID` says.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Cursor {
-    last: [u64; PRIORITIES],
-    newest_ms: u64,
-}
-
-impl Cursor {
-    /// The beginning for what is none.
-    fn parse(text: &str) -> Self {
-        let numbers: Option<Vec<u64>> = text.split('.').map(|number| number.parse().ok()).collect();
-        match numbers.as_deref() {
-            Some([newest_ms, last @ ..]) => {
-                last.try_into().map(|last| Self { last, newest_ms: *newest_ms }).unwrap_or_default()
-            }
-            _ => Self::default(),
-        }
-    }
-
-    fn text(self) -> String {
-        let last = self.last.map(|number| number.to_string()).join(".");
-        format!("{}.{last}", self.newest_ms)
-    }
-
-    /// Takes a message in; answers whether it is new. Numbers begin anew where a cluster was made of a backup: what
-    /// was accepted since then is new.
-    fn take(&mut self, priority: Priority, seq: u64, accepted_ms: u64) -> bool {
-        let last = &mut self.last[usize::from(priority.level())];
-        let is_new = seq > *last || accepted_ms > self.newest_ms;
-        if is_new {
-            *last = seq;
-            self.newest_ms = self.newest_ms.max(accepted_ms);
-        }
-        is_new
-    }
-}
-
 impl Gateway {
     pub(crate) async fn stream(&self, call: &mut Call) -> Result<Answer, Problem> {
         let principal = self.identify(call).await?;
         let last = call.parts.headers.get("last-event-id").and_then(|last| last.to_str().ok());
-        let cursor = last.map(Cursor::parse).unwrap_or_default();
+        let cursor = last.and_then(Cursor::parse).unwrap_or_default();
         let address = self.address(&call.origin());
         Ok(answer_events(Events::new(self, call.budget(), principal, cursor, address)))
     }
@@ -170,23 +133,5 @@ impl Stream for Events {
 impl Drop for Events {
     fn drop(&mut self) {
         self.mailbox.close();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_cursor_counts_each_priority_for_itself() {
-        let mut cursor = Cursor::parse("50.1.20.0.3");
-        assert!(!cursor.take(Priority::Normal, 20, 40) && cursor.take(Priority::Normal, 21, 40));
-        assert!(cursor.take(Priority::High, 1, 60) && !cursor.take(Priority::Urgent, 2, 60));
-        assert_eq!(cursor.text(), "60.1.21.1.3");
-        assert!(cursor.take(Priority::Normal, 5, 61), "the cluster was made of a backup");
-        assert_eq!(cursor.text(), "61.1.5.1.3");
-        for none in ["", "1.2.3.4", "1.2.3.4.5.6", "a.b.c.d.e", "-1.0.0.0.0"] {
-            assert_eq!(Cursor::parse(none), Cursor::default(), "{none}");
-        }
     }
 }

@@ -9,7 +9,7 @@ use tokio::{
 
 use super::support::{
     Rig,
-    http::{post, request},
+    http::{get, post, request},
     within,
 };
 
@@ -80,4 +80,33 @@ async fn who_was_cut_off_goes_on_behind_the_last_event() {
     assert_eq!(rig.relay.pending("bob"), 3, "nothing is acknowledged by that");
     rig.shutdown.cancel();
     while feed.line().await.is_some() {}
+}
+
+#[tokio::test]
+async fn a_long_poll_goes_on_from_the_same_cursor() {
+    let rig = Rig::start();
+    let bob = rig.relay.device("bob");
+    let poll = async |after: &str, wait: u8, expected: &[&str]| {
+        let path = format!("/api/v1/messages/receive/bob?limit=2&wait={wait}&after={after}");
+        let got = get(&path).key(&bob).send(rig.address).await.json();
+        let got = got.as_array().unwrap();
+        assert_eq!(got.iter().map(|one| &one["message_id"]).collect::<Vec<_>>(), expected);
+        got.last().map_or(after, |last| last["mailbox_cursor"].as_str().unwrap()).to_owned()
+    };
+    for id in ["1", "2", "3"] {
+        send(&rig, &bob, id, "normal").await;
+    }
+    poll("0.0.0.0.0", 0, &["1", "2"]).await;
+    let (cursor, _) = Feed::open(&rig, &bob, "").await.event().await;
+    let cursor = poll(&cursor, 0, &["2"]).await;
+    let cursor = poll(&cursor, 0, &["3"]).await;
+    let later = async {
+        // By then the other one waits.
+        poll(&cursor, 0, &[]).await;
+        send(&rig, &bob, "4", "urgent").await;
+    };
+    let (cursor, ()) = tokio::join!(poll(&cursor, 50, &["4"]), later);
+    send(&rig, &bob, "5", "low").await;
+    poll(&cursor, 0, &["5"]).await;
+    assert_eq!(Feed::open(&rig, &bob, &cursor).await.event().await.1["message_id"], "5");
 }
