@@ -22,18 +22,18 @@ struct Has(DeviceId);
 impl Row for Has {}
 
 /// Gives a look to a device, unless another one has it that is not `gone`.
-fn keep(rows: &mut Rows<'_>, device: &DeviceId, gone: Option<&DeviceId>) -> Result<(), Stop> {
+fn keep(rows: &mut Rows<'_>, device: &DeviceId, gone: &[DeviceId]) -> Result<(), Stop> {
     match rows.get::<Has>("")? {
-        Some(Has(other)) if Some(&other) != gone => {}
+        Some(Has(other)) if !gone.contains(&other) => {}
         _ => rows.put("", &Has(device.clone())),
     }
     Ok(())
 }
 
-/// A new device, and the one that had its look and is gone.
+/// A new device, and those that had its looks and are gone.
 #[derive(Debug, Default)]
 pub(crate) struct Newcomer {
-    gone: Option<DeviceId>,
+    gone: Vec<DeviceId>,
 }
 
 /// The id with Latin letters for all that look like some (Unicode technical standard 39).
@@ -42,6 +42,8 @@ fn in_latin(device: &DeviceId) -> String {
         let mut bytes = [0; 4];
         let mut looks = skeleton(character.encode_utf8(&mut bytes));
         match (character.is_ascii(), looks.next(), looks.next()) {
+            // The standard has one letter for both.
+            (false, Some('l'), None) if character.is_uppercase() => 'I',
             (false, Some(one), None) if one.is_ascii() => one,
             _ => character,
         }
@@ -51,8 +53,8 @@ fn in_latin(device: &DeviceId) -> String {
 
 /// How an id looks to somebody who reads it in a hurry: in small letters, digits as the letters that they are taken for.
 /// Numbers, and what programs draw in hexadecimal, stay as different as they are.
-fn look(device: &DeviceId) -> String {
-    let small = in_latin(device).to_lowercase();
+fn look(latin: &str) -> String {
+    let small = latin.to_lowercase();
     let letter = |character| match character {
         '0' => 'o',
         '1' | '|' => 'l',
@@ -61,9 +63,13 @@ fn look(device: &DeviceId) -> String {
     small.chars().map(letter).collect()
 }
 
-/// Where a look is kept. What is longer than a key can be is no name that somebody knows by heart.
-fn entity(device: &DeviceId) -> Option<EntityId> {
-    EntityId::new(LOOK, &look(device)).ok()
+/// Where the looks of an id are kept. With a capital I it has two: that is read as i and as l, which nobody takes for
+/// each other. What is longer than a key can be is no name that somebody knows by heart.
+fn entities(device: &DeviceId) -> Vec<EntityId> {
+    let latin = in_latin(device);
+    let mut looks = vec![look(&latin), look(&latin.replace('I', "l"))];
+    looks.dedup();
+    looks.iter().filter_map(|look| EntityId::new(LOOK, look).ok()).collect()
 }
 
 impl Gateway {
@@ -90,14 +96,15 @@ impl Gateway {
         {
             return Err(taken());
         }
-        let Some(entity) = entity(device) else { return Ok(None) };
-        let read = |rows: &mut Rows<'_>| rows.get::<Has>("");
-        let has = self.entities.read(&entity, deadline, read).await?.map(|Has(other)| other);
-        let gone = has.filter(|other| other != device);
-        if let Some(other) = &gone
-            && self.relay.device(other, deadline).await?.is_some()
-        {
-            return Err(taken());
+        let mut gone = Vec::new();
+        for entity in entities(device) {
+            let read = |rows: &mut Rows<'_>| rows.get::<Has>("");
+            let has = self.entities.read(&entity, deadline, read).await?.map(|Has(other)| other);
+            let Some(other) = has.filter(|other| other != device) else { continue };
+            if self.relay.device(&other, deadline).await?.is_some() {
+                return Err(taken());
+            }
+            gone.push(other);
         }
         Ok(Some(Newcomer { gone }))
     }
@@ -109,9 +116,11 @@ impl Gateway {
         Newcomer { gone }: Newcomer,
         deadline: Instant,
     ) -> Result<(), Problem> {
-        let Some(entity) = entity(device) else { return Ok(()) };
-        let code = |rows: &mut Rows<'_>| keep(rows, device, gone.as_ref());
-        Ok(self.entities.change(&entity, self.entities.once(), deadline, code).await?)
+        for entity in entities(device) {
+            let code = |rows: &mut Rows<'_>| keep(rows, device, &gone);
+            self.entities.change(&entity, self.entities.once(), deadline, code).await?;
+        }
+        Ok(())
     }
 }
 
@@ -125,28 +134,42 @@ mod tests {
         DeviceId::new(text).unwrap()
     }
 
+    fn are_alike(one: &str, other: &str) -> bool {
+        entities(&id(one)).iter().any(|look| entities(&id(other)).contains(look))
+    }
+
     #[test]
     fn ids_look_alike_that_people_take_for_one_another_and_no_others() {
-        for alike in ["Alice", "ALICE", "a1ice", "\u{430}lice", "\u{ff21}lice"] {
-            assert_eq!(look(&id(alike)), look(&id("alice")), "{alike}");
+        for alike in [
+            "Alice",
+            "ALICE",
+            "aIice",
+            "AL\u{406}CE",
+            "a\u{399}ice",
+            "a1ice",
+            "\u{430}lice",
+            "\u{ff21}lice",
+        ] {
+            assert!(are_alike(alike, "alice"), "{alike}");
         }
         for (one, other) in [
             ("alice", "alicia"),
+            ("mail", "mall"),
             ("modem", "modern"),
             ("unit-10", "unit-11"),
             ("3f0a1b", "3f1a0b"),
             ("Маша", "Миша"),
         ] {
-            assert_ne!(look(&id(one)), look(&id(other)), "{one} {other}");
+            assert!(!are_alike(one, other), "{one} {other}");
         }
     }
 
     #[test]
     fn a_look_belongs_to_one_until_that_is_gone() {
         let (alice, other) = (id("alice"), id("a1ice"));
-        let mut entity = OnMap::new(entity(&alice).unwrap());
+        let mut entity = OnMap::new(entities(&alice).remove(0));
         let mut keep = |device: &DeviceId, gone: Option<&DeviceId>| {
-            entity.change(|rows| keep(rows, device, gone)).unwrap();
+            entity.change(|rows| keep(rows, device, gone.cloned().as_slice())).unwrap();
             entity.get::<Has>("").unwrap().unwrap().0
         };
         assert_eq!(keep(&alice, None), alice);
