@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use heliograph_contracts::{
-    Admission, ApiKey, Proof, Registration, RelayError, RevokeScope,
+    Admission, ApiKey, DeviceFacts, Proof, Registration, RelayError, RevokeScope,
     entities::{EntityId, Rows},
     model::DeviceId,
 };
@@ -26,6 +26,9 @@ use crate::{
 /// Bytes of a registration: strangers send them. An id, a key and a signature take 500, and an id of
 /// 10 kB still gets its own answer.
 const REGISTRATION_BYTES_MAX: usize = 16 * 1024;
+/// For how long an id whose API keys nobody used is surely not anybody's: the week of `Relay::register`, less an hour
+/// by which clocks may differ.
+const UNUSED_BOUND_MS: u64 = (7 * 24 - 1) * 60 * 60 * 1000;
 
 impl Gateway {
     pub(crate) async fn register(&self, call: &mut Call) -> Result<Answer, Problem> {
@@ -34,13 +37,16 @@ impl Gateway {
         self.take_registration(call)?;
         let body = call.body(REGISTRATION_BYTES_MAX).await?;
         let object = Object::parse(&body)?;
-        // Whoever has a recovery code was let in before.
-        if terms.registration == Admission::Closed && !object.has("recovery_code") {
-            return Err(codes::REGISTRATION_CLOSED.into());
-        }
         let request = parse(&object)?;
         let code = recovery::code(&object, "recovery_code").map_err(|error| vec![error])?;
         let deadline = self.deadline();
+        // Whoever has a recovery code was let in before.
+        if terms.registration == Admission::Closed && code.is_none() {
+            let known = self.relay.device(&request.device, deadline).await?;
+            if !known.is_some_and(|known| is_bound(&known, self.now_ms())) {
+                return Err(codes::REGISTRATION_CLOSED.into());
+            }
+        }
         let proof = self.proof(call, &request, &timestamp, deadline).await?;
         if proof == Proof::None && terms.registration == Admission::Signed {
             return Err(match request.signature {
@@ -214,6 +220,13 @@ struct Request {
     opened: Option<String>,
 }
 
+/// Whether the cluster gives an id to its own key alone. One that was imported or released has no API key yet, and
+/// does not lapse.
+fn is_bound(known: &DeviceFacts, now_ms: u64) -> bool {
+    let may_lapse = known.is_unused && known.api_keys > 0;
+    !may_lapse || now_ms.saturating_sub(known.registered_ms) < UNUSED_BOUND_MS
+}
+
 /// Refuses an id that shows as another one, or as nothing, and what clients take for a step in a path.
 fn distinct(device: DeviceId) -> Result<DeviceId, FieldError> {
     let id = device.as_str();
@@ -293,5 +306,29 @@ fn parse_scope(object: &Object<'_>) -> Result<RevokeScope, Problem> {
         None | Some("all") => Ok(RevokeScope::EveryKey),
         Some("key") => Ok(RevokeScope::ThisKey),
         Some(_) => Err(vec![field("scope", "unknown_value", "must be key or all")].into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_id_that_lapsed_opens_no_closed_gateway() {
+        const WEEK_MS: u64 = 7 * 24 * 60 * 60 * 1000;
+        let known = |is_unused, api_keys| DeviceFacts {
+            device: DeviceId::new("alice").unwrap(),
+            pseudonym: String::new(),
+            registered_ms: 0,
+            api_keys,
+            is_unused,
+            is_banned: false,
+            is_connected: false,
+            messages: 0,
+            bytes: 0,
+        };
+        assert!(!is_bound(&known(true, 1), WEEK_MS));
+        assert!(is_bound(&known(true, 1), WEEK_MS / 2), "its answer was lost");
+        assert!(is_bound(&known(true, 0), WEEK_MS) && is_bound(&known(false, 1), WEEK_MS));
     }
 }
