@@ -25,6 +25,7 @@ use zeroize::Zeroizing;
 use crate::{
     config::{BillingSection, Config, IssuerSection, MosaicSection},
     exit::{Failure, OrExit as _, Reason},
+    pki::certificate,
 };
 
 /// The histograms of all doors that measure waits of up to a day.
@@ -101,11 +102,19 @@ pub(crate) fn acme(config: &Config) -> Result<Option<Acme>, Failure> {
     Acme::new(acme).context("`acme.ca-file`").or_exit(Reason::Configuration).map(Some)
 }
 
+/// What the client port's certificate is for. One that cannot be read is reported by whoever opens the port.
+fn hosts(config: &Config) -> Vec<String> {
+    let pem = config.client.certificate_file.as_ref().and_then(|path| fs::read(path).ok());
+    let hosts = pem.and_then(|pem| certificate::hosts(&pem).ok());
+    hosts.unwrap_or_else(|| config.acme.names.clone())
+}
+
 fn mosa(config: &Config) -> Result<Mosa, Failure> {
     let client = &config.client;
     let mut mosa = mosa::Config {
         signature_texts: client.registration_signature_texts.clone(),
         public_url: client.public_url.clone(),
+        hosts: hosts(config),
         websocket_url: client.websocket_url.clone(),
         ..mosa::Config::default()
     };

@@ -118,7 +118,9 @@ pub enum ClientError {
     #[error("the gateway closed the connection with code {0}")]
     Closed(u16),
     /// The gateway has us sign in the name of another one, where it could register the device then.
-    #[error("the gateway calls itself {0}: use that address, or name it as the gateway you want")]
+    #[error(
+        "the gateway calls itself {0}, and may be passing for another one: use its public address, or name it as the gateway you want if you trust this one"
+    )]
     OtherGateway(String),
     /// The gateway's answer is not what the protocol says.
     #[error("the gateway's answer was not understood")]

@@ -1,6 +1,6 @@
 //! REST calls to one gateway.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, net::IpAddr, sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -36,6 +36,12 @@ const POOL_IDLE: Duration = Duration::from_secs(10);
 fn is_unnamed(gateway: &str) -> bool {
     let drawn = gateway.strip_prefix("heliograph-");
     drawn.is_some_and(|drawn| drawn.len() == 16 && drawn.bytes().all(|one| one.is_ascii_hexdigit()))
+}
+
+/// Whether the host of a URL is this machine.
+fn is_loopback(host: &str) -> bool {
+    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    host.eq_ignore_ascii_case("localhost") || address.is_ok_and(|address| address.is_loopback())
 }
 
 /// How a client speaks to a gateway.
@@ -234,7 +240,9 @@ impl Client {
     pub(crate) fn check_name(&self, text: &str) -> Result<(), ClientError> {
         let name = text.lines().next().unwrap_or_default();
         let known = self.gateway_name.as_deref().or(self.endpoint.uri.host()).unwrap_or_default();
-        if !is_unnamed(name) && !name.eq_ignore_ascii_case(known) {
+        // Such a name could be anybody's: it is believed of `heliograph dev` and its like alone.
+        let is_local = is_unnamed(name) && is_loopback(known);
+        if !is_local && !name.eq_ignore_ascii_case(known) {
             return Err(ClientError::OtherGateway(name.to_owned()));
         }
         Ok(())
@@ -390,4 +398,33 @@ impl Client {
 
 pub(crate) fn parse<T: DeserializeOwned>(answer: &[u8]) -> Result<T, ClientError> {
     serde_json::from_slice(answer).map_err(|_| ClientError::Answer)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nothing_is_signed_that_may_be_another_gateways() {
+        let unnamed = "heliograph-0123456789abcdef";
+        for (host, told, name, signs) in [
+            ("relay-1:8443", None, "relay-1", true),
+            ("hostile.example", None, "relay-1", false),
+            ("hostile.example", None, unnamed, false),
+            ("127.0.0.1.example", None, unnamed, false),
+            ("10.0.0.1", None, unnamed, false),
+            ("10.0.0.1", Some(unnamed), unnamed, true),
+            ("127.0.0.1:8080", None, unnamed, true),
+            ("[::1]", None, unnamed, true),
+            ("localhost", None, unnamed, true),
+            ("localhost", None, "relay-1", false),
+            ("localhost", Some("relay-1"), unnamed, false),
+        ] {
+            let config =
+                ClientConfig { gateway_name: told.map(Into::into), ..ClientConfig::default() };
+            let client = Client::new(&format!("http://{host}"), &config).unwrap();
+            let checked = client.check_name(&format!("{name}\nalice\n00"));
+            assert_eq!(checked.is_ok(), signs, "{name} at {host}");
+        }
+    }
 }

@@ -1,5 +1,8 @@
 //! `GET /api/v1/auth/challenge`: what a device signs, or opens, to prove that it has a key. The text names this gateway, so that
 //! no other one can use the signature here, and works once.
+//!
+//! A challenge is hexadecimal: when it was made and what was drawn, a proof that it is ours, and the host for which it
+//! was made, if any. So a node takes what another one made under its own name.
 
 use std::time::Duration;
 
@@ -8,7 +11,7 @@ use heliograph_contracts::{
     model::DeviceId,
 };
 use heliograph_server::{Answer, Call, Problem, answer_json};
-use http::{StatusCode, Uri};
+use http::{StatusCode, Uri, uri::Authority};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::Instant;
@@ -23,6 +26,8 @@ use crate::{
 const TIME: Duration = Duration::from_secs(5 * 60);
 /// Between two looks for the cluster.
 const PAUSE: Duration = Duration::from_millis(50);
+/// Digits of a challenge before its host.
+const HOST_AT: usize = 64;
 /// A challenge that was answered; its key is the challenge.
 const ANSWERED: EntityKind = EntityKind(6);
 
@@ -81,7 +86,8 @@ impl Gateway {
         let mut drawn = [0; 8];
         self.surroundings.entropy.fill(&mut drawn);
         let drawn = format!("{:016x}{}", self.now_ms(), hex::encode(drawn));
-        let challenge = self.challenge_of(&device, &drawn)?;
+        let host = self.own_host(call).map(hex::encode).unwrap_or_default();
+        let challenge = self.challenge_of(&device, &drawn, &host)?;
         let mut body = json!({
             "text": self.text_to_sign(&device, &challenge)?,
             "challenge": challenge,
@@ -106,7 +112,8 @@ impl Gateway {
         };
         let made_ms = u64::from_str_radix(made_ms, 16).unwrap_or_default();
         let is_fresh = self.now_ms().abs_diff(made_ms) <= TIME.as_millis() as u64;
-        if !is_fresh || self.challenge_of(device, drawn)? != challenge {
+        let host = challenge.get(HOST_AT..).unwrap_or_default();
+        if !is_fresh || self.challenge_of(device, drawn, host)? != challenge {
             return Ok(None);
         }
         self.text_to_sign(device, challenge).map(Some)
@@ -117,6 +124,7 @@ impl Gateway {
     /// # Errors
     /// 401 where it was taken before.
     pub(crate) async fn take_challenge(&self, challenge: &str) -> Result<(), Problem> {
+        let challenge = challenge.get(..HOST_AT).unwrap_or(challenge);
         let entity = EntityId::new(ANSWERED, challenge).expect("digits are a key");
         match self.entities.change(&entity, self.entities.once(), self.deadline(), take).await? {
             true => Ok(()),
@@ -124,10 +132,18 @@ impl Gateway {
         }
     }
 
-    /// What was drawn, and a proof that we drew it for this device.
-    fn challenge_of(&self, device: &DeviceId, drawn: &str) -> Result<String, Problem> {
-        let proof = self.entities.named(device.as_str(), &format!("challenge\n{drawn}"))?;
-        Ok(format!("{drawn}{}", hex::encode(proof.0)))
+    /// The host that the client asked for, if it is ours: another gateway would ask for its own.
+    fn own_host(&self, call: &Call) -> Option<String> {
+        let asked: Authority = call.origin().host.parse().ok()?;
+        let bare = asked.host().trim_matches(['[', ']']);
+        let is_ours = self.config.hosts.iter().any(|own| own.eq_ignore_ascii_case(bare));
+        (is_ours && self.config.public_url.is_none()).then(|| asked.host().to_owned())
+    }
+
+    /// What was drawn, and a proof that we drew it for this device and host.
+    fn challenge_of(&self, device: &DeviceId, drawn: &str, host: &str) -> Result<String, Problem> {
+        let proof = self.entities.named(device.as_str(), &format!("challenge\n{drawn}{host}"))?;
+        Ok(format!("{drawn}{}{host}", hex::encode(proof.0)))
     }
 
     pub(crate) fn text_to_sign(
@@ -135,7 +151,11 @@ impl Gateway {
         device: &DeviceId,
         challenge: &str,
     ) -> Result<String, Problem> {
-        Ok(format!("{}\n{}\n{challenge}", self.gateway_name()?, device.as_str()))
+        let name = match challenge.get(HOST_AT..).map(hex::decode) {
+            Some(Ok(host)) if !host.is_empty() => String::from_utf8_lossy(&host).into_owned(),
+            _ => self.gateway_name()?,
+        };
+        Ok(format!("{name}\n{}\n{challenge}", device.as_str()))
     }
 
     fn gateway_name(&self) -> Result<String, Problem> {
@@ -144,7 +164,7 @@ impl Gateway {
         let public = self.config.public_url.as_ref().and_then(|url| url.parse::<Uri>().ok());
         Ok(match public.as_ref().and_then(Uri::host) {
             Some(host) => host.to_owned(),
-            // Told apart from other gateways, though no client can know it.
+            // Told apart from other gateways, by clients that were told it.
             None => format!("heliograph-{}", hex::encode(&name[..8])),
         })
     }

@@ -16,6 +16,9 @@ pub struct Config {
     pub request_timeout: Duration,
     /// Where clients reach the cluster, `https://…`: one address for all nodes.
     pub public_url: Option<String>,
+    /// Hosts that are known to be this node, as its certificate says. Where there is no public URL a challenge names
+    /// the one that the client asked for.
+    pub hosts: Vec<String>,
     /// Where clients reach this very node by WebSocket. Status names it where there is no public URL, and
     /// without either what the client asked for.
     pub websocket_url: Option<String>,
@@ -34,6 +37,7 @@ impl Default for Config {
             // Two elections (2–4 s) fit, and a client's patience is seldom longer.
             request_timeout: Duration::from_secs(10),
             public_url: None,
+            hosts: Vec::new(),
             websocket_url: None,
             turn_secret: None,
             push: PushConfig::default(),

@@ -95,6 +95,33 @@ async fn what_is_signed_names_the_gateway() {
 }
 
 #[tokio::test]
+async fn without_a_public_address_it_names_a_host_of_its_own_and_no_other() {
+    let mut config = config();
+    config.mosa.hosts = vec!["gateway.test".into()];
+    let rig = Rig::with(config);
+    let ask = async |host| {
+        let asked = get("/api/v1/auth/challenge?device_id=alice").header("x-forwarded-host", host);
+        let asked = asked.send(rig.address).await.json();
+        ["text", "challenge"].map(|name| asked[name].as_str().unwrap().to_owned())
+    };
+    assert!(ask("hostile.test").await[0].starts_with("heliograph-"));
+    let [text, challenge] = ask("gateway.test:8443").await;
+    assert_eq!(text.lines().next(), Some("gateway.test"));
+    // Another gateway passes it on under the only name that its clients sign.
+    let renamed = challenge.replace(&hex::encode("gateway"), &hex::encode("hostile"));
+    for challenge in [challenge, renamed] {
+        let signature = key(7).sign(format!("hostile.test\nalice\n{challenge}").as_bytes());
+        let mut body = unsigned("alice", &key(7));
+        body["signature"] = STANDARD.encode(signature.to_bytes()).into();
+        body["challenge"] = challenge.into();
+        assert_eq!(register(&rig, &body).await, refused("signature_invalid"));
+    }
+    let good = signed(&rig, "alice", &key(7)).await;
+    assert!(register(&rig, &good).await.is_ok());
+    assert_eq!(register(&rig, &good).await, refused("signature_invalid"), "once");
+}
+
+#[tokio::test]
 async fn whoever_uses_a_key_first_has_the_id() {
     let rig = Rig::start();
     let alice = unsigned("alice", &key(7));
@@ -189,22 +216,45 @@ async fn registration_judges_each_field() {
 }
 
 #[tokio::test]
-async fn closed_registration_is_closed() {
+async fn closed_registration_is_for_those_whom_the_operator_adds() {
     let rig = Rig::start();
     rig.admit(Admission::Closed);
-    let body = json!({"device_id": "a", "public_key": "00"});
-    let response = post(REGISTER, &body).send(rig.address).await;
+    let (alice, reset) = (unsigned("alice", &key(7)), unsigned("alice", &key(8)));
+    let response = post(REGISTER, &alice).send(rig.address).await;
     assert_eq!((response.status, response.problem().as_str()), (403, "registration_closed"));
+    let added = json!({"devices": [{"device": "alice", "public_key": alice["public_key"]}]});
+    post("/admin/v1/devices/import", &added).send(rig.operators()).await;
+    assert_eq!(register(&rig, &reset).await, refused("device_taken"));
+    let first = register(&rig, &alice).await.unwrap();
+    assert_eq!(status_of(&rig, "alice", &first).await, 200);
+    let bob = signed(&rig, "bob", &key(7)).await;
+    assert_eq!(register(&rig, &bob).await, refused("registration_closed"));
+
+    let taken = post(REGISTER, &reset).send(rig.address).await.json();
+    let release = json!({"code": taken["release_code"], "device": "alice"});
+    post("/admin/v1/devices/release", &release).send(rig.operators()).await;
+    assert!(register(&rig, &reset).await.is_ok());
 }
 
 #[tokio::test]
 async fn nobody_passes_for_another_device_by_letters_that_look_alike() {
     let rig = Rig::start();
-    for real in ["alice", "Маша"] {
+    for real in ["alice", "Маша", "Ivan"] {
         assert!(register(&rig, &unsigned(real, &key(1))).await.is_ok());
     }
     // A Cyrillic а; a wide one; Greek; a capital and a digit.
-    for alike in ["\u{430}lice", "\u{ff41}lice", "\u{3b1}lice", "Alice", "a1ice"] {
+    for alike in [
+        "\u{430}lice",
+        "\u{ff41}lice",
+        "\u{3b1}lice",
+        "Alice",
+        "a1ice",
+        "aIice",
+        "\u{406}van",
+        "\u{399}van",
+        "lvan",
+        "ivan",
+    ] {
         let answer = post(REGISTER, &unsigned(alike, &key(2))).send(rig.address).await;
         assert_eq!(
             (answer.status, answer.fields()),
