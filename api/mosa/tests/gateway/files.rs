@@ -80,6 +80,9 @@ async fn a_photo_reaches_whom_it_is_for_and_nobody_else() {
     let path = url.strip_prefix("http://gateway.test").unwrap();
     let known = request("GET", path).header("if-none-match", whole.header("etag").unwrap());
     assert_eq!(known.key(&bob).send(rig.address).await.status, 304);
+    let head = request("HEAD", path).key(&bob).text(rig.address).await;
+    assert!(head.starts_with("HTTP/1.1 200") && head.ends_with("\r\n\r\n"), "{head}");
+    assert!(head.contains("content-length: 3145728\r\n"), "{head}");
     // Who was cut off goes on.
     let rest = fetch(&rig, &alice, url, "bytes=1500000-").await;
     assert_eq!((rest.status, rest.body == data[1_500_000..]), (206, true));

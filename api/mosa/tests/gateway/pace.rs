@@ -77,6 +77,21 @@ async fn a_device_gets_no_more_than_its_rate_and_all_of_it() {
 }
 
 #[tokio::test]
+async fn a_connection_gets_no_more_than_its_rate() {
+    let rig = paced(0, RATE);
+    let bob = rig.relay.device("bob");
+    for id in ["1", "2", "3", "4", "5"] {
+        post("/api/v1/messages/send", &message(id)).key(&bob).send(rig.address).await;
+    }
+    let since = Instant::now();
+    let mut socket = Ws::open(rig.address, &bob).await;
+    for id in ["1", "2", "3", "4", "5"] {
+        assert_eq!(socket.json().await["message_id"], id);
+    }
+    took_its_time(since);
+}
+
+#[tokio::test]
 async fn a_device_sends_a_body_no_faster_than_its_rate() {
     let rig = paced(RATE, 0);
     let alice = rig.relay.device("alice");

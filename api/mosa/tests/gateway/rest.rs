@@ -34,6 +34,7 @@ async fn status_tells_what_the_gateway_offers() {
     assert_eq!(capabilities["dedup_window_seconds"], 3600);
     assert_eq!(capabilities["limits"]["content_bytes_max"], 737_280);
     assert_eq!(response.header("access-control-allow-origin"), Some("*"));
+    assert_eq!(get("//api/v1//gateway/status").send(rig.address).await.json()["status"], "online");
     rig.relay.set_not_ready(Some("shard 3 has no leader"));
     assert_eq!(get("/api/v1/gateway/status").send(rig.address).await.json()["status"], "degraded");
 }

@@ -103,6 +103,14 @@ impl Request {
         bytes
     }
 
+    /// All that comes until the connection ends, whatever length its head names.
+    pub async fn text(self, address: SocketAddr) -> String {
+        let (mut stream, mut text) = (TcpStream::connect(address).await.unwrap(), String::new());
+        stream.write_all(&self.header("connection", "close").bytes()).await.unwrap();
+        within(stream.read_to_string(&mut text)).await.unwrap();
+        text
+    }
+
     pub async fn send(self, address: SocketAddr) -> Response {
         within(async {
             let mut stream = TcpStream::connect(address).await.unwrap();
