@@ -16,7 +16,7 @@ use prost::Message as _;
 use crate::support::{Dev, HttpNode, within};
 
 /// Answers one request of a node after the other, as a collector does.
-fn collect(stream: TcpStream, traces: &mpsc::Sender<ExportTraceServiceRequest>) {
+fn collect(stream: TcpStream, traces: &mpsc::Sender<Vec<u8>>) {
     let mut reader = BufReader::new(stream);
     let mut length = 0;
     let mut line = String::new();
@@ -33,7 +33,7 @@ fn collect(stream: TcpStream, traces: &mpsc::Sender<ExportTraceServiceRequest>) 
             let mut body = vec![0; length];
             reader.read_exact(&mut body).unwrap();
             // Who reads them may have seen enough.
-            let _ = traces.send(ExportTraceServiceRequest::decode(&body[..]).unwrap());
+            let _ = traces.send(body);
             let answer = b"HTTP/1.1 200 OK\r\ncontent-type: application/x-protobuf\r\ncontent-length: 0\r\n\r\n";
             if reader.get_mut().write_all(answer).is_err() {
                 return;
@@ -42,8 +42,8 @@ fn collect(stream: TcpStream, traces: &mpsc::Sender<ExportTraceServiceRequest>) 
     }
 }
 
-#[test]
-fn a_collector_gets_one_trace_for_a_message_from_all_nodes() {
+/// Starts a collector: its address, and the body of each request to it.
+pub(crate) fn collector() -> (String, mpsc::Receiver<Vec<u8>>) {
     let collector = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", collector.local_addr().unwrap());
     let (sender, told) = mpsc::channel();
@@ -53,6 +53,12 @@ fn a_collector_gets_one_trace_for_a_message_from_all_nodes() {
             thread::spawn(move || collect(stream.unwrap(), &sender));
         }
     });
+    (url, told)
+}
+
+#[test]
+fn a_collector_gets_one_trace_for_a_message_from_all_nodes() {
+    let (url, told) = collector();
     let dir = tempfile::tempdir().unwrap();
     let settings =
         [("HELIOGRAPH_TRACES__COLLECTOR_URL", &*url), ("HELIOGRAPH_TRACES__RATIO", "1.0")];
@@ -70,7 +76,8 @@ fn a_collector_gets_one_trace_for_a_message_from_all_nodes() {
     let mut traces = BTreeMap::<_, BTreeSet<(String, String)>>::new();
     let mut spans = BTreeMap::new();
     let whole = within(20, || {
-        for request in told.try_iter() {
+        for body in told.try_iter() {
+            let request = ExportTraceServiceRequest::decode(&body[..]).unwrap();
             for resource in request.resource_spans {
                 let attributes = resource.resource.unwrap().attributes;
                 let node = attributes.into_iter().find(|one| one.key == "service.instance.id");

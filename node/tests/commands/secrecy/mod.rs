@@ -1,12 +1,12 @@
 //! The proof of zero knowledge: what clients say is marked in every part, and goes through three nodes that log all
-//! they can. No mark may stand in a log, a metric or an answer to an operator. Whoever has a node's disk and its keys
+//! they can. No mark may stand in a log, a metric, a trace or an answer to an operator. Whoever has a node's disk and its keys
 //! reads what waits, and once it is settled and the forgetting time is over finds nothing but who is registered.
 
 mod marks;
 mod thief;
 mod traffic;
 
-use std::{collections::BTreeSet, fs, io::Write as _, path::Path, time::Duration};
+use std::{collections::BTreeSet, fs, io::Write as _, path::Path, sync::mpsc, time::Duration};
 
 use rustix::process::Signal;
 
@@ -15,10 +15,14 @@ use self::{
     thief::Told,
     traffic::Phone,
 };
-use crate::support::{self, Dev, HttpNode, Node};
+use crate::{
+    support::{self, Dev, HttpNode, Node},
+    traces,
+};
 
 /// Of all nodes: so short that the test sees the end of some.
-const SETTINGS: [(&str, &str); 4] = [
+const SETTINGS: [(&str, &str); 5] = [
+    ("HELIOGRAPH_TRACES__RATIO", "1.0"),
     ("HELIOGRAPH_LOG__LEVEL", "trace"),
     ("HELIOGRAPH_STORAGE__KEY_EPOCH", "8s"),
     ("HELIOGRAPH_STORAGE__LOG_SEGMENT_SIZE", "1MiB"),
@@ -57,10 +61,24 @@ fn said(dir: &Path, nodes: &[Node], token: &str) -> Vec<(String, Vec<u8>)> {
     said
 }
 
+/// All that a collector got, in which each step of a message must be legible.
+fn traced(traces: &mpsc::Receiver<Vec<u8>>) -> (String, Vec<u8>) {
+    let mut bytes = Vec::new();
+    support::within(20, || {
+        bytes.extend(traces.try_iter().flatten());
+        let text = String::from_utf8_lossy(&bytes);
+        let steps = ["accept", "store", "disk", "deliver"];
+        steps.into_iter().find(|step| !text.contains(step)).map_or(Ok(()), Err)
+    });
+    ("traces".to_owned(), bytes)
+}
+
 #[test]
 fn nobody_who_runs_a_node_learns_what_it_carries_and_it_forgets() {
     let dir = tempfile::tempdir().unwrap();
-    let mut dev = Dev::start_with(dir.path(), 3, &SETTINGS);
+    let (url, traces) = traces::collector();
+    let settings = [&SETTINGS[..], &[("HELIOGRAPH_TRACES__COLLECTOR_URL", &*url)]].concat();
+    let mut dev = Dev::start_with(dir.path(), 3, &settings);
     let nodes = dev.wait_until_ready();
     let token = fs::read_to_string(dir.path().join("admin-token")).unwrap();
     let (token, mut marks) = (token.trim(), Marks::default());
@@ -102,7 +120,7 @@ fn nobody_who_runs_a_node_learns_what_it_carries_and_it_forgets() {
         assert_eq!(told.opened, stays, "{:?}", told.places);
     }
 
-    for (what, text) in said(dir.path(), &nodes, token) {
+    for (what, text) in said(dir.path(), &nodes, token).into_iter().chain([traced(&traces)]) {
         let lines = search.lines(&text);
         assert!(lines.is_empty(), "{what}:\n{}", lines.join("\n"));
     }

@@ -7,6 +7,7 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::{self, Message, WebSocket, client::IntoClientRequest as _};
 
@@ -98,6 +99,7 @@ pub(super) fn speak(nodes: &[Node], token: &str, marks: &mut Marks) -> [Phone; 3
     push(&alice, &carol, marks);
     contacts(&bob, &carol, marks);
     registrations(&nodes[1], token, marks);
+    person(&nodes[2], marks);
     refused(&alice, marks);
     sockets(&alice, &bob, &carol, marks);
     stream(&bob);
@@ -235,6 +237,46 @@ fn registrations(node: &Node, token: &str, marks: &mut Marks) {
     let release = json!({"code": taken["release_code"], "device": id}).to_string();
     let (status, released) = admin.post("/admin/v1/devices/release", token, &release).unwrap();
     assert_eq!(status, 200, "{released}");
+}
+
+/// Somebody gets a lost phone's id back by a recovery code, and links a tablet with the new one.
+fn person(node: &Node, marks: &mut Marks) {
+    let door = HttpNode::new(&node.url);
+    // A call with the proof of the key of this seed.
+    let proven = |(id, seed): (&str, u8), method, path, key: &Value, mut body: Value| {
+        let pair = Ed25519KeyPair::from_seed_unchecked(&[seed; 32]).unwrap();
+        let asked = format!("/api/v1/auth/challenge?device_id={}", in_path(id));
+        let (_, asked) = door.get(&asked, "").unwrap();
+        let signature = pair.sign(asked["text"].as_str().unwrap().as_bytes());
+        body["device_id"] = id.into();
+        body["public_key"] = STANDARD.encode(pair.public_key()).into();
+        body["signature"] = STANDARD.encode(signature).into();
+        body["challenge"] = asked["challenge"].clone();
+        let key = key["api_key"].as_str().unwrap_or_default();
+        let (status, answer) = door.ask(method, path, key, &body.to_string()).unwrap();
+        assert_eq!(status, 200, "{path}: {answer}");
+        answer
+    };
+    let register = |who, body| proven(who, "POST", "/api/v1/auth/register", &Value::Null, body);
+    let ids = ["erin's phone", "erin's tablet"].map(|name| marks.add(name, Life::Device));
+    let (lost, phone, tablet) = ((&*ids[0], 1), (&*ids[0], 2), (&*ids[1], 3));
+    let code = marks.add_ascii("recovery code", Life::None);
+    let groups: Vec<_> = (0..code.len()).step_by(4).map(|at| &code[at..at + 4]).collect();
+    let on_paper = groups.join("-");
+    marks.note("recovery code on paper", Life::None, &on_paper);
+    let key = register(lost, json!({}));
+    proven(lost, "PUT", "/api/v1/auth/recovery", &key, json!({"new_code": code}));
+    let key = register(phone, json!({"recovery_code": on_paper}));
+    marks.note("recovered API key", Life::None, key["api_key"].as_str().unwrap());
+
+    let link = "/api/v1/devices/link";
+    let keys = marks.add("keys of a link", Life::Device);
+    let shown = proven(phone, "POST", link, &key, json!({"keys": keys}));
+    let code = shown["code"].as_str().unwrap();
+    marks.note("code of a link", Life::None, code);
+    marks.note("digits of a link", Life::None, &code.replace('-', ""));
+    let key = register(tablet, json!({}));
+    assert_eq!(proven(tablet, "POST", link, &key, json!({"code": code}))["keys"], keys);
 }
 
 /// Requests that are wrong, each in its way.
