@@ -1,6 +1,6 @@
 //! A file on its way through a cluster of real processes, one of which dies meanwhile.
 
-use std::fmt::Write as _;
+use std::{fmt::Write as _, io::Read as _};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
@@ -11,6 +11,8 @@ use crate::support::{self, Dev, HttpNode, Node};
 const CHUNK: usize = 4 << 20;
 /// By how much a node's memory may grow, in KiB, however large the file is.
 const GROWTH_KIB: u64 = 32 << 10;
+/// The same while it is fetched: a third of the file, so that a node that held it whole would be found.
+const FETCH_GROWTH_KIB: u64 = 16 << 10;
 
 /// Text, of which no two pieces are alike.
 fn piece(index: usize) -> String {
@@ -30,6 +32,23 @@ fn memory_kib(node: &Node) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid)).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
     line.trim().trim_end_matches(" kB").parse().unwrap()
+}
+
+/// Fetches the file by one request, with an eye on the node; then its end, as who was cut off.
+fn fetch(node: &Node, path: &str, key: &str, total: usize) {
+    let (door, before) = (HttpNode::new(&node.url), memory_kib(node));
+    let (mut body, mut got) = (door.download(path, key, None), vec![0; CHUNK]);
+    for index in 0..total {
+        for part in got.chunks_mut(CHUNK / 16) {
+            body.read_exact(part).unwrap();
+            let grown = memory_kib(node).saturating_sub(before);
+            assert!(grown <= FETCH_GROWTH_KIB, "by {grown} KiB, at chunk {index}");
+        }
+        assert!(got == piece(index).as_bytes(), "chunk {index} is another one");
+    }
+    let mut end = [0; 100];
+    door.download(path, key, Some(total * CHUNK - end.len())).read_exact(&mut end).unwrap();
+    assert!(got.ends_with(&end));
 }
 
 /// `FILE_MIB` is how large the file is.
@@ -74,10 +93,7 @@ fn a_file_survives_the_node_that_took_it_and_fills_no_memory() {
     });
     assert_eq!((&message["type"], &message["size"]), (&json!("file"), &json!(total * CHUNK)));
     let path = format!("/api/v1/files/{}", message["file_id"].as_str().unwrap());
-    let parts = doors[2].parts(&path, &bob, total * CHUNK, CHUNK);
-    for (index, part) in parts.enumerate() {
-        assert!(part == piece(index).as_bytes(), "chunk {index} is another one");
-    }
+    fetch(&nodes[2], &path, &bob, total);
     for (node, before) in nodes.iter().zip(before).skip(1) {
         let grown = memory_kib(node).saturating_sub(before);
         println!("the memory of a node grew by {} MiB", grown >> 10);

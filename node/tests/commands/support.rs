@@ -399,30 +399,21 @@ impl HttpNode {
         self.ask("POST", path, key, body)
     }
 
-    /// Fetches a file in parts, as a client does that is cut off again and again.
-    pub(crate) fn parts(
-        &self,
-        path: &str,
-        key: &str,
-        bytes: usize,
-        part: usize,
-    ) -> impl Iterator<Item = Vec<u8>> {
-        (0..bytes).step_by(part).map(move |from| {
-            let mut stream = TcpStream::connect(&self.address).unwrap();
-            let request = format!(
-                "GET {path} HTTP/1.1\r\nhost: {}\r\nauthorization: Bearer {key}\r\n\
-                 range: bytes={from}-{}\r\nconnection: close\r\n\r\n",
-                self.address,
-                from + part - 1
-            );
-            stream.write_all(request.as_bytes()).unwrap();
-            let mut answer = Vec::new();
-            stream.read_to_end(&mut answer).unwrap();
-            let end = answer.windows(4).position(|window| window == b"\r\n\r\n").unwrap();
-            let head = text(&answer[..end]);
-            assert!(head.starts_with("HTTP/1.1 206"), "{head}");
-            answer.split_off(end + 4)
-        })
+    /// The body of a file, yet to be read: all of it, or from a byte on.
+    pub(crate) fn download(&self, path: &str, key: &str, from: Option<usize>) -> TcpStream {
+        let mut stream = TcpStream::connect(&self.address).unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+        let range = from.map(|from| format!("range: bytes={from}-\r\n")).unwrap_or_default();
+        let fields = format!("host: {}\r\nauthorization: Bearer {key}\r\n{range}", self.address);
+        stream.write_all(format!("GET {path} HTTP/1.1\r\n{fields}\r\n").as_bytes()).unwrap();
+        let (mut head, mut byte) = (Vec::new(), [0]);
+        while !head.ends_with(b"\r\n\r\n") {
+            stream.read_exact(&mut byte).unwrap();
+            head.extend(byte);
+        }
+        let status = if from.is_some() { b"HTTP/1.1 206" } else { b"HTTP/1.1 200" };
+        assert!(head.starts_with(status), "{}", text(&head));
+        stream
     }
 
     /// Status and body; none when nobody answers.
