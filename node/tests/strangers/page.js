@@ -9,6 +9,8 @@ const { chromium } = require("playwright-core");
 
 const [, , address] = process.argv;
 
+// A name of the node that the browser does not take for this machine.
+const HOST = "relay.test";
 const SUN = Buffer.from('<svg xmlns="http://www.w3.org/2000/svg" width="64" height="64"><circle cx="32" cy="32" r="30"/></svg>');
 // Three chunks.
 const LARGE = Buffer.alloc(2_500_000, 7);
@@ -49,10 +51,29 @@ async function keep(browser) {
   await context.close();
 }
 
+// Who comes by plain HTTP from another machine gets the address, and is told why there are no phones; by day and night.
+async function visit(browser) {
+  const page = await browser.newPage();
+  const elsewhere = `http://${HOST}:${new URL(address).port}`;
+  await page.goto(elsewhere);
+  await page.getByText("Browsers encrypt only on pages that came by HTTPS").waitFor();
+  assert.equal(await page.getByRole("article").count(), 0);
+  const code = await page.getByAltText("The address as a QR code").evaluate((image) => image.decode().then(() => image.src));
+  assert.equal(new URL(code).searchParams.get("text"), elsewhere);
+  for (const colorScheme of ["light", "dark"]) {
+    await page.emulateMedia({ colorScheme });
+    const colours = await page.evaluate(() => ["backgroundColor", "color"].map((of) => getComputedStyle(document.body)[of]));
+    const areDark = colours.map((colour) => colour.match(/\d+/g).every((part) => part < 128));
+    assert.deepEqual(areDark, [colorScheme === "dark", colorScheme === "light"], `${colorScheme}: ${colours}`);
+  }
+  await page.close();
+}
+
 async function main() {
   const executablePath = execFileSync("which", ["chromium"], { encoding: "utf8" }).trim();
   // A camera that shows a test picture, which nobody has to allow.
   const args = ["--use-fake-device-for-media-stream", "--use-fake-ui-for-media-stream"];
+  args.push(`--host-resolver-rules=MAP ${HOST} ${new URL(address).hostname}`, "--no-proxy-server");
   const browser = await chromium.launch({ executablePath, args });
   for (const width of [1200, 360]) {
     const page = await browser.newPage({ viewport: { width, height: 800 } });
@@ -93,6 +114,7 @@ async function main() {
     assert.deepEqual(wrong, []);
     await page.close();
   }
+  await visit(browser);
   await keep(browser);
   await browser.close();
   console.log("they talked");

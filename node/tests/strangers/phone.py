@@ -11,6 +11,7 @@ import os
 import ssl
 import sys
 import time
+import urllib.parse
 import uuid
 
 import requests
@@ -60,7 +61,37 @@ async def connect_village(node, tls):
     return socket, phones
 
 
-async def villages(tls):
+async def wander(tls, uplinks_key, home, phone, key):
+    """A phone that is attached at two places gets a message at the newer one, and at the other when that fails."""
+
+    def send(name):
+        call("POST", "/api/v1/messages/send", key, {"recipient_id": phone, "message_id": name, "content": "b2s="})
+
+    async def comes(socket, name):
+        while (await hear(socket, "message"))["message_id"] != name:
+            pass
+
+    send("before")
+    await comes(home, "before")
+    url = call("GET", "/api/v1/gateway/status", at=other)["capabilities"]["websocket_url"]
+    away = await websockets.connect(url, ssl=tls)
+    await away.send(json.dumps({"type": "auth", "token": uplinks_key}))
+    await hear(away, "auth_success")
+    await away.send(json.dumps({"type": "attach", "token": key}))
+    # What was not acknowledged follows it.
+    await comes(away, "before")
+    send("away")
+    await comes(away, "away")
+    call("POST", "/api/v1/messages/acknowledge", key, {"message_ids": ["before", "away"]})
+    send("back")
+    await comes(away, "back")
+    away.transport.abort()
+    got = await hear(home, "message")
+    assert got["message_id"] == "back", got
+    call("POST", "/api/v1/messages/acknowledge", key, {"message_ids": ["back"]})
+
+
+async def villages(tls, third_key):
     both = [await connect_village(node, tls) for node in (gateway, other)]
     for (here, ours), (there, theirs) in (both, both[::-1]):
         for sender, recipient in zip(ours, theirs):
@@ -75,6 +106,7 @@ async def villages(tls):
     for number in range(FRAMES):
         await here.send(json.dumps({"type": "video_signal", **ends, "number": number}))
     assert [(await hear(there, "video_signal"))["number"] for _ in range(FRAMES)] == [*range(FRAMES)]
+    await wander(tls, third_key, here, *[*ours.items()][0])
     for socket, phones in both:
         await socket.close()
         for phone, key in phones.items():
@@ -89,6 +121,9 @@ async def villages(tls):
 async def main():
     status = call("GET", "/api/v1/gateway/status")
     assert status["status"] == "online" and status["capabilities"]["websocket_enabled"], status
+    # The guide's configuration has no public address: the certificate tells the gateway its name.
+    text = call("GET", "/api/v1/auth/challenge?device_id=alice")["text"]
+    assert text.splitlines()[0] == urllib.parse.urlsplit(gateway).hostname, text
     (alice, alices_key), (bob, bobs_key) = register("alice"), register("bob")
 
     tls = ssl.create_default_context(cafile=roots) if gateway.startswith("https") else None
@@ -132,7 +167,7 @@ async def main():
     headers = {"Authorization": f"Bearer {bobs_key}"}
     got = [requests.get(one["url"], headers=headers, verify=roots, timeout=20).content for one in files]
     assert sorted(got) == sorted([photo, video]), [len(data) for data in got]
-    await villages(tls)
+    await villages(tls, alices_key)
     print("they talked")
 
 
