@@ -56,8 +56,7 @@ impl Door for Mesh {
         for_programs(&mut answers.on(Port::Clients), &desk);
         for_operators(&mut answers.on(Port::Operators), &desk);
         answers.listen("mqtt", listen, security, Some(near), move |stream, visitor| {
-            let (source, gates) = (visitor.address(), Arc::clone(&gates));
-            mqtt::serve(stream, visitor, Some(source), gates)
+            mqtt::serve(stream, &visitor, Arc::clone(&gates))
         });
     }
 }

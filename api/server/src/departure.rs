@@ -88,10 +88,14 @@ impl Visitor {
     }
 
     /// Waits until the connection has to go, because its node does: some have longer than others.
-    pub async fn called(&self) {
-        self.departure.called().await;
-        let turn = self.departure.turn(&mut Entropy::from_system());
-        tokio::time::sleep_until(turn).await;
+    pub fn called(&self) -> impl Future<Output = ()> + Send + use<> {
+        let departure = Arc::clone(&self.departure);
+        async move {
+            departure.called.cancelled().await;
+            let turn = departure.turn(&mut Entropy::from_system());
+            // In a box: idle connections keep no room for it.
+            Box::pin(tokio::time::sleep_until(turn)).await;
+        }
     }
 }
 

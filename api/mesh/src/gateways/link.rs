@@ -166,7 +166,7 @@ impl Link for Connected {
                     // In a box: what it needs is not to be held while there is nothing to do.
                     match Box::pin(self.look()).await {
                         Ok(()) => jobs.are_old = false,
-                        Err(_) => tokio::time::sleep(AGAIN).await,
+                        Err(_) => Box::pin(tokio::time::sleep(AGAIN)).await,
                     }
                     continue;
                 }
@@ -175,24 +175,18 @@ impl Link for Connected {
                     jobs.are_old = true;
                     continue;
                 }
-                let now = (Instant::now(), self.desk.now_ms());
-                let next = self.out.lock().next(&self.desk.channel, now);
-                let wait = match next {
-                    Next::Send(downlink) => return downlink,
-                    Next::At(time) => Some(time),
-                    Next::Nothing => None,
+                let next = || {
+                    self.out.lock().next(&self.desk.channel, (Instant::now(), self.desk.now_ms()))
                 };
-                let time = async {
-                    match wait {
-                        // In a box: most have nothing to wait for.
-                        Some(time) => Box::pin(tokio::time::sleep_until(time)).await,
-                        None => std::future::pending().await,
-                    }
+                let mut time: BoxFuture<'_, ()> = match next() {
+                    Next::Send(downlink) => return downlink,
+                    Next::At(time) => Box::pin(tokio::time::sleep_until(time)),
+                    Next::Nothing => Box::pin(std::future::pending()),
                 };
                 tokio::select! {
                     () = jobs.watch.changed() => jobs.are_old = true,
                     () = self.more.notified() => {}
-                    () = time => {}
+                    () = &mut time => {}
                 }
             }
         })

@@ -57,7 +57,7 @@ pub(super) struct Out {
     given: BTreeSet<Bytes>,
     answers: VecDeque<Envelope>,
     /// The relay's own node, where radios there do not know it: they meet it before the first web user.
-    service: Option<Sender>,
+    service: Option<Box<Sender>>,
     /// What it is for, and how long it is in the air.
     taken: BTreeMap<u64, (Purpose, Duration)>,
     count: u64,
@@ -107,7 +107,7 @@ impl Out {
         let places: BTreeSet<_> = plan.jobs.iter().map(|(place, _)| place.clone()).collect();
         self.given.retain(|place| places.contains(place));
         self.plan = plan;
-        self.service = self.service.take().or(service);
+        self.service = self.service.take().or(service.map(Box::new));
     }
 
     /// The gateway has taken what has this id. Answers what it was for, and how long it is in the air.
@@ -180,7 +180,8 @@ impl Out {
     fn transmit(&mut self, place: Bytes, job: &Job, channel: &Channel) -> (Purpose, Packet) {
         if job.content.is_sealed {
             let is_known = self.plan.known.contains(&job.sender.number);
-            let stranger = self.service.take().or_else(|| (!is_known).then(|| job.sender.clone()));
+            let service = self.service.take().map(|service| *service);
+            let stranger = service.or_else(|| (!is_known).then(|| job.sender.clone()));
             if let Some(stranger) = stranger {
                 self.plan.known.push(stranger.number);
                 let announcement = air::announcement(&stranger, channel);

@@ -1,17 +1,17 @@
 //! The task that owns a gateway's socket. An idle one holds no buffers: it reads into the thread's.
 
 use std::{
-    future::{Future, pending, poll_fn},
+    future::{Future, poll_fn},
     io,
     net::IpAddr,
-    pin::{Pin, pin},
+    pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
 
 use bytes::{Buf as _, BytesMut};
-use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, future::BoxFuture};
 use heliograph_mesh_wire::NodeNumber;
 use heliograph_server::{Claim, Io, Visitor};
 use heliograph_websocket::with_read_buffer;
@@ -38,28 +38,28 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Speaks MQTT on a connection until it ends.
-pub(crate) async fn serve(
+pub(crate) fn serve(
     stream: Box<dyn Io>,
-    visitor: Visitor,
-    source: Option<IpAddr>,
+    visitor: &Visitor,
     gates: Arc<Gates>,
-) {
-    let called = pin!(visitor.called());
-    talk(stream, source, gates, visitor.budget().claim(), called).await;
+) -> impl Future<Output = ()> + use<> {
+    talk(
+        stream,
+        Some(visitor.address()),
+        gates,
+        visitor.budget().claim(),
+        Box::pin(visitor.called()),
+    )
 }
 
-/// What a connection waits for beside all else. Pinned where it begins: a future keeps room for whatever it is given
-/// twice.
-type Called<'a> = Pin<&'a mut (dyn Future<Output = ()> + Send + 'a)>;
-
-/// Serves a gateway until it leaves, or `called` is over.
-pub(super) async fn talk(
+/// Serves a gateway until it leaves, or `called` is over. No `async fn`: that keeps room for its arguments twice.
+pub(super) fn talk(
     stream: Box<dyn Io>,
     source: Option<IpAddr>,
     gates: Arc<Gates>,
     mut claim: Claim,
-    called: Called<'_>,
-) {
+    mut called: BoxFuture<'static, ()>,
+) -> impl Future<Output = ()> {
     let mut socket = Socket {
         stream,
         out: BytesMut::new(),
@@ -67,17 +67,19 @@ pub(super) async fn talk(
         stuck_since: None,
         is_gone: false,
     };
-    // In a box: what it needs is needed once.
-    let signed_in = Box::pin(timeout(SIGN_IN_TIMEOUT, sign_in(&mut socket, source, &gates))).await;
-    if let Ok(Ok(Some(mut gateway))) = signed_in {
-        let Gateway { session, link, seat } = &mut *gateway;
-        let end = attend(&mut socket, session, &**link, seat, &mut claim, called).await;
-        if let Ok(End::With(reason)) = end {
-            session.goodbye(reason, &mut socket.out);
+    async move {
+        // In a box: what it needs is needed once.
+        let signed_in =
+            Box::pin(timeout(SIGN_IN_TIMEOUT, sign_in(&mut socket, source, &gates))).await;
+        if let Ok(Ok(Some(mut gateway))) = signed_in
+            && let Ok(End::With(reason)) =
+                attend(&mut socket, &mut gateway, &mut claim, &mut called).await
+        {
+            gateway.session.goodbye(reason, &mut socket.out);
         }
+        // Whoever is gone takes no last words.
+        let _ = timeout(CLOSE_TIMEOUT, socket.close()).await;
     }
-    // Whoever is gone takes no last words.
-    let _ = timeout(CLOSE_TIMEOUT, socket.close()).await;
 }
 
 /// A gateway that was let in.
@@ -144,77 +146,68 @@ fn welcome(codec: &mut Codec, connect: &Connect, node: NodeNumber, out: &mut Byt
     codec.welcome(Welcome { keep_alive, client_id, window }, out);
 }
 
-/// Moves packets between the socket, the session and the link, until one of them ends.
-async fn attend(
-    socket: &mut Socket,
-    session: &mut Session,
-    link: &dyn Link,
-    seat: &mut Seat,
-    claim: &mut Claim,
-    mut called: Called<'_>,
-) -> io::Result<End> {
-    let mut timer = pin!(sleep_until(session.deadline()));
-    let mut work: Option<BoxFuture<'_, ()>> = None;
-    let mut next: Option<BoxFuture<'_, Downlink>> = None;
-    loop {
-        let now = Instant::now();
-        match session.work(&mut socket.out, now) {
-            Ok(Some(Work::Hear(published))) => work = Some(link.heard(published)),
-            Ok(Some(Work::Taken(id))) => work = Some(link.taken(id)),
-            Ok(None) => {}
-            Err(end) => return Ok(end),
-        }
-        // Before it is given anything.
-        if let Some(asked) = session.asks() {
-            link.asks(asked);
-        }
-        if claim.hold(session.held_bytes() + socket.out.len()).is_err() {
-            return Ok(End::With(Reason::ServerBusy));
-        }
-        let has_room = socket.out.is_empty() && session.has_room();
-        if has_room && next.is_none() {
-            next = Some(link.next());
-        }
-        let deadline =
-            socket.deadline().map_or(session.deadline(), |at| at.min(session.deadline()));
-        timer.as_mut().reset(deadline);
-        tokio::select! {
-            biased;
-            // Whoever has to go hears nothing new first.
-            () = &mut called => return Ok(End::With(Reason::UseAnotherServer)),
-            () = seat.lost() => return Ok(End::With(Reason::SessionTakenOver)),
-            () = or_never(&mut work) => {
-                work = None;
-                session.worked(&mut socket.out);
+/// Moves packets between the socket, the session and the link, until one of them ends. Polled by hand: `select!` would
+/// keep 300 bytes more for each gateway.
+fn attend<'a>(
+    socket: &'a mut Socket,
+    Gateway { session, link, seat }: &'a mut Gateway,
+    claim: &'a mut Claim,
+    called: &'a mut BoxFuture<'static, ()>,
+) -> impl Future<Output = io::Result<End>> + 'a {
+    let link: &'a dyn Link = &**link;
+    let mut timer = Box::pin(sleep_until(session.deadline()));
+    let mut work: Option<BoxFuture<'a, ()>> = None;
+    let mut next: Option<BoxFuture<'a, Downlink>> = None;
+    poll_fn(move |cx| {
+        loop {
+            let now = Instant::now();
+            match session.work(&mut socket.out, now) {
+                Ok(Some(Work::Hear(published))) => work = Some(link.heard(published)),
+                Ok(Some(Work::Taken(id))) => work = Some(link.taken(id)),
+                Ok(None) => {}
+                Err(end) => return Poll::Ready(Ok(end)),
             }
-            // Before what is new: what it says may make room.
-            moved = poll_fn(|cx| socket.poll(session, cx)) => {
+            // Before it is given anything.
+            if let Some(asked) = session.asks() {
+                link.asks(asked);
+            }
+            if claim.hold(session.held_bytes() + socket.out.len()).is_err() {
+                return Poll::Ready(Ok(End::With(Reason::ServerBusy)));
+            }
+            // Whoever has to go hears nothing new first.
+            if called.poll_unpin(cx).is_ready() {
+                return Poll::Ready(Ok(End::With(Reason::UseAnotherServer)));
+            }
+            if seat.lost().poll_unpin(cx).is_ready() {
+                return Poll::Ready(Ok(End::With(Reason::SessionTakenOver)));
+            }
+            if work.take_if(|work| work.poll_unpin(cx).is_ready()).is_some() {
+                session.worked(&mut socket.out);
+            } else if let Poll::Ready(moved) = socket.poll(session, cx) {
+                // Before what is new: what it says may make room.
                 if moved == Moved::End {
                     session.is_over();
                 }
-            }
-            downlink = or_never(&mut next), if has_room => {
+            } else if socket.out.is_empty()
+                && session.has_room()
+                && let Poll::Ready(downlink) =
+                    next.get_or_insert_with(|| link.next()).poll_unpin(cx)
+            {
                 next = None;
-                session.send(downlink, &mut socket.out, Instant::now());
-            }
-            () = &mut timer => {
-                let now = Instant::now();
-                if socket.deadline().is_some_and(|deadline| now >= deadline) {
-                    return Err(io::ErrorKind::TimedOut.into());
-                }
-                if let Err(end) = session.expire(&mut socket.out, now) {
-                    return Ok(end);
+                session.send(downlink, &mut socket.out, now);
+            } else {
+                let stuck = socket.deadline();
+                timer.as_mut().reset(stuck.into_iter().fold(session.deadline(), Instant::min));
+                if now < timer.deadline() {
+                    ready!(timer.poll_unpin(cx));
+                } else if stuck.is_some_and(|deadline| now >= deadline) {
+                    return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+                } else if let Err(end) = session.expire(&mut socket.out, now) {
+                    return Poll::Ready(Ok(end));
                 }
             }
         }
-    }
-}
-
-async fn or_never<T>(future: &mut Option<BoxFuture<'_, T>>) -> T {
-    match future {
-        Some(future) => future.await,
-        None => pending().await,
-    }
+    })
 }
 
 #[derive(PartialEq, Eq)]

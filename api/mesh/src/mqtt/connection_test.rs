@@ -2,7 +2,6 @@
 
 use std::{
     future::pending,
-    pin::pin,
     sync::Arc,
     task::{Context, Waker},
     time::Duration,
@@ -100,7 +99,7 @@ impl House {
         let claim = Budget::alone(1 << 20).claim();
         let gates = Arc::clone(&self.gates);
         tokio::spawn(async move {
-            talk(Box::new(server), None, gates, claim, pin!(called.notified())).await;
+            talk(Box::new(server), None, gates, claim, Box::pin(called.notified_owned())).await;
         });
         client
     }
@@ -251,8 +250,8 @@ async fn an_idle_gateway_costs_little() {
     let house = House::new();
     let (_, server) = duplex(64);
     let claim = Budget::alone(0).claim();
-    let called = pin!(sleep(SOON));
+    let called = Box::pin(sleep(SOON));
     let future = talk(Box::new(server), None, Arc::clone(&house.gates), claim, called);
     let bytes = size_of_val(&future);
-    assert!(bytes <= 950, "{bytes}");
+    assert!(bytes <= 384, "{bytes}");
 }

@@ -1,6 +1,8 @@
 //! Topics of Meshtastic, `ROOT/2/e/CHANNEL/GATEWAY`, those of bridges whose radios send texts in their own name, and the
 //! filters by which gateways ask for them.
 
+use std::sync::Arc;
+
 use heliograph_mesh_wire::{
     NodeNumber, PKI_CHANNEL,
     documents::{INBOUND, OUTBOUND, STATUS},
@@ -77,9 +79,9 @@ pub(crate) struct Wish {
     pub(crate) comes_back: bool,
 }
 
-/// What a gateway has subscribed to.
+/// What a gateway has subscribed to. Cloning shares it.
 #[derive(Clone, Default)]
-pub(crate) struct Filters(Vec<(Box<str>, Wish)>);
+pub(crate) struct Filters(Arc<[(Box<str>, Wish)]>);
 
 impl Filters {
     pub(super) fn is_empty(&self) -> bool {
@@ -98,14 +100,14 @@ impl Filters {
         if !FIRST_LEVELS.contains(&first) && !filter.contains(VERSION) {
             return Err(Unfit::Foreign);
         }
-        if let Some((_, before)) = self.0.iter_mut().find(|(known, _)| **known == *filter) {
-            *before = wish;
+        if let Some(at) = self.0.iter().position(|(known, _)| **known == *filter) {
+            Arc::make_mut(&mut self.0)[at].1 = wish;
             return Ok(());
         }
         if self.0.len() >= FILTERS_MAX {
             return Err(Unfit::TooMany);
         }
-        self.0.push((filter.into(), wish));
+        self.0 = self.0.iter().cloned().chain([(filter.into(), wish)]).collect();
         Ok(())
     }
 
@@ -130,7 +132,7 @@ impl Filters {
     /// Whether it was there.
     pub(super) fn remove(&mut self, filter: &str) -> bool {
         let before = self.0.len();
-        self.0.retain(|(known, _)| **known != *filter);
+        self.0 = self.0.iter().filter(|(known, _)| **known != *filter).cloned().collect();
         self.0.len() < before
     }
 

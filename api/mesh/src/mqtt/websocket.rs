@@ -1,7 +1,7 @@
 //! MQTT within binary messages of WebSocket (MQTT 5, section 6): for phones and bridges behind proxies that let
 //! nothing else through.
 
-use std::{future::pending, pin::pin, sync::Arc, time::Duration};
+use std::{future::pending, sync::Arc, time::Duration};
 
 use heliograph_server::{Claim, Problem, Upgrade};
 use heliograph_websocket::{Config, Protocol, Tunnel};
@@ -36,7 +36,7 @@ pub(super) fn tunnel(gates: Arc<Gates>, claim: Claim) -> Tunnel {
     let mut held = claim.budget().claim();
     let serve = |pipe| async move {
         // The WebSocket is told when it has to go.
-        talk(Box::new(pipe), None, gates, claim, pin!(pending())).await;
+        talk(Box::new(pipe), None, gates, claim, Box::pin(pending())).await;
     };
     // Packets may begin and end anywhere.
     let whole = |bytes: &[u8]| (!bytes.is_empty()).then_some(bytes.len());

@@ -3,11 +3,16 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::{Context, Poll},
     time::Duration,
 };
 
-use futures_util::{StreamExt, stream};
+use futures_util::{Stream, StreamExt, task::AtomicWaker};
 use heliograph_contracts::entities::{EntityError, Watch};
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
@@ -21,7 +26,6 @@ use crate::{
     machine::EntityPlace,
     metrics,
     model::ShardId,
-    watch,
 };
 
 /// Watches of a node; one more is refused. Twice the connections that a node is sized for, and 50 MB.
@@ -33,18 +37,18 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// Before a leader is asked again that could not answer at once.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// An entity that is watched.
+/// What tells one watch of a change. Small: each gateway of radios has one.
 #[derive(Debug)]
-struct Watched {
-    /// Changes whenever the entity does.
-    changes: watch::Sender<()>,
-    watches: usize,
+struct Bell {
+    has_rung: AtomicBool,
+    waker: AtomicWaker,
 }
 
 /// What is watched of one shard.
 #[derive(Debug, Default)]
 struct Shelf {
-    watched: BTreeMap<EntityPlace, Watched>,
+    /// By entity, and by the number of the watch.
+    watched: BTreeMap<(EntityPlace, u64), Arc<Bell>>,
     /// Of these the leader does not know yet.
     added: BTreeSet<EntityPlace>,
     /// These it may forget.
@@ -53,8 +57,17 @@ struct Shelf {
     news: Arc<Notify>,
 }
 
+impl Shelf {
+    fn bells(&self, entity: &EntityPlace) -> impl Iterator<Item = &Bell> {
+        let all = (entity.clone(), 0)..=(entity.clone(), u64::MAX);
+        self.watched.range(all).map(|(_, bell)| &**bell)
+    }
+}
+
 #[derive(Debug, Default)]
 struct Shelves {
+    /// Counts all watches that there ever were.
+    numbers: u64,
     shards: BTreeMap<ShardId, Shelf>,
     watches: usize,
 }
@@ -83,29 +96,24 @@ impl Watches {
         }
         shelves.watches += 1;
         ::metrics::gauge!(metrics::ENTITY_WATCHES).set(shelves.watches as f64);
+        shelves.numbers += 1;
+        let number = shelves.numbers;
         let is_new = !shelves.shards.contains_key(&shard);
         let shelf = shelves.shards.entry(shard).or_default();
-        let watched = shelf.watched.entry(entity.clone()).or_insert_with(|| {
+        if shelf.bells(&entity).next().is_none() {
             shelf.removed.remove(&entity);
             shelf.added.insert(entity.clone());
             shelf.news.notify_one();
-            Watched { changes: watch::Sender::new(()), watches: 0 }
-        });
-        watched.watches += 1;
+        }
         // Others have watched it for a while: what it is now counts as news.
-        let is_told = !shelf.added.contains(&entity);
-        let changes = watched.changes.subscribe();
+        let has_rung = AtomicBool::new(!shelf.added.contains(&entity));
+        let bell = Arc::new(Bell { has_rung, waker: AtomicWaker::new() });
+        shelf.watched.insert((entity.clone(), number), Arc::clone(&bell));
         drop(shelves);
         if is_new {
             self.sessions.spawn(Arc::clone(self).keep(shard));
         }
-        let eye = Eye { watches: Arc::clone(self), shard, entity, changes };
-        let first = stream::iter(is_told.then_some(()));
-        let changes = stream::unfold(eye, |mut eye| async move {
-            eye.changes.changed().await.ok()?;
-            Some(((), eye))
-        });
-        Ok(Watch::new(first.chain(changes).boxed()))
+        Ok(Watch::new(Eye { watches: Arc::clone(self), shard, entity, number, bell }.boxed()))
     }
 
     /// Has the shard's leader tell of changes, until nothing of the shard is watched any more.
@@ -169,8 +177,9 @@ impl Watches {
             shelf.added.remove(entity);
         }
         for entity in step.added.iter().chain(&changes.entities) {
-            if let Some(watched) = shelf.watched.get(entity) {
-                watched.changes.send_replace(());
+            for bell in shelf.bells(entity) {
+                bell.has_rung.store(true, Ordering::Release);
+                bell.waker.wake();
             }
         }
     }
@@ -179,7 +188,7 @@ impl Watches {
     fn begin_anew(&self, shard: ShardId) {
         let mut shelves = self.shelves.lock();
         let Some(shelf) = shelves.shards.get_mut(&shard) else { return };
-        shelf.added = shelf.watched.keys().cloned().collect();
+        shelf.added = shelf.watched.keys().map(|(entity, _)| entity.clone()).collect();
         shelf.removed.clear();
     }
 }
@@ -189,7 +198,19 @@ struct Eye {
     watches: Arc<Watches>,
     shard: ShardId,
     entity: EntityPlace,
-    changes: watch::Receiver<()>,
+    number: u64,
+    bell: Arc<Bell>,
+}
+
+impl Stream for Eye {
+    type Item = ();
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<()>> {
+        // First, so that no change slips between the look and the wait.
+        self.bell.waker.register(cx.waker());
+        let has_rung = self.bell.has_rung.swap(false, Ordering::AcqRel);
+        if has_rung { Poll::Ready(Some(())) } else { Poll::Pending }
+    }
 }
 
 impl Drop for Eye {
@@ -198,10 +219,8 @@ impl Drop for Eye {
         shelves.watches -= 1;
         ::metrics::gauge!(metrics::ENTITY_WATCHES).set(shelves.watches as f64);
         let Some(shelf) = shelves.shards.get_mut(&self.shard) else { return };
-        let Some(watched) = shelf.watched.get_mut(&self.entity) else { return };
-        watched.watches -= 1;
-        if watched.watches == 0 {
-            shelf.watched.remove(&self.entity);
+        shelf.watched.remove(&(self.entity.clone(), self.number));
+        if shelf.bells(&self.entity).next().is_none() {
             shelf.added.remove(&self.entity);
             shelf.removed.insert(self.entity.clone());
             shelf.news.notify_one();
