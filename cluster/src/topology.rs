@@ -109,6 +109,12 @@ impl Topology {
         ShardId(u16::try_from(shard).expect("slot < SLOTS, so shard < shards ≤ 256"))
     }
 
+    /// The lowest slot that [`Self::shard_of`] gives to a shard.
+    pub(crate) fn first_slot(&self, shard: ShardId) -> Slot {
+        let slot = (usize::from(shard.0) * usize::from(SLOTS)).div_ceil(self.shards.len());
+        Slot(u16::try_from(slot).expect("shard < shards, so slot < SLOTS"))
+    }
+
     /// The replicas of `shard`; `None` for an unknown shard.
     pub fn placement(&self, shard: ShardId) -> Option<&Placement> {
         self.shards.get(usize::from(shard.0))

@@ -207,8 +207,8 @@ impl Service {
             RelayRequest::DropKeys { mailbox, key_id } => {
                 Ok(self.tell_sink(&mailbox, News::Revoked(key_id)))
             }
-            RelayRequest::ReadEntity { entity, want, turn } => {
-                Box::pin(self.read_entity(&entity, &want, turn, deadline)).await
+            RelayRequest::ReadEntity { entity, wants, turn } => {
+                Box::pin(self.read_entity(&entity, &wants, turn, deadline)).await
             }
             RelayRequest::Entities { shard, command } => {
                 Box::pin(self.change_entities(shard, command, deadline)).await

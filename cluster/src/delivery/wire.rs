@@ -122,7 +122,7 @@ pub(crate) enum RelayRequest {
         /// The entity.
         entity: EntityPlace,
         /// Which rows.
-        want: Want,
+        wants: Vec<Want>,
         /// Whose turn to change the entity is to be waited for, if any.
         turn: Option<Cause>,
     },

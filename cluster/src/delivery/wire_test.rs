@@ -2,7 +2,7 @@
 
 use heliograph_contracts::{
     Accepts, ContactState,
-    entities::{EntityId, EntityKind, Once, Sum, Timer, Verdict},
+    entities::{EntityId, EntityKind, Once, Sum, Timer, Verdict, index},
 };
 
 use super::*;
@@ -96,6 +96,7 @@ pub(crate) fn entity() -> EntityPlace {
 /// A change with one of everything.
 pub(crate) fn entity_command() -> EntityCommand {
     let (to, from, body) = (entity(), entity().id, Bytes::from_static(b"body"));
+    let indexing = index::Indexing { keys: vec![("key".into(), true)], news: Some("news".into()) };
     EntityCommand::Change(EntityChange {
         entity: entity(),
         cause: Cause::Message(3),
@@ -109,6 +110,7 @@ pub(crate) fn entity_command() -> EntityCommand {
             (None, machine::Parcel::Mailbox(enqueue())),
         ],
         blobs: Vec::new(),
+        index: Some(Box::new((entity(), indexing))),
     })
 }
 
@@ -149,7 +151,7 @@ pub(crate) fn requests() -> Vec<RelayRequest> {
         RelayRequest::DropKeys { mailbox: mailbox(), key_id: None },
         RelayRequest::ReadEntity {
             entity: entity(),
-            want: Want { from: "a".into(), to: "b".into() },
+            wants: vec![Want::range("a", "b", 3)],
             turn: Some(Cause::Once(Once([1; 16]))),
         },
         RelayRequest::Entities { shard: ShardId(1), command: Box::new(entity_command()) },
@@ -267,7 +269,7 @@ pub(crate) fn answers() -> Vec<RelayAnswer> {
         RelayAnswer::View(View {
             version: 1,
             now_ms: 2,
-            told: Want { from: "a".into(), to: "b".into() },
+            told: vec![Want::range("a", "b", 3)],
             rows: vec![("a".into(), "value".into())],
         }),
         RelayAnswer::Done(Outcome::Entities(EntityOutcome::Change(Verdict::Known(None)))),

@@ -527,6 +527,9 @@ impl ShardMachine {
             && applied.is_changed
         {
             target.tell(|| Effect::EntityChanged { entity: change.entity.clone() });
+            if let Some((index, _)) = change.index.as_deref() {
+                target.tell(|| Effect::EntityChanged { entity: index.clone() });
+            }
         }
         Ok(Outcome::Entities(applied.outcome))
     }

@@ -380,6 +380,7 @@ fn sim_shards_that_lost_each_other_begin_a_new_epoch() {
             timers: Vec::new(),
             parcels: vec![(Some(shard(&to)), lost)],
             blobs: Vec::new(),
+            index: None,
         });
         // In one entry: it is forgotten before anybody can send it.
         let forget = EntityCommand::Sent { to: shard(&to), last: u64::MAX - 1 };

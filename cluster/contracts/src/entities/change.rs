@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::EntityId;
+use super::{EntityId, index::Indexing};
 use crate::model::{DeviceId, MessageId, Priority, Uploaded};
 
 /// The longest key of a row within its entity, and of a timer, in bytes.
@@ -35,6 +35,8 @@ pub struct Change {
     pub timers: Vec<Timer>,
     /// Messages, in order.
     pub posts: Vec<Post>,
+    /// By what the entity is found.
+    pub index: Indexing,
 }
 
 /// Adds to the number in a row, which is 0 where there is none, within bounds.
@@ -92,7 +94,9 @@ impl Change {
     }
 
     fn parts(&self) -> usize {
-        self.rows.len() + self.blobs.len() + self.sums.len() + self.timers.len() + self.posts.len()
+        let Self { rows, blobs, sums, timers, posts, index, read: _ } = self;
+        let indexed = index.keys.len() + usize::from(index.news.is_some());
+        rows.len() + blobs.len() + sums.len() + timers.len() + posts.len() + indexed
     }
 
     /// Whether it keeps the bounds of this module.
@@ -107,8 +111,11 @@ impl Change {
             Post::Entity(_, message) => (0, Some(message)),
             Post::Mailbox(notice) => (0, Some(&notice.content)),
         });
+        let indexed = self.index.keys.iter().map(|(key, _)| key).chain(&self.index.news);
+        // Behind a letter of the index.
+        let indexed = indexed.map(|key| (1 + key.len(), None));
         let mut bytes = 0;
-        let fit = rows.chain(sums).chain(timers).chain(posts).all(|(key, value)| {
+        let fit = rows.chain(sums).chain(timers).chain(posts).chain(indexed).all(|(key, value)| {
             let value = value.map_or(0, Bytes::len);
             bytes += key + value;
             key <= ROW_KEY_BYTES_MAX && value <= ROW_BYTES_MAX

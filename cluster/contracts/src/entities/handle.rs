@@ -10,8 +10,8 @@ use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::Instant;
 
 use super::{
-    ANSWER_BYTES_MAX, Cause, Domain, EntityError, EntityId, EntityPort, Failure, Hostile, Message,
-    Once, Panicked, Proposal, Row, Rows, Stop, Verdict, Want, Watch,
+    ANSWER_BYTES_MAX, Cause, Domain, EntityError, EntityId, EntityKind, EntityPort, Failure,
+    Hostile, Message, Once, Panicked, Proposal, Row, Rows, Stop, Verdict, Want, Watch, index,
     known::Known,
     rows::{Ran, run},
 };
@@ -120,6 +120,37 @@ impl Entities {
         }
     }
 
+    /// [`Entities::change`] for code that sees by the rows whether its work is done, such as keeping something under
+    /// its hash. Nothing has to be remembered of it, and where it wants nothing it costs no more than
+    /// [`Entities::read`]. After a lost answer it runs over what it did itself, and what it says then is answered.
+    ///
+    /// Not for entities that may lose their last row: they look as they did before their first.
+    ///
+    /// # Errors
+    /// See [`Entities::change`].
+    ///
+    /// # Panics
+    /// Where the code wants something without reading a row and writing one: that could be done twice.
+    pub async fn ensure<T: Serialize, E>(
+        &self,
+        entity: &EntityId,
+        deadline: Instant,
+        code: impl FnMut(&mut Rows<'_>) -> Result<T, E>,
+    ) -> Result<T, ChangeError<E>> {
+        match self.change_for(entity, Cause::Ensured(self.once()), deadline, code).await? {
+            Outcome::Done(value) => Ok(value),
+            Outcome::Known(_) => Err(EntityError::Unavailable.into()),
+        }
+    }
+
+    /// The [indexes](index) of a kind, one a shard.
+    ///
+    /// # Errors
+    /// [`EntityError::Unavailable`] while there is no cluster yet.
+    pub fn indexes(&self, kind: EntityKind) -> Result<Vec<EntityId>, EntityError> {
+        Ok((0..self.port.shards()?).map(|shard| index::of(kind, shard)).collect())
+    }
+
     /// Runs `code` over the entity's rows and answers what it does. Nothing is changed. What it reads is as
     /// fresh as what a mailbox's readers see: from a leader whom a quorum has answered within a second.
     ///
@@ -135,7 +166,7 @@ impl Entities {
         let mut known = Known::of_reader(self.are_large);
         loop {
             match run(entity, cause, &known, self.port.features(), &mut code) {
-                Ran::Wants(want) => self.fetch(entity, want, None, deadline, &mut known).await?,
+                Ran::Wants(wants) => self.fetch(entity, wants, None, deadline, &mut known).await?,
                 Ran::Stopped(stop) => return Err(stop.into()),
                 Ran::Done(value, _) => return Ok(value),
                 Ran::Refused(refusal, _) => return Err(ChangeError::Refused(refusal)),
@@ -212,11 +243,15 @@ impl Entities {
         mut code: impl FnMut(&mut Rows<'_>) -> Result<T, E>,
     ) -> Result<Outcome<T>, ChangeError<E>> {
         let mut known = Known::new(self.are_large);
+        let (is_ensured, mut fetches) = (matches!(cause, Cause::Ensured(_)), 0_u32);
         loop {
             let (result, proposal) =
                 match run(entity, cause, &known, self.port.features(), &mut code) {
-                    Ran::Wants(want) => {
-                        self.fetch(entity, want, Some(cause), deadline, &mut known).await?;
+                    Ran::Wants(wants) => {
+                        // Who may find nothing to do holds nobody up by a first look.
+                        let turn = (!is_ensured || fetches > 0).then_some(cause);
+                        self.fetch(entity, wants, turn, deadline, &mut known).await?;
+                        fetches += 1;
                         continue;
                     }
                     Ran::Stopped(stop) => return Err(stop.into()),
@@ -226,7 +261,16 @@ impl Entities {
                         let change = super::Change { read, ..Default::default() };
                         (Err(refusal), Proposal { cause, change, answer: None })
                     }
+                    Ran::Done(value, change) if is_ensured && change.is_empty() => {
+                        if fetches <= 1 {
+                            return Ok(Outcome::Done(value));
+                        }
+                        // That ends its turn.
+                        (Ok(value), Proposal { cause, change, answer: None })
+                    }
                     Ran::Done(value, change) => {
+                        let is_versioned = change.read.is_some() && !change.rows.is_empty();
+                        assert!(is_versioned || !is_ensured, "it could be done twice");
                         let answer = Some(encode(&value)?);
                         (Ok(value), Proposal { cause, change, answer })
                     }
@@ -249,12 +293,12 @@ impl Entities {
     async fn fetch(
         &self,
         entity: &EntityId,
-        want: Want,
+        wants: Vec<Want>,
         turn: Option<Cause>,
         deadline: Instant,
         known: &mut Known,
     ) -> Result<(), EntityError> {
-        known.learn(self.port.read(entity, want, turn, deadline).await?);
+        known.learn(self.port.read(entity, wants, turn, deadline).await?);
         if known.bytes() > READ_BYTES_MAX {
             return Err(EntityError::TooLarge);
         }

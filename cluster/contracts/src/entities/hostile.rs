@@ -27,11 +27,11 @@ impl EntityPort for Hostile {
     fn read<'a>(
         &'a self,
         entity: &'a EntityId,
-        want: Want,
+        wants: Vec<Want>,
         turn: Option<Cause>,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<View, EntityError>> {
-        self.port.read(entity, want, turn, deadline)
+        self.port.read(entity, wants, turn, deadline)
     }
 
     fn propose<'a>(
@@ -53,6 +53,10 @@ impl EntityPort for Hostile {
 
     fn watch(&self, entity: &EntityId) -> Result<Watch, EntityError> {
         self.port.watch(entity)
+    }
+
+    fn shards(&self) -> Result<u16, EntityError> {
+        self.port.shards()
     }
 
     fn features(&self) -> u64 {

@@ -69,6 +69,9 @@ pub enum Cause {
     Once(Once),
     /// The entity's message of this number, which the change takes out of its inbox.
     Message(u64),
+    /// Somebody wants rows to be a certain way ([`super::Entities::ensure`]). It is not remembered: the version that
+    /// was read keeps a copy from being done again.
+    Ensured(Once),
 }
 
 impl Cause {
@@ -76,7 +79,7 @@ impl Cause {
     pub(super) fn fresh_id(self, entity: &EntityId, number: u32) -> [u8; 16] {
         let mut hasher = blake3::Hasher::new();
         match self {
-            Self::Once(once) => hasher.update(&once.0),
+            Self::Once(once) | Self::Ensured(once) => hasher.update(&once.0),
             // Numbers count for each shard alone.
             Self::Message(number) => {
                 hasher.update(&number.to_le_bytes()).update(entity.key.as_str().as_bytes())

@@ -15,16 +15,45 @@ pub struct Want {
     pub from: Bytes,
     /// The first key that is not wanted.
     pub to: Bytes,
+    /// The first so many of them will do.
+    pub most: u16,
 }
 
 impl Want {
     /// All of an entity's rows.
     pub fn all() -> Self {
-        Self { from: Bytes::new(), to: END }
+        Self { from: Bytes::new(), to: END, most: u16::MAX }
     }
 
-    pub(super) fn one(key: &[u8]) -> Self {
-        Self { from: Bytes::copy_from_slice(key), to: [key, &[0]].concat().into() }
+    /// The row at `key`.
+    pub fn one(key: impl AsRef<[u8]>) -> Self {
+        let to = Bytes::from([key.as_ref(), &[0]].concat());
+        Self { from: to.slice(..to.len() - 1), to, most: 1 }
+    }
+
+    /// At most so many rows with `from <= key < to`, and no more than 65,535.
+    pub fn range(from: impl Into<Bytes>, to: impl Into<Bytes>, most: usize) -> Self {
+        Self { from: from.into(), to: to.into(), most: u16::try_from(most).unwrap_or(u16::MAX) }
+    }
+
+    /// At most so many rows whose keys begin so.
+    pub fn prefixed(prefix: &[u8], most: usize) -> Self {
+        let to = match prefix.iter().rposition(|byte| *byte < 0xff) {
+            Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat().into(),
+            None => END,
+        };
+        Self::range(prefix.to_vec(), to, most)
+    }
+
+    /// Whether there is room for no other key than the first.
+    pub fn is_one(&self) -> bool {
+        self.to.split_last() == Some((&0, &self.from))
+    }
+
+    /// The same up to this key, with it.
+    #[must_use]
+    pub fn until(&self, last: &[u8]) -> Self {
+        Self { to: [last, &[0]].concat().into(), ..self.clone() }
     }
 }
 
@@ -35,9 +64,9 @@ pub struct View {
     pub version: u64,
     /// Shard time, milliseconds since the Unix epoch.
     pub now_ms: u64,
-    /// The range that is told: there are no other rows in it.
-    pub told: Want,
-    /// Its rows, ascending.
+    /// The ranges that are told, at least the beginning of the first that was wanted: there are no other rows in them.
+    pub told: Vec<Want>,
+    /// Their rows.
     pub rows: Vec<(Bytes, Bytes)>,
 }
 
@@ -78,7 +107,7 @@ impl Known {
         self.version = view.version;
         self.now_ms = Some(view.now_ms);
         self.rows.extend(view.rows);
-        self.ranges.push(view.told);
+        self.ranges.extend(view.told);
         self.ranges.sort_by(|one, other| one.from.cmp(&other.from));
         self.ranges.dedup_by(|next, before| {
             let touches = next.from <= before.to;
@@ -100,6 +129,17 @@ impl Known {
         range.map(|range| &range.to)
     }
 
+    /// What is not known yet of these rows.
+    pub(super) fn lacks(&self, want: Want) -> Option<Want> {
+        let from = self.known_to(&want.from).unwrap_or(&want.from);
+        if *from >= want.to {
+            return None;
+        }
+        let most = usize::from(want.most);
+        let left = most - self.range(&want.from, from).take(most).count();
+        (left > 0).then(|| Want::range(from.clone(), want.to.clone(), left))
+    }
+
     /// A row that is known.
     pub(super) fn get(&self, key: &[u8]) -> Option<&Bytes> {
         self.rows.get(key)
@@ -119,7 +159,7 @@ mod tests {
     use super::*;
 
     fn view(version: u64, from: &'static str, to: &'static str, keys: &[&'static str]) -> View {
-        let told = Want { from: Bytes::from_static(from.as_bytes()), to: to.into() };
+        let told = vec![Want::range(from, to, usize::MAX)];
         let rows = keys.iter().map(|key| (Bytes::from_static(key.as_bytes()), "x".into()));
         View { version, now_ms: 5, told, rows: rows.collect() }
     }

@@ -12,6 +12,7 @@ mod domain;
 mod handle;
 mod hostile;
 mod id;
+pub mod index;
 mod known;
 mod on_map;
 mod port;

@@ -46,12 +46,8 @@ impl OnMap {
         let mut known = Known::default();
         loop {
             match run(&self.entity, cause, &known, self.features, &mut code) {
-                Ran::Wants(mut want) => {
-                    if known.now_ms.is_none() {
-                        want.to = want.from.clone();
-                    }
-                    known.learn(self.view(want));
-                }
+                Ran::Wants(_) if known.now_ms.is_none() => known.learn(self.view(&[])),
+                Ran::Wants(wants) => known.learn(self.view(&wants[..1])),
                 Ran::Stopped(stop) => panic!("{stop}"),
                 Ran::Refused(refusal, _) => return Err(refusal),
                 Ran::Done(value, change) => {
@@ -82,10 +78,16 @@ impl OnMap {
     }
 
     /// What its leader would tell of these rows.
-    pub(crate) fn view(&self, want: Want) -> View {
-        let rows = self.rows.range(want.from.clone()..want.to.clone());
-        let rows = rows.map(|(key, value)| (key.clone(), value.clone())).collect();
-        View { version: self.changes, now_ms: self.now_ms, told: want, rows }
+    pub(crate) fn view(&self, wants: &[Want]) -> View {
+        let (mut told, mut rows) = (Vec::new(), Vec::new());
+        for want in wants {
+            let mut found = self.rows.range(want.from.clone()..want.to.clone());
+            let some = found.by_ref().take(want.most.into());
+            rows.extend(some.map(|(key, value)| (key.clone(), value.clone())));
+            let last = found.next().and(rows.last());
+            told.push(last.map_or_else(|| want.clone(), |(last, _)| want.until(last)));
+        }
+        View { version: self.changes, now_ms: self.now_ms, told, rows }
     }
 
     /// Does what a change wants, as the cluster does: rows first, then sums. Nothing, and answers that, where a

@@ -77,7 +77,7 @@ pub trait EntityPort: Send + Sync + 'static {
     fn read<'a>(
         &'a self,
         entity: &'a EntityId,
-        want: Want,
+        wants: Vec<Want>,
         turn: Option<Cause>,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<View, EntityError>>;
@@ -95,6 +95,12 @@ pub trait EntityPort: Send + Sync + 'static {
     /// # Errors
     /// When this node watches too much, or knows no cluster yet.
     fn watch(&self, entity: &EntityId) -> Result<Watch, EntityError>;
+
+    /// How many shards there are.
+    ///
+    /// # Errors
+    /// [`EntityError::Unavailable`] while there is no cluster yet.
+    fn shards(&self) -> Result<u16, EntityError>;
 
     /// The [`crate::Feature`]s that are on: what all nodes of the cluster know.
     fn features(&self) -> u64;

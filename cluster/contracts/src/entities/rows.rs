@@ -14,6 +14,7 @@ use bytes::Bytes;
 
 use super::{
     Cause, Change, EntityId, Notice, Post, Row, Sum, Timer,
+    index::Indexing,
     known::{Known, Want},
     row,
 };
@@ -50,9 +51,10 @@ pub struct Rows<'a> {
     sums: Vec<Sum>,
     timers: BTreeMap<Bytes, Option<(u64, Bytes)>>,
     posts: Vec<Post>,
+    index: Indexing,
     ids: u32,
     stopped: Option<Stop>,
-    want: Option<Want>,
+    wants: Vec<Want>,
 }
 
 impl Rows<'_> {
@@ -84,6 +86,45 @@ impl Rows<'_> {
         let rows = self.values(from.as_ref(), to.as_ref(), limit)?;
         let read = rows.into_iter().map(|(key, value)| Ok((key, row::decode(&value)?)));
         read.collect::<Result<_, _>>().map_err(|stop| self.stop(stop))
+    }
+
+    /// The rows of several ranges, one range after the other: fetched together.
+    ///
+    /// # Errors
+    /// See [`Stop`].
+    pub fn scan_each<T: Row>(&mut self, ranges: &[Want]) -> Result<Vec<(Bytes, T)>, Stop> {
+        self.prefetch(ranges.iter().cloned())?;
+        let mut rows = Vec::new();
+        for Want { from, to, most } in ranges {
+            rows.extend(self.scan(from, to, usize::from(*most))?);
+        }
+        Ok(rows)
+    }
+
+    /// Says what is about to be read, so that the leader is asked once for all of it. Of use with
+    /// [large](super::Entities::large) entities.
+    ///
+    /// # Errors
+    /// See [`Stop`].
+    pub fn prefetch(&mut self, wants: impl IntoIterator<Item = Want>) -> Result<(), Stop> {
+        let lacking: Vec<_> = wants.into_iter().filter_map(|want| self.known.lacks(want)).collect();
+        if lacking.is_empty() { Ok(()) } else { Err(self.miss(lacking)) }
+    }
+
+    /// Has the entity be found under `key` (254 bytes at most) in the [index](super::index) of its kind. No other
+    /// entity may use the same key.
+    pub fn index(&mut self, key: impl Into<Bytes>) {
+        self.index.keys.push((key.into(), true));
+    }
+
+    /// Has it be found there no more.
+    pub fn unindex(&mut self, key: impl Into<Bytes>) {
+        self.index.keys.push((key.into(), false));
+    }
+
+    /// Tells those who follow the index: one thing a change, of 254 bytes at most.
+    pub fn announce(&mut self, news: impl Into<Bytes>) {
+        self.index.news = Some(news.into());
     }
 
     /// Sets the row at `key`.
@@ -122,7 +163,7 @@ impl Rows<'_> {
     /// # Errors
     /// See [`Stop`].
     pub fn now(&mut self) -> Result<u64, Stop> {
-        self.known.now_ms.ok_or_else(|| self.miss(Want::one(&[])))
+        self.known.now_ms.ok_or_else(|| self.miss(vec![Want::one([])]))
     }
 
     /// An id that nothing else has, the same in every run of this change. Not a secret.
@@ -176,7 +217,7 @@ impl Rows<'_> {
                 self.has_read = true;
                 self.known.get(key).cloned()
             }
-            None => return Err(self.miss(Want::one(key))),
+            None => return Err(self.miss(vec![Want::one(key)])),
         };
         self.summed(key, value)
     }
@@ -210,8 +251,9 @@ impl Rows<'_> {
         }
         self.has_read = true;
         if rows.len() < limit && known_to < to {
-            let rest = (Bytes::copy_from_slice(known_to), Bytes::copy_from_slice(to));
-            return Err(self.miss(Want { from: rest.0, to: rest.1 }));
+            // Of a small entity what lies behind is mostly read next.
+            let most = if self.known.is_large { limit - rows.len() } else { usize::MAX };
+            return Err(self.miss(vec![Want::range(known_to.to_vec(), to.to_vec(), most)]));
         }
         Ok(rows)
     }
@@ -227,12 +269,11 @@ impl Rows<'_> {
         Ok(Some(row::encode(&sum)))
     }
 
-    fn miss(&mut self, want: Want) -> Stop {
+    fn miss(&mut self, wants: Vec<Want>) -> Stop {
         // Whoever knows nothing asks for all: most entities are small.
         let asks_for_all = self.known.now_ms.is_none() && !self.known.is_large;
-        let want = if asks_for_all { Want::all() } else { want };
         if self.stopped.is_none() {
-            self.want = Some(want);
+            self.wants = if asks_for_all { vec![Want::all()] } else { wants };
         }
         self.stop(Stop::Unknown)
     }
@@ -250,6 +291,7 @@ impl Rows<'_> {
             sums: self.sums,
             timers: self.timers.into_iter().map(|(name, set)| Timer { name, set }).collect(),
             posts: self.posts,
+            index: self.index,
         }
     }
 }
@@ -257,7 +299,7 @@ impl Rows<'_> {
 /// What a run of code came to.
 pub(super) enum Ran<T, E> {
     /// It needs these rows.
-    Wants(Want),
+    Wants(Vec<Want>),
     /// It cannot be run here.
     Stopped(Stop),
     /// It wants this done.
@@ -287,21 +329,22 @@ pub(super) fn run<T, E>(
             sums: Vec::new(),
             timers: BTreeMap::new(),
             posts: Vec::new(),
+            index: Indexing::default(),
             ids: 0,
             stopped: None,
-            want: None,
+            wants: Vec::new(),
         };
         let result = code(&mut rows);
-        (result, rows.stopped, rows.want.take(), rows.into_change())
+        (result, rows.stopped, std::mem::take(&mut rows.wants), rows.into_change())
     };
-    let (result, stopped, want, change) = once();
+    let (result, stopped, wants, change) = once();
     if cfg!(debug_assertions) {
         assert_eq!(once().3, change, "code over rows must do the same in every run");
     }
-    match (stopped, want, result) {
-        (_, Some(want), _) => Ran::Wants(want),
-        (Some(stop), None, _) => Ran::Stopped(stop),
-        (None, None, Ok(value)) => Ran::Done(value, change),
-        (None, None, Err(refusal)) => Ran::Refused(refusal, change.read),
+    match (stopped, result) {
+        _ if !wants.is_empty() => Ran::Wants(wants),
+        (Some(stop), _) => Ran::Stopped(stop),
+        (None, Ok(value)) => Ran::Done(value, change),
+        (None, Err(refusal)) => Ran::Refused(refusal, change.read),
     }
 }

@@ -10,10 +10,14 @@ use tokio::{sync::watch, time::Instant};
 use crate::{
     BoxFuture, Surroundings,
     entities::{
-        Cause, Domains, EntityError, EntityId, EntityPort, Message, OnMap, Once, Post, Proposal,
-        Verdict, View, Want, Watch,
+        Cause, Change, Domains, EntityError, EntityId, EntityPort, Message, OnMap, Once, Post,
+        Proposal, Verdict, View, Want, Watch,
+        index::{self, Indexing},
     },
 };
+
+/// More than one, so that whoever reads indexes has to merge them.
+const SHARDS: u16 = 3;
 
 /// Entities whose rows are in memory. What they tell each other is received at once, what they send into mailboxes
 /// never, and timers do not ring.
@@ -36,6 +40,7 @@ impl InMemory {
             let message = Message::new(from.clone(), body);
             let received = state.entity(&to).change(|rows| domain.receive(rows, &message));
             let ((), change) = received.expect("in memory nothing is set aside");
+            state.index(&to, &change.index);
             self.deliver(state, &to, change.posts);
         }
     }
@@ -58,6 +63,16 @@ impl State {
         rows
     }
 
+    fn index(&mut self, entity: &EntityId, indexing: &Indexing) {
+        if indexing.is_empty() {
+            return;
+        }
+        let shard = entity.key.as_str().bytes().map(u16::from).sum::<u16>() % SHARDS;
+        let index = self.entity(&index::of(entity.kind, shard));
+        let (next, _) = index.change(index::next).expect("it is a number");
+        index.apply(&Change { rows: indexing.rows(&entity.key, next), ..Change::default() });
+    }
+
     fn propose(&mut self, entity: &EntityId, proposal: &Proposal) -> Verdict {
         let Proposal { cause, change, answer } = proposal;
         let id = (entity.clone(), *cause);
@@ -75,8 +90,11 @@ impl State {
             self.done.insert(id, None);
             return Verdict::OutOfBounds;
         }
+        self.index(entity, &change.index);
         self.changes.send_replace(());
-        self.done.insert(id, answer.clone());
+        if !matches!(cause, Cause::Ensured(_)) {
+            self.done.insert(id, answer.clone());
+        }
         Verdict::Done
     }
 }
@@ -85,11 +103,11 @@ impl EntityPort for InMemory {
     fn read<'a>(
         &'a self,
         entity: &'a EntityId,
-        want: Want,
+        wants: Vec<Want>,
         _: Option<Cause>,
         _: Instant,
     ) -> BoxFuture<'a, Result<View, EntityError>> {
-        Box::pin(ready(Ok(self.state.lock().entity(entity).view(want))))
+        Box::pin(ready(Ok(self.state.lock().entity(entity).view(&wants))))
     }
 
     fn propose<'a>(
@@ -114,6 +132,10 @@ impl EntityPort for InMemory {
             Some(((), changes))
         });
         Ok(Watch::new(told.boxed()))
+    }
+
+    fn shards(&self) -> Result<u16, EntityError> {
+        Ok(SHARDS)
     }
 
     fn features(&self) -> u64 {

@@ -2,7 +2,7 @@
 
 use heliograph_contracts::{
     Outgoing,
-    entities::{Change, EntityError, EntityId, Notice, Post, Proposal},
+    entities::{Change, EntityError, EntityId, Notice, Post, Proposal, index},
 };
 
 use crate::{
@@ -14,7 +14,11 @@ use crate::{
 
 /// Where an entity lives.
 pub(super) fn place(entity: &EntityId, topology: &Topology) -> EntityPlace {
-    EntityPlace { slot: topology.key_hasher().slot(&entity.key), id: entity.clone() }
+    let slot = match index::shard(entity) {
+        Some(shard) => topology.first_slot(ShardId(shard)),
+        None => topology.key_hasher().slot(&entity.key),
+    };
+    EntityPlace { slot, id: entity.clone() }
 }
 
 /// The command for a proposal, and the shard that it is for.
@@ -26,14 +30,19 @@ pub(super) fn address(
     let entity = place(entity, topology);
     let here = topology.shard_of(entity.slot);
     let Proposal { cause, change, answer } = proposal;
-    let Change { read, rows, blobs, sums, timers, posts } = change;
+    let Change { read, rows, blobs, sums, timers, posts, index } = change;
+    let index = (!index.is_empty())
+        .then(|| Box::new((place(&index::of(entity.id.kind, here.0), topology), index)));
     let parcels = posts.into_iter().map(|post| {
         let (slot, parcel) = parcel(&entity.id, post, topology)?;
         let shard = topology.shard_of(slot);
         Ok(((shard != here).then_some(shard), parcel))
     });
     let parcels = parcels.collect::<Result<_, EntityError>>()?;
-    Ok((here, EntityChange { cause, answer, read, rows, sums, timers, parcels, blobs, entity }))
+    Ok((
+        here,
+        EntityChange { cause, answer, read, rows, sums, timers, parcels, blobs, index, entity },
+    ))
 }
 
 fn parcel(from: &EntityId, post: Post, topology: &Topology) -> Result<(Slot, Parcel), EntityError> {

@@ -72,7 +72,7 @@ impl EntityPort for ClusterPort {
     fn read<'a>(
         &'a self,
         entity: &'a EntityId,
-        want: Want,
+        wants: Vec<Want>,
         turn: Option<Cause>,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<View, EntityError>> {
@@ -80,7 +80,7 @@ impl EntityPort for ClusterPort {
             let topology = self.formed(deadline).await?;
             let entity = place(entity, &topology);
             let shard = topology.shard_of(entity.slot);
-            let request = RelayRequest::ReadEntity { entity, want, turn };
+            let request = RelayRequest::ReadEntity { entity, wants, turn };
             match self.ask(shard, request, deadline).await? {
                 RelayAnswer::View(view) => Ok(view),
                 _ => Err(EntityError::Unavailable),
@@ -116,6 +116,10 @@ impl EntityPort for ClusterPort {
         let topology = self.topology()?;
         let entity = place(entity, &topology);
         self.watches.watch(topology.shard_of(entity.slot), entity)
+    }
+
+    fn shards(&self) -> Result<u16, EntityError> {
+        Ok(u16::try_from(self.topology()?.shards.len()).expect("there are 256 at most"))
     }
 
     fn features(&self) -> u64 {

@@ -41,7 +41,7 @@ impl Service {
     pub(in crate::delivery) async fn read_entity(
         &self,
         entity: &EntityPlace,
-        want: &Want,
+        wants: &[Want],
         turn: Option<Cause>,
         deadline: Instant,
     ) -> Result<RelayAnswer, Failure> {
@@ -58,7 +58,7 @@ impl Service {
         // It may have waited for long.
         let (shard, _) = self.acting_for(entity.slot)?;
         let now_ms = shard.now_ms();
-        let view = shard.read(|rows| queries::view(rows, entity, want, now_ms));
+        let view = shard.read(|rows| queries::view(rows, entity, wants, now_ms));
         view.map(RelayAnswer::View).map_err(unreadable)
     }
 
@@ -137,16 +137,24 @@ fn has_room(
 ) -> Result<bool, storage::Error> {
     match command {
         EntityCommand::Change(change) => {
-            let Cause::Once(once) = change.cause else { return Ok(true) };
+            let once = match change.cause {
+                Cause::Once(once) => Some(once),
+                Cause::Ensured(_) => None,
+                Cause::Message(_) => return Ok(true),
+            };
             let counts = queries::counts(rows)?;
-            let mut has_room = change.answer.is_none() || counts.remembered < room.remembered;
+            let is_remembered = once.is_some() && change.answer.is_some();
+            let mut has_room = !is_remembered || counts.remembered < room.remembered;
             if !change.parcels.is_empty() {
                 has_room &= counts.waiting < room.unsent;
             }
             for to in change.parcels.iter().filter_map(|(to, _)| *to) {
                 has_room = has_room && queries::unsent(rows, to)? < room.unsent;
             }
-            Ok(has_room || queries::is_known(rows, &change.entity, once)?)
+            match once {
+                Some(once) if !has_room => queries::is_known(rows, &change.entity, once),
+                _ => Ok(has_room),
+            }
         }
         EntityCommand::Arrive { .. } => Ok(queries::counts(rows)?.waiting < room.waiting),
         _ => Ok(true),
@@ -177,6 +185,7 @@ mod tests {
             timers: Vec::new(),
             parcels: Vec::new(),
             blobs: Vec::new(),
+            index: None,
         };
         let mut bench = Bench::new(Limits::default());
         bench.one(Command::Entities(Box::new(EntityCommand::Change(change(1)))));

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use heliograph_contracts::entities::{
-    Cause, ROW_BYTES_MAX, ROW_KEY_BYTES_MAX, Sum, Timer, Verdict, Want,
+    Cause, ROW_BYTES_MAX, ROW_KEY_BYTES_MAX, Sum, Timer, Verdict, Want, decode, index,
 };
 use heliograph_storage::{self as storage, BlobId, RowsWrite};
 
@@ -33,7 +33,7 @@ pub(in crate::machine) struct Applied {
     pub(in crate::machine) copies: Vec<Copied>,
     /// Whether messages came that somebody has to see to.
     pub(in crate::machine) is_posted: bool,
-    /// Whether an entity has other rows than before.
+    /// Whether an entity, or its index, has other rows than before.
     pub(in crate::machine) is_changed: bool,
 }
 
@@ -72,7 +72,8 @@ pub(in crate::machine) fn apply(
     let Letters { mail, copies, is_posted, .. } = letters;
     let is_changed = match command {
         EntityCommand::Change(change) => {
-            let writes = !change.rows.is_empty() || !change.sums.is_empty();
+            let writes =
+                !change.rows.is_empty() || !change.sums.is_empty() || change.index.is_some();
             writes && outcome == EntityOutcome::Change(Verdict::Done)
         }
         _ => false,
@@ -93,6 +94,7 @@ fn change(
                 return Ok(Verdict::Known(known.answer));
             }
         }
+        Cause::Ensured(_) => {}
         Cause::Message(number) => {
             if target.get(&layout::inbox(entity, number))?.is_none() {
                 return Ok(Verdict::Known(None));
@@ -130,6 +132,7 @@ fn change(
     }
     let held = hold(target, blobs, time_ms, change, head.map_or(0, |head| head.blobs))?;
     write_rows(target, &mut letters.counts, change, sums, held)?;
+    write_index(target, &mut letters.counts, change)?;
     for timer in &change.timers {
         set(target, time_ms, entity, timer)?;
     }
@@ -144,6 +147,7 @@ fn is_storable(change: &EntityChange) -> bool {
         key.len() <= ROW_KEY_BYTES_MAX && value.is_none_or(|value| value.len() <= ROW_BYTES_MAX)
     };
     change.rows.iter().all(|(key, value)| fits(key, value.as_ref()))
+        && change.indexed().all(|key| key.len() < ROW_KEY_BYTES_MAX)
         && change.sums.iter().all(|sum| fits(&sum.key, None))
         && change
             .timers
@@ -168,9 +172,7 @@ fn sums(
                     Some((_, value)) => value.clone(),
                     None => target.get(&layout::row(&change.entity, key))?,
                 };
-                let Ok(before) =
-                    value.map_or(Ok(0), |value| heliograph_contracts::entities::decode(&value))
-                else {
+                let Ok(before) = value.map_or(Ok(0), |value| decode(&value)) else {
                     return Ok(None);
                 };
                 sums.push((key.clone(), before));
@@ -230,12 +232,7 @@ fn write_rows(
     if change.rows.is_empty() && sums.is_empty() {
         return Ok(());
     }
-    for (key, value) in &change.rows {
-        match value {
-            Some(value) => target.put(&layout::row(entity, key), value.clone()),
-            None => target.delete(&layout::row(entity, key)),
-        }
-    }
+    put_all(target, entity, &change.rows);
     for (key, sum) in sums {
         target.put(&layout::row(entity, &key), heliograph_contracts::entities::encode(&sum));
     }
@@ -248,6 +245,34 @@ fn write_rows(
     counts.changes += 1;
     rows::write(target, &layout::head(entity), &HeadRow { version: counts.changes, blobs });
     Ok(())
+}
+
+fn write_index(
+    target: &mut (impl RowsWrite + ?Sized),
+    counts: &mut CountsRow,
+    change: &EntityChange,
+) -> Result<(), storage::Error> {
+    let Some((place, indexing)) = change.index.as_deref() else { return Ok(()) };
+    let next = target.get(&layout::row(place, index::NEXT))?;
+    let next = next.map_or(Ok(0), |next| decode::<i64>(&next));
+    let next = next.map_err(|_| shard_rows::damage("number of an index"))?;
+    put_all(target, place, &indexing.rows(&change.entity.id.key, next.cast_unsigned()));
+    counts.changes += 1;
+    rows::write(target, &layout::head(place), &HeadRow { version: counts.changes, blobs: 0 });
+    Ok(())
+}
+
+fn put_all(
+    target: &mut (impl RowsWrite + ?Sized),
+    entity: &EntityPlace,
+    rows: &[(Bytes, Option<Bytes>)],
+) {
+    for (key, value) in rows {
+        match value {
+            Some(value) => target.put(&layout::row(entity, key), value.clone()),
+            None => target.delete(&layout::row(entity, key)),
+        }
+    }
 }
 
 /// Keeps the answer to what was done once.

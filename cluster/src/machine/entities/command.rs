@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use heliograph_contracts::{
     admin::{Resolution, StuckReason},
-    entities::{Cause, EntityId, Sum, Timer, Verdict},
+    entities::{Cause, EntityId, Sum, Timer, Verdict, index::Indexing},
 };
 use serde::{Deserialize, Serialize};
 
@@ -99,8 +99,9 @@ pub struct EntityChange {
     /// Messages, each with the shard that it is for; `None` for this one.
     pub parcels: Vec<(Option<ShardId>, Parcel)>,
     /// Blobs that rows hold from now on.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub blobs: Vec<(Bytes, Uploaded)>,
+    /// The shard's index of the entity's kind, and what is done to it.
+    pub index: Option<Box<(EntityPlace, Indexing)>>,
 }
 
 /// A message on its way.
@@ -157,7 +158,7 @@ impl EntityCommand {
     /// Whether the shard grows by it.
     pub(crate) fn is_storing(&self) -> bool {
         match self {
-            Self::Change(change) => matches!(change.cause, Cause::Once(_)),
+            Self::Change(change) => !matches!(change.cause, Cause::Message(_)),
             Self::Arrive { .. } => true,
             Self::Sent { .. } | Self::SetAside { .. } | Self::BeginEpoch | Self::Resolve { .. } => {
                 false
@@ -167,6 +168,12 @@ impl EntityCommand {
 }
 
 impl EntityChange {
+    /// Its keys and news for the index.
+    pub(super) fn indexed(&self) -> impl Iterator<Item = &Bytes> {
+        let indexing = self.index.iter().map(|index| &index.1);
+        indexing.flat_map(|index| index.keys.iter().map(|(key, _)| key).chain(&index.news))
+    }
+
     fn content_bytes(&self) -> usize {
         let bytes = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
         let rows = self.rows.iter().map(|(key, value)| key.len() + bytes(value));
@@ -176,6 +183,7 @@ impl EntityChange {
         let sums = self.sums.iter().map(|sum| sum.key.len() + 24);
         let parcels = self.parcels.iter().map(|(_, parcel)| parcel.content_bytes());
         let parcels = parcels.chain(self.blobs.iter().map(|(key, _)| key.len() + 128));
+        let rows = rows.chain(self.indexed().map(Bytes::len));
         bytes(&self.answer) + rows.chain(timers).chain(sums).chain(parcels).sum::<usize>()
     }
 }

@@ -1,7 +1,7 @@
 use bytes::Bytes;
 use heliograph_contracts::{
     admin::{MessageNumber, Resolution, StuckMessage, StuckReason},
-    entities::{Cause, EntityId, EntityKind, Once, Sum, Timer, Verdict, Want, encode},
+    entities::{Cause, EntityId, EntityKind, Once, Sum, Timer, Verdict, Want, encode, index},
 };
 use heliograph_storage::RowsRead;
 
@@ -40,6 +40,7 @@ fn change(key: &str, number: u8) -> EntityChange {
         timers: Vec::new(),
         parcels: Vec::new(),
         blobs: Vec::new(),
+        index: None,
     }
 }
 
@@ -75,8 +76,8 @@ fn verdict(bench: &mut Bench, change: EntityChange) -> Verdict {
 
 /// Version and rows.
 fn view(bench: &Bench, key: &str) -> (u64, Vec<(Bytes, Bytes)>) {
-    let view = queries::view(&bench.current(), &place(key), &Want::all(), 0).unwrap();
-    assert_eq!(view.told, Want::all());
+    let view = queries::view(&bench.current(), &place(key), &[Want::all()], 0).unwrap();
+    assert_eq!(view.told, [Want::all()]);
     (view.version, view.rows)
 }
 
@@ -323,12 +324,12 @@ fn a_view_is_bounded_and_says_how_far_it_goes() {
         let rows = vec![(Bytes::copy_from_slice(&[number]), Some(value))];
         verdict(&mut bench, EntityChange { rows, ..change("x", number) });
     }
-    let view = queries::view(&bench.rows, &place("x"), &Want::all(), 0).unwrap();
+    let view = queries::view(&bench.rows, &place("x"), &[Want::all()], 0).unwrap();
     let last = view.rows.last().unwrap().0.clone();
     assert!((7..=15).contains(&view.rows.len()), "{}", view.rows.len());
-    assert_eq!(view.told.to, [&last[..], &[0]].concat());
-    let rest = Want { from: view.told.to, to: Want::all().to };
-    let rest = queries::view(&bench.rows, &place("x"), &rest, 0).unwrap();
+    assert_eq!(view.told[0].to, [&last[..], &[0]].concat());
+    let rest = Want { from: view.told[0].to.clone(), ..Want::all() };
+    let rest = queries::view(&bench.rows, &place("x"), &[rest], 0).unwrap();
     assert_eq!(rest.rows[0].0[0], last[0] + 1);
 }
 
@@ -422,4 +423,46 @@ fn a_blob_stays_as_long_as_its_row_or_until_that_holds_another() {
     let released: Vec<_> = bench.machine.take_released().iter().map(|(id, _)| id.0).collect();
     assert_eq!(released, [first, second]);
     assert_eq!(view(&bench, "x"), (0, vec![]), "nothing is left of it");
+}
+
+#[test]
+fn several_ranges_are_told_at_once_and_of_each_what_will_do() {
+    let mut bench = Bench::new(Limits::default());
+    let rows = ["a", "b1", "b2", "b3", "c1"].map(|key| put(key, "1")).into();
+    verdict(&mut bench, EntityChange { rows, ..change("x", 1) });
+    let mut wants =
+        [Want::one("a"), Want::one("b"), Want::prefixed(b"b", 2), Want::prefixed(b"c", 2)];
+    let view = queries::view(&bench.current(), &place("x"), &wants, 0).unwrap();
+    assert!(view.rows.iter().map(|(key, _)| key).eq(["a", "b1", "b2", "c1"].iter()));
+    wants[2] = wants[2].until(b"b2");
+    assert_eq!(view.told, wants);
+}
+
+#[test]
+fn what_is_ensured_is_indexed_once_and_not_remembered() {
+    let mut bench = Bench::new(Limits::default());
+    for key in ["x", "y"] {
+        let indexing = index::Indexing { keys: vec![(key.into(), true)], news: Some("new".into()) };
+        let ensured = EntityChange {
+            cause: Cause::Ensured(Once([1; 16])),
+            read: Some(0),
+            rows: vec![put("a", "1")],
+            index: Some(Box::new((place("index"), indexing))),
+            ..change(key, 1)
+        };
+        assert_eq!(verdict(&mut bench, ensured.clone()), Verdict::Done);
+        assert_eq!(verdict(&mut bench, ensured), Verdict::Stale);
+    }
+    assert_eq!(queries::counts(&bench.current()).unwrap().remembered, 0);
+    let (_, rows) = view(&bench, "index");
+    let rows =
+        rows.iter().map(|(key, value)| format!("{} {}", hex::encode(key), hex::encode(value)));
+    let expected = [
+        " 0102",
+        "6578 029200a178",
+        "6579 029201a179",
+        "6e0000000000000000 039300a178c4036e6577",
+        "6e0000000000000001 039301a179c4036e6577",
+    ];
+    assert_eq!(rows.collect::<Vec<_>>(), expected);
 }

@@ -65,36 +65,60 @@ pub fn is_known(
     Ok(source.get(&layout::once(entity, once))?.is_some())
 }
 
-/// An entity's rows in a range, as many as fit into one answer.
+/// An entity's rows in some ranges, as many as fit into one answer.
 ///
 /// # Errors
 /// When rows cannot be read or are damaged.
 pub fn view(
     source: &(impl RowsRead + ?Sized),
     entity: &EntityPlace,
-    want: &Want,
+    wants: &[Want],
     now_ms: u64,
 ) -> Result<View, storage::Error> {
-    let head: Option<HeadRow> = rows::read(source, &layout::head(entity))?;
-    let version = head.map_or(0, |head| head.version);
-    let (from, to) = layout::rows(entity, want);
-    let mut view = View { version, now_ms, told: want.clone(), rows: Vec::new() };
-    let mut pages = Pages::new(from, to);
+    let Some(HeadRow { version, .. }) = rows::read(source, &layout::head(entity))? else {
+        return Ok(View { version: 0, now_ms, told: vec![Want::all()], rows: Vec::new() });
+    };
+    let mut view = View { version, now_ms, told: Vec::new(), rows: Vec::new() };
     let mut left = VIEW_BYTES_MAX;
-    while left > 0 {
-        let page = pages.read(source, usize::MAX, left)?;
-        for (key, value) in page.rows {
-            left = left.saturating_sub(key.len() + value.len());
-            view.rows.push((layout::row_key(entity, &key), value));
+    for want in wants {
+        let told = read_range(source, entity, want, (&mut view.rows, &mut left))?;
+        left = left.saturating_sub(told.from.len() + told.to.len());
+        view.told.push(told);
+        if left == 0 {
+            break;
         }
-        if page.last {
-            return Ok(view);
-        }
-    }
-    if let Some((last, _)) = view.rows.last() {
-        view.told.to = [last, &[0][..]].concat().into();
     }
     Ok(view)
+}
+
+/// Adds rows of a range while there are bytes `left`, and answers how far that went.
+fn read_range(
+    source: &(impl RowsRead + ?Sized),
+    entity: &EntityPlace,
+    want: &Want,
+    (rows, left): (&mut Vec<(Bytes, Bytes)>, &mut usize),
+) -> Result<Want, storage::Error> {
+    if want.is_one() {
+        if let Some(value) = source.get(&layout::row(entity, &want.from))? {
+            *left = left.saturating_sub(value.len());
+            rows.push((want.from.clone(), value));
+        }
+        return Ok(want.clone());
+    }
+    let (from, to) = layout::rows(entity, want);
+    let (mut pages, end) = (Pages::new(from, to), rows.len() + usize::from(want.most.max(1)));
+    loop {
+        let page = pages.read(source, end - rows.len(), *left)?;
+        for (key, value) in page.rows {
+            *left = left.saturating_sub(key.len() + value.len());
+            rows.push((layout::row_key(entity, &key), value));
+        }
+        match rows.last() {
+            _ if page.last => return Ok(want.clone()),
+            Some((last, _)) if *left == 0 || rows.len() == end => return Ok(want.until(last)),
+            _ => {}
+        }
+    }
 }
 
 /// The first entity at or after `from`, or of all, that a message waits for.
