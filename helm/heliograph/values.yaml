@@ -124,6 +124,8 @@ mosaic:
   roles: ["outbox", "inbox", "encryption"]
   # Who they are: everybody, or those whom `heliograph mosaic user add` names ("added").
   users: everybody
+  # Who reads what strangers answer them: public, moderated or private.
+  inbox: public
   # How clients reach the cluster from the Internet, such as mosaic://relay.example.org:1320.
   urls: []
   # Nodes through which it gets into the DHT of BitTorrent, to tell that: docs/reference/mosaic.md. Without any it stays out.

@@ -14,8 +14,8 @@ use heliograph_contracts::entities::Domains;
 pub(crate) use heliograph_mesh::Plan;
 use heliograph_mesh::{self as mesh, Billing, IssuerKeys, Mesh, OutsideIssuer};
 use heliograph_mosa::{self as mosa, Mosa, TurnSecret};
-pub(crate) use heliograph_mosaic::Users;
 use heliograph_mosaic::{self as mosaic, Mosaic};
+pub(crate) use heliograph_mosaic::{Inbox, Users};
 pub(crate) use heliograph_page::Operator;
 use heliograph_page::Page;
 use heliograph_server::{Door, Health, Security};
@@ -53,8 +53,9 @@ pub(crate) fn open(
         doors.push(Box::new(opened(mesh)?));
     }
     if let Some(listen) = config.mosaic.listen {
-        let MosaicSection { roles, users, urls, dht, .. } = config.mosaic.clone();
-        let config = mosaic::Config { roles, users, urls, dht, ..mosaic::Config::at(listen) };
+        let MosaicSection { roles, users, inbox, urls, dht, .. } = config.mosaic.clone();
+        let config =
+            mosaic::Config { roles, users, inbox, urls, dht, ..mosaic::Config::at(listen) };
         doors.push(Box::new(Mosaic(config)));
     }
     Ok(doors)

@@ -8,10 +8,10 @@ use serde_json::json;
 
 use crate::{AdminClient, ClientError, rest::parse};
 
-/// A user or a record that nobody gets.
+/// A user, a record or a blob that nobody gets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HiddenInfo {
-    /// Which: `mopub0…` or `moref0…`.
+    /// Which: `mopub0…`, `moref0…`, or a hash.
     pub key: String,
     /// Why, in the operator's words.
     pub reason: String,
@@ -28,6 +28,8 @@ pub struct MosaicUser {
     pub key: String,
     /// Since when, in Unix seconds.
     pub since: u64,
+    /// Until when, if not for good.
+    pub until: Option<u64>,
 }
 
 /// Some of them.
@@ -39,6 +41,46 @@ pub struct MosaicUsers {
     pub users: Vec<MosaicUser>,
     /// Where to go on; `None` at the end.
     pub next: Option<String>,
+}
+
+/// Something that a moderator did.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Moderation {
+    /// Counts them, from 1.
+    pub number: u64,
+    /// When, in Unix seconds.
+    pub time: u64,
+    /// `hidden`, `removed`, `shown`, `approved` or `declined`.
+    pub action: String,
+    /// To what: see [`HiddenInfo::key`].
+    pub key: String,
+    /// Why, where that was said.
+    pub reason: String,
+}
+
+/// A record that waits for a moderator.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unapproved {
+    /// `moref0…`.
+    pub id: String,
+    /// `mopub0…`.
+    pub author: String,
+    /// Since when, in Unix seconds.
+    pub since: u64,
+    /// How long its payload is.
+    pub bytes: usize,
+    /// What that begins with, where it is a text.
+    pub text: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Log {
+    entries: Vec<Moderation>,
+}
+
+#[derive(Deserialize)]
+struct UnapprovedList {
+    records: Vec<Unapproved>,
 }
 
 #[derive(Deserialize)]
@@ -83,12 +125,43 @@ impl AdminClient {
         Ok(parse::<HiddenList>(&answer)?.hidden)
     }
 
-    /// Has the server keep what somebody publishes, and what is for them.
+    /// Some of what moderators did before the entry of this number, the last first; nothing at the end.
     ///
     /// # Errors
     /// See [`AdminClient::add_gateway`].
-    pub async fn add_mosaic_user(&self, key: &str) -> Result<(), ClientError> {
-        let path = format!("/admin/v1/mosaic/users/{key}");
+    pub async fn moderations(&self, before: u64) -> Result<Vec<Moderation>, ClientError> {
+        let path = format!("/admin/v1/mosaic/log?before={before}");
+        let answer = self.client.keyed(Method::GET, &path, None, Duration::ZERO).await?;
+        Ok(parse::<Log>(&answer)?.entries)
+    }
+
+    /// The newest records that wait for a moderator.
+    ///
+    /// # Errors
+    /// See [`AdminClient::add_gateway`].
+    pub async fn unapproved_records(&self) -> Result<Vec<Unapproved>, ClientError> {
+        let path = "/admin/v1/mosaic/unapproved";
+        let answer = self.client.keyed(Method::GET, path, None, Duration::ZERO).await?;
+        Ok(parse::<UnapprovedList>(&answer)?.records)
+    }
+
+    /// Says whether everybody gets one of them.
+    ///
+    /// # Errors
+    /// See [`AdminClient::add_gateway`].
+    pub async fn moderate_record(&self, id: &str, approves: bool) -> Result<(), ClientError> {
+        let verdict = if approves { "approve" } else { "decline" };
+        let path = format!("/admin/v1/mosaic/unapproved/{id}/{verdict}");
+        self.client.keyed(Method::POST, &path, None, Duration::ZERO).await.map(drop)
+    }
+
+    /// Has the server keep what somebody publishes, and what is for them: for good, or until then (Unix seconds).
+    ///
+    /// # Errors
+    /// See [`AdminClient::add_gateway`].
+    pub async fn add_mosaic_user(&self, key: &str, until: Option<u64>) -> Result<(), ClientError> {
+        let until = until.map(|until| format!("?until={until}")).unwrap_or_default();
+        let path = format!("/admin/v1/mosaic/users/{key}{until}");
         self.client.keyed(Method::PUT, &path, None, Duration::ZERO).await.map(drop)
     }
 

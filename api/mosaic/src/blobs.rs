@@ -1,24 +1,49 @@
 //! Blobs: what is too large for a record, which names it by its hash. They come and go in pieces; nobody ever has one in
-//! memory as a whole. Who knows the hash gets the blob.
+//! memory as a whole. Where the server gives records to everybody, who knows the hash gets the blob; elsewhere who brought
+//! it, and who gets a record of theirs that names it.
+//!
+//! A blob is an entity under its hash, and goes with the last of those who brought it:
+//!
+//! ```text
+//! (nothing)        Blob
+//! o  key (32)      who brought it: Mark; in the index under that key and the hash's digits
+//! ```
 
 use bytes::Bytes;
 use heliograph_contracts::{
     blobs::Upload,
-    entities::{EntityId, EntityKind, Rows, Stop},
+    entities::{EntityId, EntityKind, Rows, Stop, Want},
     model::{Blob, Uploaded},
 };
-use heliograph_mosaic_wire::Outcome;
+use heliograph_mosaic_wire::{Outcome, PublicKey, Role};
 
-use crate::{config::Users, connection::Client, desk::Desk, records::store::Failed};
+use crate::{
+    access::Reader,
+    config::{Inbox, Users},
+    connection::Client,
+    desk::Desk,
+    records::{
+        rows::{AUTHOR, Mark, Place, naming},
+        store::Failed,
+    },
+};
 
-/// One blob, under its hash; its only row holds it.
+/// See the module.
 pub(crate) const BLOB: EntityKind = EntityKind(35);
+/// Stands for those who showed no key, or came too late; nobody has this one.
+const ANYBODY: PublicKey = PublicKey([0; 32]);
+/// Those who brought one blob and are told apart.
+const OWNERS_MAX: usize = 16;
+/// What is asked of an index at once: the last records of an owner that name a blob, or some blobs of a user.
+const INDEXED_MAX: usize = 100;
 
 /// A blob that comes in.
 pub(crate) struct Incoming {
     hash: [u8; 32],
     holder: EntityId,
-    upload: Upload,
+    owner: PublicKey,
+    /// None where it is there already: then it only shows that its sender has it.
+    upload: Option<Upload>,
     hasher: blake3::Hasher,
     pieces: u32,
     bytes: u64,
@@ -28,16 +53,122 @@ fn holder(hash: &[u8; 32]) -> EntityId {
     EntityId::new(BLOB, &hex::encode(hash)).expect("64 digits are a key")
 }
 
+fn owners(rows: &mut Rows<'_>) -> Result<Vec<PublicKey>, Stop> {
+    let marks = rows.scan::<Mark>(b"o", b"p", usize::MAX)?;
+    Ok(marks.iter().filter_map(|(key, _)| key.last_chunk().copied().map(PublicKey)).collect())
+}
+
+/// The keys of an owner: among the rows, and in the index.
+fn keys(rows: &Rows<'_>, PublicKey(owner): &PublicKey) -> (Vec<u8>, Vec<u8>) {
+    ([b"o", &owner[..]].concat(), [owner, rows.entity().key.as_str().as_bytes()].concat())
+}
+
+/// Somebody has brought it. Answers whether it is new; `None` where it went while they showed that they have it.
+fn keep(
+    rows: &mut Rows<'_>,
+    owner: PublicKey,
+    uploaded: Option<&Uploaded>,
+) -> Result<Option<bool>, Stop> {
+    let owners = owners(rows)?;
+    if owners.is_empty() {
+        let Some(uploaded) = uploaded else { return Ok(None) };
+        rows.put_blob("", uploaded, |blob| blob);
+    }
+    if !owners.contains(&owner) {
+        let (row, entry) = keys(rows, if owners.len() < OWNERS_MAX { &owner } else { &ANYBODY });
+        rows.put(row, &Mark(true));
+        rows.index(entry);
+    }
+    Ok(Some(owners.is_empty()))
+}
+
+/// It is no more that of one owner, or of any.
+fn disown(rows: &mut Rows<'_>, only: Option<&PublicKey>) -> Result<(), Stop> {
+    for owner in owners(rows)?.iter().filter(|owner| only.is_none_or(|only| only == *owner)) {
+        let (row, entry) = keys(rows, owner);
+        rows.delete(row);
+        rows.unindex(entry);
+    }
+    if owners(rows)?.is_empty() {
+        rows.delete("");
+    }
+    Ok(())
+}
+
 impl Desk {
-    /// The blob that has this hash, and who holds it.
+    /// The blob that has this hash, and who holds it, if the reader gets it.
     pub(crate) async fn find_blob(
         &self,
+        reader: &Reader<'_>,
         hash: &[u8; 32],
     ) -> Result<Option<(EntityId, Blob)>, Failed> {
         let holder = holder(hash);
-        let blob = |rows: &mut Rows<'_>| rows.get::<Blob>("");
-        let blob = self.entities.read(&holder, self.deadline(), blob).await?;
-        Ok(blob.map(|blob| (holder, blob)))
+        let read = |rows: &mut Rows<'_>| -> Result<_, Stop> {
+            rows.prefetch([Want::all()])?;
+            Ok((rows.get::<Blob>("")?, owners(rows)?))
+        };
+        let (blob, mut owners) = self.entities.read(&holder, self.deadline(), read).await?;
+        owners.retain(|owner| !self.hidden.has(owner));
+        let is_given = !owners.is_empty()
+            && !self.hidden.has_blob(hash)
+            && (self.has_public_blobs() || self.is_named_to(reader, hash, &owners).await?);
+        Ok(blob.filter(|_| is_given).map(|blob| (holder, blob)))
+    }
+
+    fn has_public_blobs(&self) -> bool {
+        self.roles.contains(&Role::Outbox)
+            || self.roles.contains(&Role::Inbox) && self.inbox == Inbox::Public
+    }
+
+    /// Records of others do not count: anybody can write themselves one that names a hash.
+    async fn is_named_to(
+        &self,
+        reader: &Reader<'_>,
+        hash: &[u8; 32],
+        owners: &[PublicKey],
+    ) -> Result<bool, Failed> {
+        if reader.key.is_some_and(|key| *key != ANYBODY && owners.contains(key)) {
+            return Ok(true);
+        }
+        for owner in owners {
+            self.charge_search(reader.source)?;
+            let ranges = [Want::prefixed(&naming(hash, owner), INDEXED_MAX)];
+            for (key, author) in self.indexed(AUTHOR, &ranges).await? {
+                self.charge(reader.source, 1)?;
+                if let Some(place) = Place::within(&key)
+                    && let Some(found) = self.look_up(&author, &place).await?
+                    && self.gives(reader, &found).await?
+                {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// Removes a blob, whoever brought it.
+    pub(crate) async fn remove_blob(&self, hash: &[u8; 32]) -> Result<(), Failed> {
+        self.disown(&holder(hash), None).await
+    }
+
+    /// Removes the blobs that nobody but this user brought. Answers whether they had brought any.
+    pub(crate) async fn erase_blobs(&self, user: &PublicKey) -> Result<bool, Failed> {
+        let mut had_some = false;
+        loop {
+            let some = self.indexed(BLOB, &[Want::prefixed(&user.0, INDEXED_MAX)]).await?;
+            if some.is_empty() {
+                return Ok(had_some);
+            }
+            for (_, holder) in some {
+                self.disown(&holder, Some(user)).await?;
+            }
+            had_some = true;
+        }
+    }
+
+    async fn disown(&self, holder: &EntityId, only: Option<&PublicKey>) -> Result<(), Failed> {
+        let disown = |rows: &mut Rows<'_>| disown(rows, only);
+        Ok(self.entities.change(holder, self.entities.once(), self.deadline(), disown).await?)
     }
 
     /// Begins to take a blob of so many bytes, or says why not.
@@ -57,52 +188,74 @@ impl Desk {
             tracing::debug!(%error, "a blob is not taken");
             Outcome::TEMPORARY_ERROR
         };
-        // Whom it is for nobody can tell, so those take it who have users of their own.
-        if self.users == Users::Added {
-            let user = client.key.get().ok_or(Outcome::REQUIRES_AUTHENTICATION)?;
-            if !self.serves(&[*user]).await.map_err(failed)? {
-                return Err(Outcome::UNAUTHORIZED);
-            }
+        let owner = client.key.get().copied().unwrap_or(ANYBODY);
+        if owner == ANYBODY && (self.users == Users::Added || !self.has_public_blobs()) {
+            return Err(Outcome::REQUIRES_AUTHENTICATION);
         }
-        if self.find_blob(&hash).await.map_err(failed)?.is_some() {
-            return Err(Outcome::DUPLICATE);
+        if !self.hidden.is_known().await {
+            return Err(Outcome::TEMPORARY_ERROR);
+        }
+        if self.hidden.has(&owner) {
+            return Err(Outcome::BANNED_KEY);
+        }
+        // Whom it is for nobody can tell, so those take it who have users of their own.
+        if self.hidden.has_blob(&hash) || !self.serves(&[owner]).await.map_err(failed)? {
+            return Err(Outcome::UNAUTHORIZED);
         }
         let holder = holder(&hash);
         if !self.has_space(holder.key.as_str(), bytes, true).await {
             return Err(Outcome::TEMPORARY_ERROR);
         }
-        let upload = self.blobs.begin(&holder).map_err(|error| failed(error.into()))?;
+        let known = self.entities.read(&holder, self.deadline(), owners).await;
+        let known = known.map_err(|error| failed(error.into()))?;
+        if known.contains(&owner) {
+            return Err(Outcome::DUPLICATE);
+        }
+        let upload = known.is_empty().then(|| self.blobs.begin(&holder)).transpose();
+        let upload = upload.map_err(|error| failed(error.into()))?;
         let (hasher, pieces, bytes) = (blake3::Hasher::new(), 0, 0);
-        Ok(Incoming { hash, holder, upload, hasher, pieces, bytes })
+        Ok(Incoming { hash, holder, owner, upload, hasher, pieces, bytes })
     }
 
     /// Takes its next piece.
     pub(crate) async fn add_piece(&self, to: &mut Incoming, piece: Bytes) -> Result<(), Failed> {
         to.hasher.update(&piece);
         to.bytes += piece.len() as u64;
-        self.blobs.write(&to.holder, &to.upload, to.pieces, piece, self.deadline()).await?;
+        if let Some(upload) = &to.upload {
+            self.blobs.write(&to.holder, upload, to.pieces, piece, self.deadline()).await?;
+        }
         to.pieces += 1;
         Ok(())
     }
 
     /// Keeps it, if it is what its hash says.
     pub(crate) async fn end_blob(&self, came: Incoming) -> Result<Outcome, Failed> {
-        let Incoming { hash, holder, upload, hasher, bytes, .. } = came;
-        if *hasher.finalize().as_bytes() != hash {
-            self.blobs.abandon(&holder, &upload, bytes, self.deadline()).await;
-            return Ok(Outcome::INVALID);
-        }
-        let keep = |rows: &mut Rows<'_>, uploaded: &Uploaded| -> Result<bool, Stop> {
-            let is_new = rows.get::<Blob>("")?.is_none();
-            if is_new {
-                rows.put_blob("", uploaded, |blob| blob);
-            }
-            Ok(is_new)
+        let Incoming { hash, holder, owner, upload, hasher, bytes, .. } = came;
+        let said = |is_new| match is_new {
+            Some(true) => Outcome::ACCEPTED,
+            Some(false) => Outcome::DUPLICATE,
+            None => Outcome::TEMPORARY_ERROR,
         };
-        if self.hold(&holder, &upload, bytes, keep).await? {
-            return Ok(Outcome::ACCEPTED);
+        let outcome = match &upload {
+            _ if *hasher.finalize().as_bytes() != hash => Outcome::INVALID,
+            // An upload may take longer than an operator.
+            _ if self.hidden.has_blob(&hash) || self.hidden.has(&owner) => Outcome::UNAUTHORIZED,
+            Some(upload) => {
+                let keep = |rows: &mut Rows<'_>, blob: &Uploaded| keep(rows, owner, Some(blob));
+                said(self.hold(&holder, upload, bytes, keep).await?)
+            }
+            None => {
+                let keep = |rows: &mut Rows<'_>| keep(rows, owner, None);
+                said(
+                    self.entities
+                        .change(&holder, self.entities.once(), self.deadline(), keep)
+                        .await?,
+                )
+            }
+        };
+        if let Some(upload) = upload.filter(|_| outcome != Outcome::ACCEPTED) {
+            self.blobs.abandon(&holder, &upload, bytes, self.deadline()).await;
         }
-        self.blobs.abandon(&holder, &upload, bytes, self.deadline()).await;
-        Ok(Outcome::DUPLICATE)
+        Ok(outcome)
     }
 }

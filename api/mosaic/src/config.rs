@@ -14,6 +14,8 @@ pub struct Config {
     pub roles: BTreeSet<Role>,
     /// Who they are.
     pub users: Users,
+    /// Who reads what strangers answer them.
+    pub inbox: Inbox,
     /// How clients reach the cluster from the Internet, the preferred way first.
     pub urls: Vec<String>,
     /// Through whom it gets into the DHT of BitTorrent, `host:port`; it stays out where there is nobody.
@@ -33,11 +35,24 @@ pub enum Users {
     Added,
 }
 
+/// Who reads a record for everybody that is kept only because it notifies a user. That user always does, and its author.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Inbox {
+    /// Everybody.
+    #[default]
+    Public,
+    /// Everybody, once an operator has approved of it.
+    Moderated,
+    /// Nobody else.
+    Private,
+}
+
 impl Config {
     /// A server that listens there, and is everything to everybody.
     pub fn at(listen: SocketAddr) -> Self {
         let (roles, users) = (Role::ALL.into(), Users::Everybody);
         let (urls, dht, step_timeout) = (Vec::new(), Vec::new(), Duration::from_secs(10));
-        Self { listen, roles, users, urls, dht, step_timeout }
+        Self { listen, roles, users, inbox: Inbox::Public, urls, dht, step_timeout }
     }
 }

@@ -15,14 +15,14 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{desk::Desk, query::Reader, stream, websocket::Challenge};
+use crate::{access::Reader, desk::Desk, stream, websocket::Challenge};
 
 /// Subscriptions of one connection.
-pub(crate) const SUBSCRIPTIONS_MAX: usize = 64;
+const SUBSCRIPTIONS_MAX: usize = 64;
 /// After which a connection without a stream ends.
 const IDLE: Duration = Duration::from_secs(60);
 /// How long a piece of a message may take: a line of 12 kbit/s needs 11 s.
-const PATIENCE: Duration = Duration::from_secs(90);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
 /// How long its streams have for their last words, and those to arrive.
 const FAREWELL: Duration = Duration::from_secs(2);
 
@@ -43,23 +43,28 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Who comes with a certificate, or without one.
-    fn of(visitor: &Visitor, has_one_stream: bool) -> Self {
-        let shown = visitor.certificate().and_then(key_of);
+    /// One that has shown no key, and has one stream.
+    pub(crate) fn new(source: Source, budget: Budget) -> Self {
         Self {
-            key: shown.map(OnceLock::from).unwrap_or_default(),
+            key: OnceLock::new(),
             challenge: None,
-            source: visitor.source(),
-            budget: visitor.budget().clone(),
+            source,
+            budget,
             subscriptions: Arc::new(Semaphore::new(SUBSCRIPTIONS_MAX)),
             leaving: CancellationToken::new(),
-            has_one_stream,
+            has_one_stream: true,
         }
+    }
+
+    /// Who comes with a certificate, or without one.
+    fn of(visitor: &Visitor, has_one_stream: bool) -> Self {
+        let key = visitor.certificate().and_then(key_of).map(OnceLock::from).unwrap_or_default();
+        Self { key, has_one_stream, ..Self::new(visitor.source(), visitor.budget().clone()) }
     }
 
     /// As who it asks.
     pub(crate) fn reader(&self) -> Reader<'_> {
-        Reader { key: self.key.get(), source: &self.source }
+        Reader::new(self.key.get(), &self.source)
     }
 
     /// Takes a signature of what it was to sign. Answers whether it is right.

@@ -3,25 +3,31 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use heliograph_contracts::{
-    Relay, Surroundings,
+    Cluster, Relay, Surroundings,
     blobs::Blobs,
     entities::{ChangeError, Entities, Stop},
 };
 use heliograph_mosaic_wire::{PublicKey, Role, Timestamp};
-use heliograph_server::{House, Rate, RateLimiter, Source};
+use heliograph_server::{Rate, RateLimiter, Source};
 use tokio::time::Instant;
 
 use crate::{
-    config::{Config, Users},
+    config::{Config, Inbox, Users},
     dht::Dht,
     hidden::Hidden,
     identity::Identity,
-    records::store::Failed,
+    records::{
+        rows::{AUTHOR, timestamp},
+        store::Failed,
+    },
+    verifier::Verifier,
     watching::Watching,
 };
 
 /// How often one source may have something read: a page of records, or one that is elsewhere.
 const LOOKS: Rate = Rate { per_second: 100, burst: 5_000 };
+/// Shards that are asked for one key at the cost of a page.
+const SHARDS_A_LOOK: usize = 8;
 
 /// The Mosaic server of one node.
 pub(crate) struct Desk {
@@ -35,10 +41,10 @@ pub(crate) struct Desk {
     pub(crate) roles: BTreeSet<Role>,
     /// … and who they are.
     pub(crate) users: Users,
+    pub(crate) inbox: Inbox,
+    pub(crate) verifier: Verifier,
     /// What strangers submit.
     pub(crate) submissions: RateLimiter<Source>,
-    /// The same of each author: all of it is in one shard.
-    pub(crate) authors: RateLimiter<PublicKey>,
     /// What those say of their keys whose server this is not.
     pub(crate) schedules: RateLimiter<Source>,
     /// What it takes.
@@ -56,8 +62,7 @@ pub(crate) struct Desk {
 }
 
 impl Desk {
-    pub(crate) fn new(config: &Config, identity: Arc<Identity>, house: &House) -> Self {
-        let cluster = house.cluster.clone();
+    pub(crate) fn new(config: &Config, identity: Arc<Identity>, cluster: Cluster) -> Self {
         Self {
             entities: cluster.entities.large(),
             blobs: cluster.blobs,
@@ -66,8 +71,9 @@ impl Desk {
             identity,
             roles: config.roles.clone(),
             users: config.users,
+            inbox: config.inbox,
+            verifier: Verifier::new(),
             submissions: RateLimiter::new(),
-            authors: RateLimiter::new(),
             schedules: RateLimiter::new(),
             volume: RateLimiter::new(),
             looks: RateLimiter::new(),
@@ -86,13 +92,18 @@ impl Desk {
         allowance.check().map_err(|_| Failed::TooFast)
     }
 
+    /// The same for one key that all shards may be asked for.
+    pub(crate) fn charge_search(&self, asker: &Source) -> Result<(), Failed> {
+        self.charge(asker, self.entities.indexes(AUTHOR)?.len().div_ceil(SHARDS_A_LOOK))
+    }
+
     /// When the cluster must have done a step that begins now.
     pub(crate) fn deadline(&self) -> Instant {
         Instant::now() + self.step_timeout
     }
 
     pub(crate) fn now(&self) -> Timestamp {
-        Timestamp::since_epoch(Duration::from_millis(self.surroundings.clock.wall_ms()))
+        timestamp(self.surroundings.clock.wall_ms())
     }
 
     /// The key of the cluster.

@@ -10,14 +10,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     blobs::BLOB,
-    config::Config,
+    config::{Config, Inbox},
     connection,
     desk::Desk,
     dht::{self, TOLD},
     hidden::{self, HIDDEN},
     identity::Identity,
     metrics::METRICS,
-    records::{Authors, Ids, Tags, rows::SERVER},
+    records::{Authors, Tags, rows::SERVER},
     users::USERS,
     websocket,
 };
@@ -46,7 +46,7 @@ impl Door for Mosaic {
         let identity = Arc::new(Identity::default());
         let known = CancellationToken::new();
         let security = Security::Keys(Arc::clone(&identity) as _, known.clone());
-        let desk = Arc::new(Desk::new(&self.0, identity, house));
+        let desk = Arc::new(Desk::new(&self.0, identity, house.cluster.clone()));
         dht::begin(house, &desk);
         house.run(introduce(Arc::clone(&desk), known));
         answers
@@ -73,6 +73,18 @@ impl Door for Mosaic {
             .get(users, "admin_mosaic", &desk, Desk::list_users)
             .route(Method::PUT, one, "admin_mosaic", &desk, Desk::add_user)
             .route(Method::DELETE, one, "admin_mosaic", &desk, Desk::remove_user);
+        let path = "/admin/v1/mosaic/unapproved";
+        let approve = "/admin/v1/mosaic/unapproved/{key}/approve";
+        let decline = "/admin/v1/mosaic/unapproved/{key}/decline";
+        answers
+            .on(Port::Operators)
+            .get("/admin/v1/mosaic/log", "admin_mosaic", &desk, Desk::list_log)
+            .get(path, "admin_mosaic", &desk, Desk::list_unapproved)
+            .route(Method::POST, approve, "admin_mosaic", &desk, Desk::approve)
+            .route(Method::POST, decline, "admin_mosaic", &desk, Desk::decline);
+        if self.0.inbox == Inbox::Moderated {
+            house.run(Arc::clone(&desk).count_unapproved());
+        }
         let following = Arc::clone(&desk);
         house.follow(hidden::list(), move || {
             let desk = Arc::clone(&following);
@@ -92,7 +104,6 @@ impl Door for Mosaic {
 pub fn domains() -> Vec<Arc<dyn Domain>> {
     vec![
         Arc::new(Authors),
-        Arc::new(Ids),
         Arc::new(Tags),
         Arc::new(Untold(SERVER)),
         Arc::new(Untold(HIDDEN)),

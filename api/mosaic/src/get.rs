@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use heliograph_mosaic_wire::{Outcome, QueryId, Readers, Record, Reference};
+use heliograph_mosaic_wire::{Outcome, QueryId, Readers, Reference};
 use heliograph_server::Claim;
 
 use crate::{connection::Client, desk::Desk, records::store::Failed, stream::Out};
@@ -49,18 +49,17 @@ impl Desk {
         reference: &Reference,
         held: &mut Claim,
     ) -> Result<bool, Failed> {
-        let is_readable =
-            |record: &Record| record.is_for(client.key.get()) && !self.hidden.covers(record);
+        let reader = client.reader();
         for _ in 0..ATTEMPTS {
-            self.charge(&client.source, 1)?;
+            self.charge_search(&client.source)?;
             let (mut is_there, mut has_given) = (false, false);
             let found = self.find(reference).await?;
             for (holder, place) in &found {
                 self.charge(&client.source, 1)?;
-                let Some(record) = self.look_up(holder, place).await? else { continue };
+                let Some(found) = self.look_up(holder, place).await? else { continue };
                 is_there = true;
-                if is_readable(&record) {
-                    out.give(query, &record, held).await?;
+                if self.gives(&reader, &found).await? {
+                    out.give(query, &found.record, held).await?;
                     has_given = true;
                 }
             }

@@ -1,20 +1,23 @@
 //! A Mosaic server: users publish signed records, and whoever may reads them.
 //!
 //! - `records`: what is kept of users, each an entity of its own: `rows.rs` is what is kept, `rules.rs` what becomes of it,
-//!   `store.rs` the way there.
+//!   `part.rs` how it is read, `store.rs` the way there.
 //! - `connection`, `stream`: a client over QUIC or TCP, and one of its streams of messages.
-//! - `websocket`: the same within WebSocket.
-//! - `submit`, `get`, `query`, `subscribe`: what clients ask for.
+//! - `websocket`: the same within WebSocket. `piped`: the same in simulations.
+//! - `submit`, `get`, `query`, `subscribe`: what clients ask for. `verifier`: who checks signatures. `access`: who gets
+//!   which record.
 //! - `blobs`: what is too large for records.
 //! - `users`: whose server this is, and what it is to them.
 //! - `withdraw`: how users take back what is theirs.
 //! - `dht`: which servers users have, and where this one is, told to everybody.
-//! - `hidden`: what operators keep from everybody.
+//! - `hidden`: what operators keep from everybody. `approval`: what waits for them.
 //! - `page`: what somebody published, in a browser.
 //! - `identity`: the one key by which clients know the whole cluster.
 //!
 //! `docs/reference/mosaic.md` says what is served, and what was decided where the specification leaves a choice.
 
+mod access;
+mod approval;
 mod blobs;
 mod config;
 mod connection;
@@ -26,15 +29,18 @@ mod hidden;
 mod identity;
 mod metrics;
 mod page;
+mod piped;
 mod query;
 mod records;
 mod stream;
 mod submit;
 mod subscribe;
 mod users;
+mod verifier;
 mod watching;
 mod websocket;
 mod withdraw;
 
-pub use config::{Config, Users};
+pub use config::{Config, Inbox, Users};
 pub use door::{Mosaic, domains};
+pub use piped::Piped;

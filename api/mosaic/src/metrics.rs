@@ -8,6 +8,8 @@ pub(crate) const SUBMISSIONS: &str = "heliograph_mosaic_submissions_total";
 pub(crate) const SENT: &str = "heliograph_mosaic_records_sent_total";
 /// Subscriptions of clients.
 pub(crate) const SUBSCRIPTIONS: &str = "heliograph_mosaic_subscriptions";
+/// Records that wait for a moderator.
+pub(crate) const WAITING: &str = "heliograph_mosaic_unapproved_records";
 
 /// What this crate measures.
 pub(crate) const METRICS: Metrics = Metrics {
@@ -15,7 +17,10 @@ pub(crate) const METRICS: Metrics = Metrics {
         (SUBMISSIONS, "Records that were submitted, by what became of them"),
         (SENT, "Records that were sent to clients"),
     ],
-    gauges: &[(SUBSCRIPTIONS, "Subscriptions of clients")],
+    gauges: &[
+        (SUBSCRIPTIONS, "Subscriptions of clients"),
+        (WAITING, "Records that wait for a moderator, up to 100"),
+    ],
     histograms: &[],
     labels: &[(SUBMISSIONS, "outcome", &["accepted", "known", "refused", "failed"])],
 };

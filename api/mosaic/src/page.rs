@@ -7,8 +7,9 @@ use heliograph_mosaic_wire::{Element, Filter, PublicKey, Record, Reference, Tag,
 use heliograph_server::{Answer, Call, Problem, answer_page, codes, escape};
 
 use crate::{
+    access::Reader,
     desk::Desk,
-    query::{Reader, Search, Wanted},
+    query::{Search, Wanted},
     records::store::Failed,
 };
 
@@ -100,12 +101,15 @@ impl Desk {
         sheet: &mut Sheet,
         reference: &Reference,
     ) -> Result<PublicKey, Problem> {
-        let mut found = None;
-        for (holder, place) in self.find(reference).await?.into_iter().take(1) {
-            found = self.look_up(&holder, &place).await?.filter(is_readable);
+        let source = call.source().ok_or(codes::UNAVAILABLE)?;
+        self.charge_search(&source)?;
+        let places = self.find(reference).await?;
+        let (holder, place) = places.first().ok_or(codes::NOT_FOUND)?;
+        let found = self.look_up(holder, place).await?.ok_or(codes::NOT_FOUND)?;
+        if !is_readable(&found.record) || !self.gives(&Reader::new(None, &source), &found).await? {
+            return Err(codes::NOT_FOUND.into());
         }
-        let found = found.filter(|record| !self.hidden.covers(record));
-        let record = found.ok_or(codes::NOT_FOUND)?;
+        let record = found.record;
         // Who answers says what the conversation began with: here both are this.
         let named = (record.kind(), &record.id());
         let tags = Tag::reply(named, named);
@@ -122,12 +126,12 @@ impl Desk {
     async fn readable(&self, call: &Call, elements: &[Element]) -> Result<Vec<Shown>, Problem> {
         let filter = Filter::new(elements).expect("a few short conditions");
         let source = call.source().ok_or(codes::UNAVAILABLE)?;
-        let reader = Reader { key: None, source: &source };
-        let Some(wanted) = Wanted::by(&filter) else { return Ok(Vec::new()) };
+        let reader = Reader::new(None, &source);
+        let wanted = Wanted::by(self, &reader, &filter)?;
         let mut search = Search::new(self, &wanted, call.budget().claim(), |_| u64::MAX);
         let mut records = Vec::new();
         for _ in 0..LOOKED_MAX {
-            let record = match search.next(reader).await {
+            let record = match search.next(&reader).await {
                 Ok(Some(record)) => record,
                 // What was found so far is shown.
                 Ok(None) | Err(Failed::TooOpen) => break,
@@ -165,7 +169,7 @@ impl Shown {
 }
 
 fn is_readable(record: &Record) -> bool {
-    record.kind().is_printable() && !record.is_compressed() && record.is_for(None)
+    record.kind().is_printable() && !record.is_compressed()
 }
 
 impl Sheet {

@@ -1,22 +1,20 @@
-//! Looking for records, the newest first: those of certain users, or that have certain tags.
+//! Looking for records, the newest first: with certain users, under certain tags, or in the indexes of all shards.
 
-use std::{
-    collections::{BTreeSet, VecDeque},
-    time::Duration,
-};
+use std::collections::{BTreeSet, VecDeque};
 
-use heliograph_contracts::entities::{EntityId, Rows};
-use heliograph_mosaic_wire::{
-    Element, Filter, Kind, Outcome, PublicKey, QueryId, Record, Tags, Timestamp,
-};
-use heliograph_server::{Claim, Source};
+use futures_util::future::try_join_all;
+use heliograph_contracts::entities::{EntityId, Rows, index::INDEX};
+use heliograph_mosaic_wire::{Element, Filter, Outcome, QueryId, Readers, Record, Tag, Tags};
+use heliograph_server::Claim;
 
 use crate::{
+    access::Reader,
     connection::Client,
     desk::Desk,
     records::{
-        rows::{Content, Kept, Place, TAG, author, tagged},
-        rules::{self, Part, lists},
+        part::Part,
+        rows::{AUTHOR, Content, Kept, Place, TAG, author, tagged, timestamp},
+        rules::lists,
         store::Failed,
     },
     stream::Out,
@@ -30,8 +28,8 @@ const PLACES_MAX: usize = 64;
 const IN_VAIN_MAX: usize = 10_000;
 
 /// Where everything is that a filter asks for: with its authors, or else with one of its tags. `None` where it may be
-/// anywhere, or at too many places.
-pub(crate) fn holders(filter: &Filter) -> Option<BTreeSet<EntityId>> {
+/// anywhere.
+fn named(filter: &Filter) -> Option<BTreeSet<EntityId>> {
     let elements = filter.elements();
     let authors = elements.iter().find_map(|element| match element {
         Element::Authors(keys) => Some(keys.iter().map(author).collect()),
@@ -43,65 +41,59 @@ pub(crate) fn holders(filter: &Filter) -> Option<BTreeSet<EntityId>> {
             _ => None,
         })
     };
-    let holders: Option<BTreeSet<_>> = authors.or_else(with_tags);
-    holders.filter(|holders| (1..=PLACES_MAX).contains(&holders.len()))
-}
-
-/// Which part of what is at each place a filter asks for.
-fn part(filter: &Filter) -> Part {
-    let mut part = Part { from: vec![0], to: vec![0xff; Place::BYTES + 1], kinds: None };
-    // What is newer comes first.
-    let turned = |time: &Timestamp| (!time.0).to_be_bytes().to_vec();
-    for element in filter.elements() {
-        match element {
-            Element::Until(time) => part.from = turned(time),
-            Element::Since(time) => {
-                part.to = turned(time);
-                part.to.resize(Place::BYTES + 1, 0xff);
-            }
-            Element::Kinds(kinds) => part.kinds = Some(unique(kinds)),
-            _ => {}
-        }
-    }
-    part
-}
-
-fn unique(kinds: &[Kind]) -> Vec<Kind> {
-    let kinds: BTreeSet<_> = kinds.iter().copied().collect();
-    kinds.into_iter().collect()
-}
-
-/// Who asks.
-#[derive(Clone, Copy)]
-pub(crate) struct Reader<'a> {
-    /// The key that they have shown to have.
-    pub(crate) key: Option<&'a PublicKey>,
-    /// Who pays for looking.
-    pub(crate) source: &'a Source,
+    authors.or_else(with_tags)
 }
 
 /// What is asked for, and where that is.
 pub(crate) struct Wanted<'a> {
-    pub(crate) filter: &'a Filter,
+    filter: &'a Filter,
+    pub(crate) part: Part,
     pub(crate) holders: BTreeSet<EntityId>,
+    /// Whether the filter names them.
+    is_named: bool,
 }
 
 impl<'a> Wanted<'a> {
-    /// `None` where the filter says nothing of where that is.
-    pub(crate) fn by(filter: &'a Filter) -> Option<Self> {
-        Some(Self { filter, holders: holders(filter)? })
+    /// [`Failed::TooOpen`] where the filter names nothing narrow, or too many places.
+    pub(crate) fn by(desk: &Desk, reader: &Reader<'_>, filter: &'a Filter) -> Result<Self, Failed> {
+        let part = Part::of(filter);
+        match named(filter) {
+            Some(holders) if (1..=PLACES_MAX).contains(&holders.len()) => {
+                Ok(Self { filter, part, holders, is_named: true })
+            }
+            None if part.is_narrow() => {
+                let mut holders = BTreeSet::from_iter(desk.entities.indexes(AUTHOR)?);
+                // Nobody looks through what is for others: what is for the reader alone is theirs, or in their inbox.
+                holders.extend(part.signers().into_iter().flatten().chain(reader.key).map(author));
+                let inbox = reader.key.map(Tag::notify).unwrap_or_default();
+                holders.extend(Tags::read(&inbox).expect("it was just written").map(tagged));
+                Ok(Self { filter, part, holders, is_named: false })
+            }
+            _ => Err(Failed::TooOpen),
+        }
     }
 
-    /// Whether it is here that a record is told of: one that has several of the tags is told of by the first.
+    /// Whether it is here that a record is told of, which may be at several of the places.
     fn is_told_by(&self, holder: &EntityId, record: &Record) -> bool {
-        holder.kind != TAG || lists(record).intersection(&self.holders).next() == Some(holder)
+        if self.is_named {
+            return holder.kind != TAG
+                || lists(record).intersection(&self.holders).next() == Some(holder);
+        }
+        let teller = match record.kind().readers() {
+            _ if self.part.signers().is_some() && record.signer() == record.author() => AUTHOR,
+            Some(Readers::Everybody) => INDEX,
+            Some(Readers::Notified) => TAG,
+            Some(Readers::Author) | None => AUTHOR,
+        };
+        holder.kind == teller
     }
 }
 
 /// What is at one place, as far as it was read.
 struct Shelf {
     holder: EntityId,
-    part: Part,
+    /// Behind which place to go on.
+    after: Option<Place>,
     ahead: VecDeque<(Place, Kept)>,
     is_over: bool,
     /// What came as the one of this number or later is not looked for.
@@ -127,7 +119,7 @@ impl<'a> Search<'a> {
     ) -> Self {
         let sources = wanted.holders.iter().map(|holder| Shelf {
             holder: holder.clone(),
-            part: part(wanted.filter),
+            after: None,
             ahead: VecDeque::new(),
             is_over: false,
             end: end(holder),
@@ -136,7 +128,7 @@ impl<'a> Search<'a> {
     }
 
     /// The next one that the reader asks for and may have.
-    pub(crate) async fn next(&mut self, reader: Reader<'_>) -> Result<Option<Record>, Failed> {
+    pub(crate) async fn next(&mut self, reader: &Reader<'_>) -> Result<Option<Record>, Failed> {
         for _ in 0..IN_VAIN_MAX {
             // Judging one takes as long as a filter likes.
             tokio::task::yield_now().await;
@@ -153,14 +145,17 @@ impl<'a> Search<'a> {
     /// Takes the newest of what was read ahead.
     async fn first(
         &mut self,
-        reader: Reader<'_>,
+        reader: &Reader<'_>,
     ) -> Result<Option<(EntityId, Place, Kept)>, Failed> {
         let ahead = (AHEAD / self.sources.len().max(1)).max(1);
-        let mut has_read = false;
+        let (desk, part) = (self.desk, &self.wanted.part);
+        let mut filling = Vec::new();
         for source in &mut self.sources {
-            has_read |= source.fill(self.desk, reader, ahead).await?;
+            if source.wants_more() {
+                filling.push(source.fill(desk, reader, part, ahead));
+            }
         }
-        if has_read {
+        if !try_join_all(filling).await?.is_empty() {
             self.held.hold(self.sources.iter().map(Shelf::bytes).sum())?;
         }
         let first = |source: &&mut Shelf| source.ahead.front().map(|(place, _)| *place);
@@ -174,23 +169,26 @@ impl<'a> Search<'a> {
 }
 
 impl Shelf {
-    /// Reads on where nothing is left. Answers whether it did.
-    async fn fill(&mut self, desk: &Desk, reader: Reader<'_>, most: usize) -> Result<bool, Failed> {
-        while !self.is_over && self.ahead.is_empty() {
-            desk.charge(reader.source, 1)?;
-            let page = |rows: &mut Rows<'_>| rules::page(rows, &self.part, most);
+    fn wants_more(&self) -> bool {
+        !self.is_over && self.ahead.is_empty()
+    }
+
+    /// Reads on, until there is something or nothing more.
+    async fn fill(
+        &mut self,
+        desk: &Desk,
+        reader: &Reader<'_>,
+        part: &Part,
+        most: usize,
+    ) -> Result<(), Failed> {
+        while self.wants_more() {
+            desk.charge(reader.source, part.looks())?;
+            let page = |rows: &mut Rows<'_>| part.page(rows, self.after, most);
             let (page, last) = desk.entities.read(&self.holder, desk.deadline(), page).await?;
-            match last {
-                // Right behind it.
-                Some(last) => self.part.from = [&last.0[..], &[0]].concat(),
-                None => self.is_over = true,
-            }
+            (self.after, self.is_over) = (last, last.is_none());
             self.ahead = page.into_iter().filter(|(_, kept)| kept.number < self.end).collect();
-            if !self.ahead.is_empty() {
-                return Ok(true);
-            }
         }
-        Ok(false)
+        Ok(())
     }
 
     fn bytes(&self) -> usize {
@@ -206,21 +204,18 @@ impl Desk {
     /// The record, where it is asked for here and the reader may have it.
     pub(crate) async fn matching(
         &self,
-        reader: Reader<'_>,
+        reader: &Reader<'_>,
         wanted: &Wanted<'_>,
         (holder, place, kept): (&EntityId, Place, Kept),
     ) -> Result<Option<Record>, Failed> {
         if !matches!(kept.content, Content::Here(_)) {
             self.charge(reader.source, 1)?;
         }
-        let received = Timestamp::since_epoch(Duration::from_millis(kept.received_ms));
-        let record = self.open(holder, &place, kept.content).await?;
-        Ok(record.filter(|record| {
-            record.is_for(reader.key)
-                && !self.hidden.covers(record)
-                && wanted.filter.matches(record, received)
-                && wanted.is_told_by(holder, record)
-        }))
+        let Some(found) = self.open(holder, &place, kept).await? else { return Ok(None) };
+        let is_given = wanted.filter.matches(&found.record, timestamp(found.received_ms))
+            && wanted.is_told_by(holder, &found.record)
+            && self.gives(reader, &found).await?;
+        Ok(is_given.then_some(found.record))
     }
 
     /// Gives out what there is, at most so many for a limit above 0.
@@ -232,13 +227,14 @@ impl Desk {
         limit: u16,
         filter: &Filter,
     ) -> Result<Outcome, Failed> {
-        let Some(wanted) = Wanted::by(filter) else { return Ok(Outcome::TOO_OPEN) };
+        let reader = client.reader();
+        let wanted = Wanted::by(self, &reader, filter)?;
         let mut search = Search::new(self, &wanted, client.budget.claim(), |_| u64::MAX);
         let mut held = client.budget.claim();
         let mut left = if limit == 0 { usize::MAX } else { limit.into() };
         while left > 0
             && !client.leaving.is_cancelled()
-            && let Some(record) = search.next(client.reader()).await?
+            && let Some(record) = search.next(&reader).await?
         {
             out.give(query, &record, &mut held).await?;
             left -= 1;

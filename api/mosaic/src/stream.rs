@@ -333,6 +333,9 @@ impl Talk {
             {
                 out.say(&Message::QueryClosed(query, Outcome::TEMPORARY_ERROR)).await?;
             }
+            Message::BlobGet(hash) if !desk.hidden.is_known().await => {
+                out.say(&Message::BlobResult(Outcome::TEMPORARY_ERROR, hash, Bytes::new())).await?;
+            }
             // Records of all applications are served.
             Message::Hello(_, applications) => {
                 out.say(&Message::HelloAck(Outcome::SUCCESS, VERSION, applications)).await?;
@@ -345,7 +348,7 @@ impl Talk {
                 let (outcome, text) = desk.look_into_dht(client, about, key).await;
                 out.say(&Message::DhtResponse(outcome, text)).await?;
             }
-            Message::BlobGet(hash) => match desk.find_blob(&hash).await {
+            Message::BlobGet(hash) => match desk.find_blob(&client.reader(), &hash).await {
                 Ok(Some((holder, blob))) => {
                     out.give_blob(desk, &hash, (&holder, &blob), &mut self.claim).await?;
                 }

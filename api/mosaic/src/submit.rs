@@ -21,12 +21,8 @@ use crate::{
 
 /// What one source may submit: a busy gateway's users write less. Each tag counts as a record, since it is told of it.
 const RECORDS: Rate = Rate { per_second: 4, burst: 500 };
-/// What one author may: whatever they write is in one shard, which remembers some 50 changes a second.
-const OF_AUTHOR: Rate = Rate { per_second: 2, burst: 1000 };
 /// What one source's records and blobs may take, in KiB: they stay for good.
 const VOLUME: Rate = Rate { per_second: 16, burst: 32 * 1024 };
-/// Longer ones are verified off the threads that serve others: hashing takes a millisecond for a megabyte.
-const LONG_BYTES: usize = 64 * 1024;
 /// How far ahead of ours an author's clock may be. Whoever dates records later would stand before all others for ever.
 const AHEAD_MAX: Duration = Duration::from_secs(60 * 60);
 
@@ -69,7 +65,7 @@ impl Desk {
         if !self.may_submit(&client.source, bytes.len()) {
             return Outcome::TOO_FAST;
         }
-        let record = match verify(bytes).await {
+        let record = match self.verifier.verify(bytes).await {
             Ok(record) => record,
             Err(Invalid::TooLong) => return Outcome::TOO_LARGE,
             Err(_) => return Outcome::INVALID,
@@ -77,7 +73,7 @@ impl Desk {
         let (author, source, now) = (record.author(), &client.source, Instant::now());
         let cost = u32::try_from(1 + lists(&record).len()).unwrap_or(u32::MAX);
         let records = self.submissions.take_some(source, cost, source.rate(RECORDS), now);
-        if records.check().and(self.authors.take(&author, OF_AUTHOR, now).check()).is_err() {
+        if records.check().is_err() {
             return Outcome::TOO_FAST;
         }
         if !self.hidden.is_known().await {
@@ -119,13 +115,13 @@ impl Desk {
         record: &Record,
         lasts: bool,
     ) -> Result<Outcome, Failed> {
-        if !self.is_kept_here(source, record).await? {
+        let Some(audience) = self.audience(source, record).await? else {
             return Ok(Outcome::UNAUTHORIZED);
-        }
+        };
         if !self.has_space(&record.author().to_string(), record.bytes().len(), lasts).await {
             return Ok(Outcome::TEMPORARY_ERROR);
         }
-        Ok(match self.keep(record).await? {
+        Ok(match self.keep(record, audience).await? {
             Taken::New => Outcome::ACCEPTED,
             Taken::Known | Taken::Superseded => Outcome::DUPLICATE,
             Taken::Unsigned | Taken::Withdrawn => Outcome::UNAUTHORIZED,
@@ -135,12 +131,4 @@ impl Desk {
 
 fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
-}
-
-async fn verify(bytes: Bytes) -> Result<Record, Invalid> {
-    if bytes.len() <= LONG_BYTES {
-        return Record::verify(bytes);
-    }
-    let verified = tokio::task::spawn_blocking(|| Record::verify(bytes));
-    verified.await.expect("it reads bytes and nothing else")
 }

@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use futures_util::future::try_join_all;
-use heliograph_contracts::entities::{EntityId, Rows, Watch};
+use futures_util::future::{join_all, try_join_all};
+use heliograph_contracts::entities::{EntityId, Rows, Watch, index::INDEX};
 use heliograph_mosaic_wire::{Filter, Message, Outcome, QueryId};
 use heliograph_server::{Claim, metrics::Held};
 use tokio::time::{sleep, timeout};
@@ -14,7 +14,7 @@ use crate::{
     desk::Desk,
     metrics::SUBSCRIPTIONS,
     query::{Search, Wanted},
-    records::{rows::Count, rules, store::Failed},
+    records::{part, store::Failed},
     stream::Out,
 };
 
@@ -22,14 +22,24 @@ use crate::{
 const AGAIN: Duration = Duration::from_secs(1);
 /// How long it may take until changes are told.
 const WATCHED: Duration = Duration::from_secs(10);
-/// Arrivals that are looked at together.
-const ARRIVALS: usize = 16;
-/// What is followed: a user, or a tag.
+/// Between two looks at an index, which may change all the time.
+const INDEX_PAUSE: Duration = Duration::from_millis(200);
+
+/// What is followed: a user, a tag, or a shard's index.
 struct Followed {
     holder: EntityId,
     watch: Watch,
     /// The number of what comes next.
     next: u64,
+}
+
+impl Followed {
+    async fn changed(&mut self) {
+        if self.holder.kind == INDEX {
+            sleep(INDEX_PAUSE).await;
+        }
+        self.watch.changed().await;
+    }
 }
 
 /// Who follows.
@@ -51,7 +61,8 @@ impl Desk {
         filter: &Filter,
     ) -> Result<Option<Outcome>, Failed> {
         let Listener { client, out, query, ended } = *listener;
-        let Some(wanted) = Wanted::by(filter) else { return Ok(Some(Outcome::TOO_OPEN)) };
+        let reader = client.reader();
+        let wanted = Wanted::by(self, &reader, filter)?;
         let Some(_watched) = self.watching.take(client.source, wanted.holders.len()) else {
             return Ok(Some(Outcome::TOO_FAST));
         };
@@ -69,14 +80,18 @@ impl Desk {
         let (mut left, mut record_held) = (limit, client.budget.claim());
         while (limit == 0 || left > 0)
             && !ended.is_cancelled()
-            && let Some(record) = search.next(client.reader()).await?
+            && let Some(record) = search.next(&reader).await?
         {
             out.tell(query, &record, &mut record_held, ended).await?;
             left = left.saturating_sub(1);
         }
-        drop((search, ends));
+        drop((search, ends, reader));
         out.say_unless(ended, &Message::LocallyComplete(query)).await?;
-        try_join_all(followed.into_iter().map(|one| self.tell(listener, &wanted, one))).await?;
+        // Where one cannot go on the others stop, each behind what it is saying.
+        let listener = Listener { ended: &ended.child_token(), ..*listener };
+        let told =
+            join_all(followed.into_iter().map(|one| self.tell(&listener, &wanted, one))).await;
+        told.into_iter().collect::<Result<(), _>>()?;
         Ok(None)
     }
 
@@ -84,9 +99,8 @@ impl Desk {
         let mut watch = self.entities.watch(&holder)?;
         // From here on nothing is missed.
         watch.changed().await;
-        let count = |rows: &mut Rows<'_>| rows.get::<Count>("");
-        let count = self.entities.read(&holder, self.deadline(), count).await?;
-        Ok(Followed { holder, watch, next: count.unwrap_or_default().next })
+        let next = self.entities.read(&holder, self.deadline(), part::next).await?;
+        Ok(Followed { holder, watch, next })
     }
 
     /// Tells of each record that comes. Whoever leads the shard, the next one has the next number.
@@ -97,16 +111,17 @@ impl Desk {
         mut from: Followed,
     ) -> Result<(), Failed> {
         let mut held = listener.client.budget.claim();
+        let _ends_all = listener.ended.clone().drop_guard();
         while !listener.ended.is_cancelled() {
             match self.news(listener, wanted, &mut from, &mut held).await {
-                Err(Failed::Gone(error)) => return Err(error.into()),
+                Err(end @ (Failed::Gone(_) | Failed::TooOpen)) => return Err(end),
                 // Also where there is no memory for a moment: nothing is left out.
                 Err(_) => sleep(AGAIN).await,
                 Ok(true) => {}
                 Ok(false) => tokio::select! {
                     biased; // whoever has enough waits for nothing
                     () = listener.ended.cancelled() => {}
-                    () = from.watch.changed() => {}
+                    () = from.changed() => {}
                 },
             }
         }
@@ -122,11 +137,17 @@ impl Desk {
         held: &mut Claim,
     ) -> Result<bool, Failed> {
         let (Listener { client, out, query, ended }, first) = (*listener, from.next);
-        let came = |rows: &mut Rows<'_>| rules::arrivals(rows, first, ARRIVALS);
-        let (came, next) = self.entities.read(&from.holder, self.deadline(), came).await?;
+        let came = |rows: &mut Rows<'_>| wanted.part.arrivals(rows, first);
+        let reader = client.reader();
+        if from.holder.kind == INDEX {
+            self.charge(reader.source, 1)?;
+        }
+        // Who cannot keep up with all that the filter asks for is told so: nothing is left out in silence.
+        let came = self.entities.read(&from.holder, self.deadline(), came).await?;
+        let (came, next) = came.ok_or(Failed::TooOpen)?;
         for (place, kept) in came {
             let (number, found) = (kept.number, (&from.holder, place, kept));
-            if let Some(record) = self.matching(client.reader(), wanted, found).await? {
+            if let Some(record) = self.matching(&reader, wanted, found).await? {
                 out.tell(query, &record, held, ended).await?;
             }
             from.next = number + 1;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use heliograph_contracts::entities::{EntityId, EntityKind, Row, Rows, Stop};
+use heliograph_contracts::entities::{EntityId, EntityKind, Row, Rows, Stop, Want};
 use heliograph_mosaic_wire::{Kind, PublicKey, Readers, Record, Role, Tag};
 use heliograph_server::{Answer, Call, FieldError, Problem, Rate, Source, answer_json};
 use http::StatusCode;
@@ -11,9 +11,10 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::{
-    config::Users,
+    config::{Inbox, Users},
     desk::Desk,
     records::{
+        rows::Audience,
         rules::TAGS_MAX,
         store::{Failed, ROW_BYTES_MAX},
     },
@@ -27,10 +28,14 @@ const SCHEDULE_COST: u32 = 10 * 60;
 /// Users that are listed at once.
 const PAGE: usize = 1000;
 
-/// Since when a user is one, in milliseconds since the Unix epoch; under the user's key.
+/// Since when a user is one, and until when, in milliseconds since the Unix epoch; under the user's key.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-struct Since(u64);
-impl Row for Since {}
+struct Term {
+    since_ms: u64,
+    /// For good, without.
+    until_ms: Option<u64>,
+}
+impl Row for Term {}
 
 fn list() -> EntityId {
     EntityId::new(USERS, "all").expect("a word is a key")
@@ -52,14 +57,22 @@ fn concerned(roles: &BTreeSet<Role>, record: &Record) -> Vec<PublicKey> {
 }
 
 impl Desk {
-    /// Whether a record is for this server to keep.
-    pub(crate) async fn is_kept_here(
+    /// For whom the server keeps a record; `None` where it is not for it to keep.
+    pub(crate) async fn audience(
         &self,
         source: &Source,
         record: &Record,
-    ) -> Result<bool, Failed> {
+    ) -> Result<Option<Audience>, Failed> {
         if self.serves(&concerned(&self.roles, record)).await? {
-            return Ok(true);
+            let withheld = match self.inbox {
+                Inbox::Moderated if record.is_for(None) => Audience::Unapproved,
+                Inbox::Private if record.is_for(None) => Audience::Concerned,
+                _ => return Ok(Some(Audience::OfKind)),
+            };
+            // What is in an outbox everybody gets.
+            let is_own =
+                self.roles.contains(&Role::Outbox) && self.serves(&[record.author()]).await?;
+            return Ok(Some(if is_own { Audience::OfKind } else { withheld }));
         }
         // Else whoever answers a user with a key of their own could not be told from a forger.
         let is_schedule = record.kind() == Kind::KEY_SCHEDULE
@@ -67,7 +80,7 @@ impl Desk {
             && record.tags().all(|tag| tag.notified().is_none());
         let allowance =
             || self.schedules.take_some(source, SCHEDULE_COST, SCHEDULES, Instant::now());
-        Ok(is_schedule && allowance().check().is_ok())
+        Ok((is_schedule && allowance().check().is_ok()).then_some(Audience::OfKind))
     }
 
     /// Whether one of them is a user of this server.
@@ -76,12 +89,9 @@ impl Desk {
             return Ok(!users.is_empty());
         }
         let is_one = |rows: &mut Rows<'_>| -> Result<bool, Stop> {
-            for user in users {
-                if rows.get::<Since>(user.0)?.is_some() {
-                    return Ok(true);
-                }
-            }
-            Ok(false)
+            let keys: Vec<_> = users.iter().map(|user| Want::one(user.0)).collect();
+            let (terms, now) = (rows.scan_each::<Term>(&keys)?, rows.now()?);
+            Ok(terms.iter().any(|(_, term)| term.until_ms.is_none_or(|until| now < until)))
         };
         Ok(self.entities.read(&list(), self.deadline(), is_one).await?)
     }
@@ -91,24 +101,31 @@ impl Desk {
         let after = call.field("after").map(|after| user(Some(&after))).transpose()?;
         // Right behind it.
         let from = after.map_or_else(Vec::new, |PublicKey(key)| [&key[..], &[0]].concat());
-        let page = |rows: &mut Rows<'_>| rows.scan::<Since>(&from, [0xff; 33], PAGE);
+        let page = |rows: &mut Rows<'_>| rows.scan::<Term>(&from, [0xff; 33], PAGE);
         let page = self.entities.read(&list(), self.deadline(), page).await?;
         let key = |key: &[u8]| key.try_into().map(|key| PublicKey(key).to_string()).ok();
         let next = page.get(PAGE - 1).and_then(|(last, _)| key(last));
-        let one = |(name, since): &(bytes::Bytes, Since)| json!({ "key": key(name), "since": since.0 / 1000 });
+        let one = |(name, term): &(bytes::Bytes, Term)| {
+            let until = term.until_ms.map(|until| until / 1000);
+            json!({ "key": key(name), "since": term.since_ms / 1000, "until": until })
+        };
         let users: Vec<_> = page.iter().map(one).collect();
         let answer = json!({ "serves": self.users, "users": users, "next": next });
         Ok(answer_json(StatusCode::OK, &answer))
     }
 
-    /// `PUT users/{key}`: the server is theirs from now on.
+    /// `PUT users/{key}?until=SECONDS`: the server is theirs from now on, for good or as long as their plan goes.
     pub(crate) async fn add_user(&self, call: &mut Call) -> Result<Answer, Problem> {
         let user = user(call.parameter("key"))?;
+        let wrong = || {
+            let detail = "must be seconds since 1970".into();
+            vec![FieldError { field: "until", code: "invalid", detail }]
+        };
+        let until = call.field("until").map(|until| until.parse::<u64>().ok()?.checked_mul(1000));
+        let until_ms = until.map(|until| until.ok_or_else(wrong)).transpose()?;
         let add = |rows: &mut Rows<'_>| -> Result<(), Stop> {
-            if rows.get::<Since>(user.0)?.is_none() {
-                let now = rows.now()?;
-                rows.put(user.0, &Since(now));
-            }
+            let since_ms = rows.get::<Term>(user.0)?.map_or(rows.now()?, |known| known.since_ms);
+            rows.put(user.0, &Term { since_ms, until_ms });
             Ok(())
         };
         self.entities.change(&list(), self.entities.once(), self.deadline(), add).await?;

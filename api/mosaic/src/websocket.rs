@@ -3,24 +3,15 @@
 //! What stands in QUIC's certificates is said in the headers of the upgrade: each side may ask the other one to sign a
 //! nonce. The client's signature comes as its first message, Hello Auth.
 
-use std::{
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_mosaic_wire::{HEAD_BYTES, Head, PublicKey, VERSION};
 use heliograph_server::{Problem, Upgrade, codes};
 use heliograph_websocket::{Config, Protocol, Tunnel};
 use http::{HeaderValue, header::SEC_WEBSOCKET_PROTOCOL};
-use tokio::sync::Semaphore;
-use tokio_util::sync::CancellationToken;
 
-use crate::{
-    connection::{Client, SUBSCRIPTIONS_MAX},
-    desk::Desk,
-    stream,
-};
+use crate::{connection::Client, desk::Desk, stream};
 
 /// Where it is spoken: addresses of servers have no other path.
 pub(crate) const PATH: &str = "/";
@@ -84,15 +75,7 @@ pub(crate) fn accept(desk: &Arc<Desk>, upgrade: Upgrade<'_>) -> Result<Box<dyn P
         answer.insert(CLIENT_NONCE, ascii(&challenge.nonce));
     }
     let mut held = budget.claim();
-    let client = Arc::new(Client {
-        key: OnceLock::new(),
-        challenge,
-        source,
-        budget,
-        subscriptions: Arc::new(Semaphore::new(SUBSCRIPTIONS_MAX)),
-        leaving: CancellationToken::new(),
-        has_one_stream: true,
-    });
+    let client = Arc::new(Client { challenge, ..Client::new(source, budget) });
     let desk = Arc::clone(desk);
     let serve = |pipe| stream::serve(Box::new(pipe), client, desk, PATIENCE);
     let hold = move |bytes| held.hold(bytes).is_ok();

@@ -50,7 +50,7 @@ impl Desk {
                 self.entities.change(&holder, once, self.deadline(), note).await?;
                 self.erase(&user, newest).await?;
             }
-            if was_told || has_some {
+            if self.erase_blobs(&user).await? || was_told || has_some {
                 outcome = Outcome::ACCEPTED;
             }
         }

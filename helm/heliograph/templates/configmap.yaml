@@ -99,6 +99,7 @@ data:
     listen = "0.0.0.0:1320"
     roles = {{ toJson .Values.mosaic.roles }}
     users = {{ .Values.mosaic.users | quote }}
+    inbox = {{ .Values.mosaic.inbox | quote }}
     urls = {{ toJson .Values.mosaic.urls }}
     dht = {{ toJson .Values.mosaic.dht }}
     {{- end }}

@@ -11,8 +11,8 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use heliograph_client::{
     AdminClient, AuditEntry, Changed, ClientConfig, ClientError, DeviceInfo, DeviceList, Dropped,
-    GatewayAccess, GatewayInfo, HiddenInfo, Imported, Invitation, MeshMessage, MosaicUsers,
-    NodeChange, OrderInfo, WaitingPhone, WebhookInfo,
+    GatewayAccess, GatewayInfo, HiddenInfo, Imported, Invitation, MeshMessage, Moderation,
+    MosaicUsers, NodeChange, OrderInfo, Unapproved, WaitingPhone, WebhookInfo,
 };
 use heliograph_contracts::{
     Quota, Setting,
@@ -192,9 +192,28 @@ impl Target {
         self.ask(is_unanswered, async |client| client.hidden_records().await).await
     }
 
+    /// What moderators did, some at a time.
+    pub(crate) async fn moderations(&self, before: u64) -> Result<Vec<Moderation>, Failure> {
+        self.ask(is_unanswered, async |client| client.moderations(before).await).await
+    }
+
+    /// What waits for them.
+    pub(crate) async fn unapproved_records(&self) -> Result<Vec<Unapproved>, Failure> {
+        self.ask(is_unanswered, async |client| client.unapproved_records().await).await
+    }
+
+    /// Says whether everybody gets one of those.
+    pub(crate) async fn moderate_record(&self, id: &str, approves: bool) -> Result<(), Failure> {
+        self.ask(is_unanswered, async |client| client.moderate_record(id, approves).await).await
+    }
+
     /// Has the server be somebody's, too.
-    pub(crate) async fn add_mosaic_user(&self, key: &str) -> Result<(), Failure> {
-        self.ask(is_unanswered, async |client| client.add_mosaic_user(key).await).await
+    pub(crate) async fn add_mosaic_user(
+        &self,
+        key: &str,
+        until: Option<u64>,
+    ) -> Result<(), Failure> {
+        self.ask(is_unanswered, async |client| client.add_mosaic_user(key, until).await).await
     }
 
     /// Has it be theirs no more.

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::SocketAddr};
 use heliograph_mosaic_wire::Role;
 use serde::{Deserialize, Serialize};
 
-use crate::doors::Users;
+use crate::doors::{Inbox, Users};
 
 /// The Mosaic server.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -17,6 +17,8 @@ pub(crate) struct MosaicSection {
     pub(crate) roles: BTreeSet<Role>,
     /// Who they are; the same on every node.
     pub(crate) users: Users,
+    /// Who reads what strangers answer them; the same on every node.
+    pub(crate) inbox: Inbox,
     /// How clients reach the cluster from the Internet; the same on every node.
     pub(crate) urls: Vec<String>,
     /// Nodes through which it gets into the DHT of BitTorrent; without any it stays out.
@@ -29,6 +31,7 @@ impl Default for MosaicSection {
             listen: None,
             roles: Role::ALL.into(),
             users: Users::default(),
+            inbox: Inbox::default(),
             urls: Vec::new(),
             dht: Vec::new(),
         }

@@ -1,6 +1,6 @@
 //! The command line of `heliograph mosaic`.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
 use heliograph_mosaic_wire::{PublicKey, Reference, Role};
@@ -114,7 +114,7 @@ pub(super) enum MosaicCommand {
     /// Whose server it is, where `mosaic.users` is "added"
     #[command(subcommand)]
     User(UserCommand),
-    /// Keep a user's records, or one record, from everybody
+    /// Keep a user's records, one record or a blob from everybody
     Hide {
         /// Why: the list says so
         #[arg(long, value_name = "TEXT")]
@@ -122,7 +122,7 @@ pub(super) enum MosaicCommand {
         /// Remove what is there, too: for good
         #[arg(long)]
         remove: bool,
-        /// A user (mopub0…) or a record (moref0…)
+        /// A user (mopub0…), a record (moref0…), or the hash of a blob
         #[arg(value_name = "KEY")]
         key: String,
         /// Where to ask.
@@ -131,7 +131,7 @@ pub(super) enum MosaicCommand {
     },
     /// Give it to everybody again, as far as it is there
     Show {
-        /// A user (mopub0…) or a record (moref0…)
+        /// A user (mopub0…), a record (moref0…), or the hash of a blob
         #[arg(value_name = "KEY")]
         key: String,
         /// Where to ask.
@@ -144,6 +144,36 @@ pub(super) enum MosaicCommand {
         #[command(flatten)]
         admin: AdminArgs,
     },
+    /// List answers of strangers that wait, where `mosaic.inbox` is "moderated"
+    Unapproved {
+        /// Where to ask.
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
+    /// Give such answers to everybody
+    Approve {
+        /// Records (moref0…)
+        #[arg(value_name = "ID", required = true)]
+        records: Vec<Reference>,
+        /// Where to ask.
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
+    /// Leave them to those whom they notify
+    Decline {
+        /// Records (moref0…)
+        #[arg(value_name = "ID", required = true)]
+        records: Vec<Reference>,
+        /// Where to ask.
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
+    /// Print what was hidden, removed, shown, approved and declined, the last first
+    Log {
+        /// Where to ask.
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
 }
 
 /// What operators say of users.
@@ -151,6 +181,9 @@ pub(super) enum MosaicCommand {
 pub(super) enum UserCommand {
     /// Take what they publish, and what is for them
     Add {
+        /// As long as their plan goes, from now, such as 30d; for good when left out
+        #[arg(long = "for", value_name = "TIME", value_parser = humantime::parse_duration)]
+        term: Option<Duration>,
         /// The user (mopub0…)
         #[arg(value_name = "KEY")]
         key: PublicKey,

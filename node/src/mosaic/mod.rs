@@ -72,6 +72,14 @@ pub(crate) fn run(args: &MosaicArgs) -> Result<(), Failure> {
                 Ok(())
             }
             MosaicCommand::Hidden { admin } => operate::hidden(admin).await,
+            MosaicCommand::Unapproved { admin } => operate::unapproved(admin).await,
+            MosaicCommand::Approve { records, admin } => {
+                operate::moderate(admin, records, true).await
+            }
+            MosaicCommand::Decline { records, admin } => {
+                operate::moderate(admin, records, false).await
+            }
+            MosaicCommand::Log { admin } => operate::log(admin).await,
             MosaicCommand::User(command) => operate::user(command).await,
             MosaicCommand::Bootstrap { server, key_file, roles, key } => {
                 let own = key_file.as_deref().map(secret).transpose()?;

@@ -1,6 +1,7 @@
 //! What operators of Mosaic servers do: whose server it is, and what nobody gets.
 
 use heliograph_client::MosaicUser;
+use heliograph_mosaic_wire::Reference;
 use serde_json::json;
 
 use super::args::UserCommand;
@@ -28,11 +29,70 @@ pub(super) async fn hidden(admin: &AdminArgs) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Lists what waits for a moderator.
+pub(super) async fn unapproved(admin: &AdminArgs) -> Result<(), Failure> {
+    let records = Target::find(admin)?.unapproved_records().await?;
+    if admin.output == Output::Json {
+        say!("{}", json!({ "records": records }));
+        return Ok(());
+    }
+    if records.is_empty() {
+        say!("nothing waits");
+    }
+    for one in records {
+        say!("{}\n  by {}, {} ago, {} bytes", one.id, one.author, age(one.since), one.bytes);
+        for line in one.text.iter().flat_map(|text| text.lines()) {
+            say!("  > {}", shown(line));
+        }
+    }
+    Ok(())
+}
+
+/// Says whether everybody gets these.
+pub(super) async fn moderate(
+    admin: &AdminArgs,
+    records: &[Reference],
+    approves: bool,
+) -> Result<(), Failure> {
+    let target = Target::find(admin)?;
+    for id in records {
+        target.moderate_record(&id.to_string(), approves).await?;
+        done(admin.output, if approves { "approved" } else { "declined" });
+    }
+    Ok(())
+}
+
+/// Prints what moderators did.
+pub(super) async fn log(admin: &AdminArgs) -> Result<(), Failure> {
+    let target = Target::find(admin)?;
+    let mut page = target.moderations(u64::MAX).await?;
+    if page.is_empty() && admin.output == Output::Text {
+        say!("no moderator has done anything yet");
+    }
+    while let Some(last) = page.last() {
+        for one in &page {
+            match admin.output {
+                Output::Json => say!("{}", json!(one)),
+                Output::Text => say!(
+                    "{} {} ago  {}\n  {}",
+                    one.action,
+                    age(one.time),
+                    shown(&one.reason),
+                    one.key
+                ),
+            }
+        }
+        page = target.moderations(last.number).await?;
+    }
+    Ok(())
+}
+
 /// Changes or lists whose server it is.
 pub(super) async fn user(command: &UserCommand) -> Result<(), Failure> {
     match command {
-        UserCommand::Add { key, admin } => {
-            Target::find(admin)?.add_mosaic_user(&key.to_string()).await?;
+        UserCommand::Add { term, key, admin } => {
+            let until = term.map(|term| clock::since_epoch().saturating_add(term).as_secs());
+            Target::find(admin)?.add_mosaic_user(&key.to_string(), until).await?;
             done(admin.output, "added");
         }
         UserCommand::Remove { key, admin } => {
@@ -59,10 +119,16 @@ async fn list(admin: &AdminArgs) -> Result<(), Failure> {
             }
         }
         is_first = false;
-        for MosaicUser { key, since } in page.users {
+        for MosaicUser { key, since, until } in page.users {
+            let term = match until.map(|until| until.saturating_sub(clock::since_epoch().as_secs()))
+            {
+                None => String::new(),
+                Some(0) => ", over".to_owned(),
+                Some(left) => format!(", {} left", in_words(left)),
+            };
             match admin.output {
-                Output::Text => say!("{key}  {} ago", age(since)),
-                Output::Json => say!("{}", json!({ "key": key, "since": since })),
+                Output::Text => say!("{key}  {} ago{term}", age(since)),
+                Output::Json => say!("{}", json!({ "key": key, "since": since, "until": until })),
             }
         }
         after = page.next;

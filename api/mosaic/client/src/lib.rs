@@ -169,6 +169,11 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 pub struct Stream(Box<dyn Io>);
 
 impl Stream {
+    /// One that somebody else has opened and secured.
+    pub fn over(io: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> Self {
+        Self(Box::new(io))
+    }
+
     /// Says something more.
     ///
     /// # Errors

@@ -1,8 +1,9 @@
-//! What operators hide from everybody: users and records, by law or by rules of the house.
+//! What operators hide from everybody: users, records and blobs, by law or by rules of the house.
 //!
 //! All of it is one list, which each node follows: a second after it was said nobody gets any of that any more. A node that
 //! has not read it yet gives out nothing.
 
+mod name;
 mod routes;
 mod rows;
 
@@ -14,7 +15,10 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-pub(crate) use self::rows::{HIDDEN, list};
+pub(crate) use self::{
+    name::Name,
+    rows::{Action, HIDDEN, list},
+};
 use crate::desk::Desk;
 
 /// Between two tries to read it.
@@ -23,7 +27,7 @@ const AGAIN: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// What this node knows of the list: nothing at first.
-pub(crate) struct Hidden(watch::Sender<Option<BTreeSet<Vec<u8>>>>);
+pub(crate) struct Hidden(watch::Sender<Option<BTreeSet<Name>>>);
 
 impl Default for Hidden {
     fn default() -> Self {
@@ -40,15 +44,20 @@ impl Hidden {
 
     /// Whether nobody may have this record.
     pub(crate) fn covers(&self, record: &Record) -> bool {
-        self.has(&record.author()) || self.contains(&record.id().0)
+        self.has(&record.author()) || self.contains(&Name::Record(record.id()))
     }
 
     /// Whether nothing is taken of this user.
     pub(crate) fn has(&self, user: &PublicKey) -> bool {
-        self.contains(&user.0)
+        self.contains(&Name::User(*user))
     }
 
-    fn contains(&self, name: &[u8]) -> bool {
+    /// Whether nobody may have this blob, or bring it.
+    pub(crate) fn has_blob(&self, hash: &[u8; 32]) -> bool {
+        self.contains(&Name::Blob(*hash))
+    }
+
+    fn contains(&self, name: &Name) -> bool {
         self.0.borrow().as_ref().is_none_or(|names| names.contains(name))
     }
 }
@@ -59,7 +68,7 @@ impl Desk {
         loop {
             match self.entities.read(&list(), self.deadline(), rows::all).await {
                 Ok(all) => {
-                    let names = all.into_iter().map(|(name, _)| name).collect();
+                    let names = all.iter().filter_map(|(name, _)| Name::read(name)).collect();
                     self.hidden.0.send_replace(Some(names));
                     return;
                 }

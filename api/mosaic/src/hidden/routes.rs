@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::entities::{Rows, Stop};
-use heliograph_mosaic_wire::{PublicKey, Reference};
+use heliograph_contracts::entities::Rows;
 use heliograph_server::{Answer, Call, FieldError, Problem, answer_json, codes};
 use http::StatusCode;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::rows::{self, list};
+use super::{
+    name::Name,
+    rows::{self, Action, list},
+};
 use crate::{
     desk::Desk,
     records::{rows::Place, rules},
@@ -20,6 +22,8 @@ use crate::{
 const SPREAD: Duration = Duration::from_secs(3);
 /// The longest reason.
 const REASON_CHARS_MAX: usize = 200;
+/// Entries of the log in one answer.
+const PAGE: usize = 200;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -27,32 +31,6 @@ struct Hide {
     reason: String,
     #[serde(default)]
     remove: bool,
-}
-
-/// What can be hidden.
-enum Name {
-    User(PublicKey),
-    Record(Reference),
-}
-
-impl Name {
-    fn of(call: &Call) -> Result<Self, Problem> {
-        let text = call.parameter("key").unwrap_or_default();
-        let record = text.parse().ok().filter(|record: &Reference| record.address().is_none());
-        let name = text.parse().map(Self::User).ok().or(record.map(Self::Record));
-        let wrong = || {
-            let detail = "must be a user (mopub0…) or a record's id (moref0…)".into();
-            vec![FieldError { field: "key", code: "invalid", detail }]
-        };
-        Ok(name.ok_or_else(wrong)?)
-    }
-
-    fn bytes(&self) -> &[u8] {
-        match self {
-            Self::User(key) => &key.0,
-            Self::Record(id) => &id.0,
-        }
-    }
 }
 
 impl Desk {
@@ -64,20 +42,26 @@ impl Desk {
             let detail = format!("must have 1 to {REASON_CHARS_MAX} characters").into();
             return Err(vec![FieldError { field: "reason", code: "invalid", detail }].into());
         }
-        self.note(&name, &reason, false).await?;
+        self.note(Action::Hidden, &name, &reason).await?;
         if remove {
             // Until all nodes know it some still take what comes.
             sleep(SPREAD).await;
             self.remove(&name).await?;
-            self.note(&name, &reason, true).await?;
+            self.note(Action::Removed, &name, &reason).await?;
         }
-        tracing::info!(is_removed = remove, "an operator has hidden a user or a record of Mosaic");
+        tracing::info!(is_removed = remove, "an operator has hidden something of Mosaic");
         Ok(answer_json(StatusCode::OK, &json!({ "outcome": "done" })))
     }
 
-    async fn note(&self, name: &Name, reason: &str, is_removed: bool) -> Result<(), Problem> {
-        let hide = |rows: &mut Rows<'_>| rows::hide(rows, name.bytes(), reason, is_removed);
-        match self.entities.change(&list(), self.entities.once(), self.deadline(), hide).await? {
+    /// Has the list and the log say what a moderator does.
+    pub(crate) async fn note(
+        &self,
+        action: Action,
+        name: &Name,
+        reason: &str,
+    ) -> Result<(), Problem> {
+        let note = |rows: &mut Rows<'_>| rows::note(rows, action, &name.to_string(), reason);
+        match self.entities.change(&list(), self.entities.once(), self.deadline(), note).await? {
             true => Ok(()),
             false => Err(codes::OVERLOADED.into()),
         }
@@ -86,23 +70,17 @@ impl Desk {
     /// `DELETE hidden/{key}`: what is still there can be had again.
     pub(crate) async fn show(&self, call: &mut Call) -> Result<Answer, Problem> {
         let name = Name::of(call)?;
-        let show = |rows: &mut Rows<'_>| -> Result<(), Stop> {
-            rows.delete(name.bytes());
-            Ok(())
-        };
-        self.entities.change(&list(), self.entities.once(), self.deadline(), show).await?;
-        tracing::info!("an operator shows a user or a record of Mosaic again");
+        self.note(Action::Shown, &name, "").await?;
+        tracing::info!("an operator shows something of Mosaic again");
         Ok(answer_json(StatusCode::OK, &json!({ "outcome": "done" })))
     }
 
     /// `GET hidden`: what is hidden, since when and why.
     pub(crate) async fn list_hidden(&self, _: &mut Call) -> Result<Answer, Problem> {
         let all = self.entities.read(&list(), self.deadline(), rows::all).await?;
-        let entry = |(name, why): &(Vec<u8>, rows::Why)| {
-            let user = name.as_slice().try_into().map(|key| PublicKey(key).to_string());
-            let record = name.as_slice().try_into().map(|id| Reference(id).to_string());
+        let entry = |(name, why): &(String, rows::Why)| {
             json!({
-                "key": user.or(record).unwrap_or_default(),
+                "key": name,
                 "reason": why.reason,
                 "since": why.since_ms / 1000,
                 "removed": why.is_removed,
@@ -112,9 +90,25 @@ impl Desk {
         Ok(answer_json(StatusCode::OK, &json!({ "hidden": hidden })))
     }
 
+    /// `GET log?before=NUMBER`: what moderators did, the last first.
+    pub(crate) async fn list_log(&self, call: &mut Call) -> Result<Answer, Problem> {
+        let before = call.field("before").map_or(Ok(u64::MAX), |before| before.parse());
+        let before = before.map_err(|_| {
+            let detail = "must be the number of an entry".into();
+            vec![FieldError { field: "before", code: "invalid", detail }]
+        })?;
+        let page = |rows: &mut Rows<'_>| rows::log(rows, before, PAGE);
+        let entries = self.entities.read(&list(), self.deadline(), page).await?;
+        Ok(answer_json(StatusCode::OK, &json!({ "entries": entries })))
+    }
+
     async fn remove(&self, name: &Name) -> Result<(), Problem> {
         match name {
-            Name::User(user) => self.erase(user, Place::NEWEST).await?,
+            Name::User(user) => {
+                self.erase(user, Place::NEWEST).await?;
+                self.erase_blobs(user).await?;
+            }
+            Name::Blob(hash) => self.remove_blob(hash).await?,
             Name::Record(id) => {
                 self.take_away(id, None, rules::remove).await?;
             }

@@ -1,12 +1,13 @@
 //! What is kept of each user.
 
+pub(crate) mod part;
 pub(crate) mod rows;
 pub(crate) mod rules;
 pub(crate) mod store;
 
 use heliograph_contracts::entities::{Domain, EntityKind, Failure, Message, Rows};
 
-use self::rows::{AUTHOR, IDS, Superseded, TAG};
+use self::rows::{AUTHOR, TAG};
 
 /// Who receives what users' records are told: that something is over which was never to be kept.
 pub(crate) struct Authors;
@@ -43,21 +44,6 @@ impl Domain for Tags {
             TAG => rules::passed(rows, &message.read()?)?,
             _ => rules::listed(rows, message.read()?)?,
         }
-        Ok(())
-    }
-}
-
-/// Who receives that an id names nothing any more.
-pub(crate) struct Ids;
-
-impl Domain for Ids {
-    fn kind(&self) -> EntityKind {
-        IDS
-    }
-
-    fn receive(&self, rows: &mut Rows<'_>, message: &Message) -> Result<(), Failure> {
-        let Superseded(id) = message.read()?;
-        rows.delete(id);
         Ok(())
     }
 }

@@ -10,27 +10,37 @@
 //! n  number (8)                                    in the order in which they came: Arrival
 //! e  id (48)                                       what is told to listeners alone, for minutes: Kept
 //! s                                                the user's latest key schedule: InForce
-//! s  key (32)                                      it vouches for that key: Mark
+//! s  key (32)                                      what it says of that key: Subkey
 //! w                                                the user took back all until then: InForce
 //! w  id (48), or nonce (8)  kind (8)               … or one record, or what was at an address: InForce
 //! ```
 //!
-//! PLACE is a record's id with its timestamp turned over, so that the newest comes first. Whose record an id names is in
-//! one of 65,536 other entities, by a keyed hash: nobody chooses in which. What has a tag is listed in one of the tag's own, in the same way
-//! but for `a` and `s`: so whom a record notifies finds it, and who looks for answers to another one.
+//! PLACE is a record's id with its timestamp turned over, so that the newest comes first. What has a tag is listed in an
+//! entity of the tag's own, in the same way but for `a` and `s`: so whom a record notifies finds it, and who looks for
+//! answers to another one. All else is found in the index that each shard has of its users:
+//!
+//! ```text
+//! r  PLACE                                         every record
+//! k  kind (8)  PLACE                               those for everybody, by their kind
+//! g  key (32)  PLACE                               … and by who signed them, if that is not the author
+//! b  hash (32)  key (32)  PLACE                    those that name a blob, and who signed them
+//! u  PLACE                                         those that wait for a moderator
+//! ```
+//!
+//! Its news are the records for everybody: kind (8), who signed (32) if that is not the author, PLACE.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use heliograph_contracts::{
     entities::{EntityId, EntityKind, Row},
     model::Blob,
 };
-use heliograph_mosaic_wire::{Kind, PublicKey, Reference, Tag, Timestamp};
+use heliograph_mosaic_wire::{Kind, PublicKey, Record, Reference, Tag, Timestamp};
 use serde::{Deserialize, Serialize};
 
 /// A user's records.
 pub(crate) const AUTHOR: EntityKind = EntityKind(30);
-/// Whose records ids name.
-pub(crate) const IDS: EntityKind = EntityKind(31);
 /// The cluster's own key.
 pub(crate) const SERVER: EntityKind = EntityKind(32);
 /// What has a tag.
@@ -39,11 +49,6 @@ pub(crate) const TAG: EntityKind = EntityKind(33);
 /// The entity of a user's records.
 pub(crate) fn author(key: &PublicKey) -> EntityId {
     EntityId::new(AUTHOR, &key.to_string()).expect("58 letters are a key")
-}
-
-/// One of the entities that say whose records ids name.
-pub(crate) fn ids(index: u16) -> EntityId {
-    EntityId::new(IDS, &format!("{index:04x}")).expect("four digits are a key")
 }
 
 /// The entity of what has this tag.
@@ -76,6 +81,18 @@ impl Place {
         Self(turned(id))
     }
 
+    /// Behind all records that were made then or later.
+    pub(crate) fn since(time: Timestamp) -> Self {
+        let mut place = Self::until(time);
+        place.0[8..].fill(0xff);
+        place
+    }
+
+    /// Its key in a list.
+    pub(crate) fn under(&self, prefix: &[u8]) -> Vec<u8> {
+        [prefix, &self.0].concat()
+    }
+
     /// What stands at the end of a key.
     pub(crate) fn within(key: &[u8]) -> Option<Self> {
         key.last_chunk().copied().map(Self)
@@ -96,6 +113,19 @@ pub(crate) fn record(place: &Place) -> Vec<u8> {
 pub(crate) fn of_kind(kind: Kind) -> Vec<u8> {
     [b"k", &kind.0.to_be_bytes()[..]].concat()
 }
+
+/// Before all records that this key signed for another one.
+pub(crate) fn signed_by(key: &PublicKey) -> Vec<u8> {
+    [b"g", &key.0[..]].concat()
+}
+
+/// Before all records that name a blob and were signed by this key.
+pub(crate) fn naming(hash: &[u8; 32], signer: &PublicKey) -> Vec<u8> {
+    [b"b", &hash[..], &signer.0].concat()
+}
+
+/// Before all records that wait for a moderator.
+pub(crate) const UNAPPROVED: &[u8] = b"u";
 
 /// Before all records at this address.
 pub(crate) fn at(address: &Reference) -> Vec<u8> {
@@ -141,10 +171,30 @@ pub(crate) struct Kept {
     pub(crate) number: u64,
     /// All of it.
     pub(crate) content: Content,
-    /// Which entity says whose it is: see [`ids`].
-    pub(crate) named_in: u16,
+    pub(crate) audience: Audience,
+    /// What stands before its place in the index, beside what its kind and audience say.
+    pub(crate) indexed: Vec<Bytes>,
 }
 impl Row for Kept {}
+
+impl Kept {
+    /// What stands for a record in a list: the rest is with its author.
+    pub(crate) fn listed(number: u64, author: Author) -> Self {
+        let (content, audience) = (Content::Of(author), Audience::OfKind);
+        Self { received_ms: 0, number, content, audience, indexed: Vec::new() }
+    }
+}
+
+/// Who gets a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Audience {
+    /// Whom its kind is for.
+    OfKind,
+    /// Its author and those whom it notifies, though its kind is for everybody.
+    Concerned,
+    /// The same, until a moderator approves of it.
+    Unapproved,
+}
 
 /// Where a record's bytes are.
 #[derive(Clone, Serialize, Deserialize)]
@@ -157,7 +207,7 @@ pub(crate) enum Content {
     Of(Author),
 }
 
-/// There is such a record, or key.
+/// There is such a record.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Mark(pub(crate) bool);
 impl Row for Mark {}
@@ -191,10 +241,22 @@ impl Row for Listed {}
 pub(crate) struct InForce(pub(crate) Place);
 impl Row for InForce {}
 
-/// What is told to the entity of ids: this one names nothing any more.
+/// The time before which another key counts as the user's: see [`heliograph_mosaic_wire::subkeys`].
 #[derive(Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct Superseded(#[serde(with = "serde_bytes")] pub(crate) [u8; 48]);
-impl Row for Superseded {}
+pub(crate) struct Subkey(pub(crate) u64);
+impl Row for Subkey {}
+
+impl Subkey {
+    /// Whether a record that it signed counts, which came then. A thief can date one back, but not have it come earlier.
+    pub(crate) fn signs(self, record: &Record, received_ms: u64) -> bool {
+        record.timestamp().max(timestamp(received_ms)).0 < self.0
+    }
+}
+
+/// Milliseconds since the Unix epoch, as Mosaic counts.
+pub(crate) fn timestamp(ms: u64) -> Timestamp {
+    Timestamp::since_epoch(Duration::from_millis(ms))
+}
 
 /// What a user's records tell themselves: the time of this one is over.
 #[derive(Clone, Copy, Serialize, Deserialize)]

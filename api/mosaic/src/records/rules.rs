@@ -2,31 +2,31 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use bytes::Bytes;
 use heliograph_contracts::{
-    entities::{EntityId, Rows, Stop},
+    entities::{EntityId, Rows, Stop, Want},
     model::Uploaded,
 };
-use heliograph_mosaic_wire::{Duty, Kind, PublicKey, Readers, Record, Reference, subkeys};
+use heliograph_mosaic_wire::{Duty, Kind, PublicKey, Readers, Record, Reference, Tag, subkeys};
 use serde::{Deserialize, Serialize};
 
 use super::rows::{
-    Arrival, Author, Content, Count, InForce, Kept, Listed, Mark, Passed, Place, Superseded,
-    arrival, at, ids, of_kind, passing, record as key, subkey, tagged, withdrawn,
+    Arrival, Audience, Author, Content, Count, InForce, Kept, Listed, Mark, Passed, Place, Subkey,
+    UNAPPROVED, arrival, at, naming, of_kind, passing, record as key, signed_by, subkey, tagged,
+    withdrawn,
 };
 
 /// How long listeners have for what is told to them alone: a leader may die meanwhile. Nothing older is taken, so that
 /// nobody tells it once more.
 pub(crate) const PASSING: Duration = Duration::from_secs(5 * 60);
-/// Keys that one user may vouch for.
-const SUBKEYS_MAX: usize = 100;
+/// Keys that one user may vouch for or revoke.
+const SUBKEYS_MAX: usize = 200;
 /// Tags by which a record is found; people write one or two. Each costs another shard as much as a message.
 pub(crate) const TAGS_MAX: usize = 8;
 /// Records that are found by one tag. Of more the last that came: nobody fills an inbox so that nothing gets in any more.
 const LISTED_MAX: u64 = 100_000;
-/// Records that are taken away at once: each is up to 13 rows and messages, of the thousand that a change may have.
-const ERASED_MAX: usize = 50;
-/// Kinds that are looked for one by one. Who names more reads all, and takes those.
-const KINDS_MAX: usize = 4;
+/// Records that are taken away at once: each is up to 24 rows and messages, of the thousand that a change may have.
+const ERASED_MAX: usize = 30;
 
 /// What became of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,18 +45,27 @@ pub(crate) enum Taken {
 
 /// Why a record is not kept; `None` where it is to be.
 pub(crate) fn judge(rows: &mut Rows<'_>, record: &Record) -> Result<Option<Taken>, Stop> {
-    let (kind, signer) = (record.kind(), record.signer());
-    // Who could vouch for themselves would be rid by nobody.
-    let is_signed = signer == record.author()
-        || kind != Kind::KEY_SCHEDULE && rows.get::<Mark>(subkey(&signer))?.is_some();
-    if !is_signed {
-        return Ok(Some(Taken::Unsigned));
-    }
-    let place = Place::of(&record.id());
-    if is_withdrawn(rows, record, place)? {
-        return Ok(Some(Taken::Withdrawn));
-    }
+    let (kind, signer, place) = (record.kind(), record.signer(), Place::of(&record.id()));
     let there = if kind.duty() == Duty::Ephemeral { passing(&record.id()) } else { key(&place) };
+    let taken_back = [withdrawn(&[]), withdrawn(withdrawn_as(&place.id(), &record.address()))];
+    let other = (signer != record.author()).then(|| subkey(&signer));
+    let older =
+        (kind.duty() == Duty::Replaceable).then(|| Want::prefixed(&at(&record.address()), 1));
+    let read = taken_back.iter().chain(&other).chain([&there]).map(Want::one);
+    rows.prefetch(read.chain(older).chain([Want::one("")]))?;
+    if let Some(other) = other {
+        let now = rows.now()?;
+        let signs = rows.get::<Subkey>(other)?.is_some_and(|key| key.signs(record, now));
+        // Who could vouch for themselves would be rid by nobody.
+        if !signs || kind == Kind::KEY_SCHEDULE {
+            return Ok(Some(Taken::Unsigned));
+        }
+    }
+    for name in taken_back {
+        if rows.get::<InForce>(name)?.is_some_and(|InForce(last)| last <= place) {
+            return Ok(Some(Taken::Withdrawn));
+        }
+    }
     if rows.get::<Kept>(there)?.is_some() {
         return Ok(Some(Taken::Known));
     }
@@ -68,12 +77,11 @@ pub(crate) fn judge(rows: &mut Rows<'_>, record: &Record) -> Result<Option<Taken
     Ok(None)
 }
 
-/// Keeps a record that was verified; `blob` has its bytes where they are too many for a row. `named_in`: see
-/// [`ids`](super::rows::ids).
+/// Keeps a record that was verified; `blob` has its bytes where they are too many for a row.
 pub(crate) fn keep(
     rows: &mut Rows<'_>,
     record: &Record,
-    named_in: u16,
+    audience: Audience,
     blob: Option<&Uploaded>,
 ) -> Result<Taken, Stop> {
     if let Some(taken) = judge(rows, record)? {
@@ -88,7 +96,8 @@ pub(crate) fn keep(
     }
     let number = arrived(rows, Arrival { place, kind: kind.0, is_passing })?;
     let received_ms = rows.now()?;
-    let kept = |content| Kept { received_ms, number, content, named_in };
+    let indexed = indexed(record);
+    let kept = |content| Kept { received_ms, number, content, audience, indexed: indexed.clone() };
     let here = Content::Here(record.bytes().clone());
     if is_passing {
         pass(rows, place, &kept(here));
@@ -97,15 +106,63 @@ pub(crate) fn keep(
             Some(blob) => rows.put_blob(key(&place), blob, |blob| kept(Content::Blob(blob))),
             None => rows.put(key(&place), &kept(here)),
         }
-        rows.put([&of_kind(kind)[..], &place.0].concat(), &Mark(true));
-        rows.put([&at(&address)[..], &place.0].concat(), &Mark(true));
+        rows.put(place.under(&of_kind(kind)), &Mark(true));
+        rows.put(place.under(&at(&address)), &Mark(true));
+        index_keys(&place, kind, audience, &indexed).for_each(|key| rows.index(key));
         if kind == Kind::KEY_SCHEDULE {
             vouch(rows, record, place)?;
         }
     }
+    if is_public(kind) {
+        let other = (record.signer() != record.author()).then_some(record.signer().0);
+        rows.announce(
+            [&kind.0.to_be_bytes()[..], other.as_slice().as_flattened(), &place.0].concat(),
+        );
+    }
     let author = Author(record.author().0);
     tell(rows, record, &Listed::There { place, kind: kind.0, author, is_passing });
     Ok(Taken::New)
+}
+
+fn is_public(kind: Kind) -> bool {
+    kind.readers() == Some(Readers::Everybody)
+}
+
+/// See [`Kept::indexed`].
+fn indexed(record: &Record) -> Vec<Bytes> {
+    let signer = record.signer();
+    let other = (is_public(record.kind()) && signer != record.author()).then(|| signed_by(&signer));
+    let blobs = record.tags().filter_map(Tag::linked).filter_map(blob_within).take(TAGS_MAX);
+    blobs.map(|hash| naming(&hash, &signer)).chain(other).map(Bytes::from).collect()
+}
+
+/// The hash that the last part of an address begins with.
+fn blob_within(url: &[u8]) -> Option<[u8; 32]> {
+    let name = url.rsplit(|byte| matches!(byte, b'/' | b':')).next()?;
+    hex::FromHex::from_hex(name.get(..64)?).ok()
+}
+
+/// All keys of a record in the index.
+fn index_keys(
+    place: &Place,
+    kind: Kind,
+    audience: Audience,
+    indexed: &[Bytes],
+) -> impl Iterator<Item = Vec<u8>> {
+    let by_kind = is_public(kind).then(|| place.under(&of_kind(kind)));
+    let waits = (audience == Audience::Unapproved).then(|| place.under(UNAPPROVED));
+    indexed.iter().map(|prefix| place.under(prefix)).chain(by_kind).chain(waits).chain([key(place)])
+}
+
+/// A moderator says who gets a record that waited for one.
+pub(crate) fn moderate(rows: &mut Rows<'_>, place: &Place, audience: Audience) -> Result<(), Stop> {
+    if let Some(kept) = rows.get::<Kept>(key(place))?
+        && kept.audience == Audience::Unapproved
+    {
+        rows.put(key(place), &Kept { audience, ..kept });
+        rows.unindex(place.under(UNAPPROVED));
+    }
+    Ok(())
 }
 
 /// Who lists a record. What its author alone may read nobody else finds.
@@ -135,13 +192,12 @@ pub(crate) fn listed(rows: &mut Rows<'_>, listed: Listed) -> Result<(), Stop> {
         }
     }
     let number = arrived(rows, Arrival { place, kind, is_passing })?;
-    let (received_ms, content) = (rows.now()?, Content::Of(author));
-    let kept = Kept { received_ms, number, content, named_in: 0 };
+    let kept = Kept::listed(number, author);
     if is_passing {
         pass(rows, place, &kept);
     } else {
         rows.put(key(&place), &kept);
-        rows.put([&of_kind(Kind(kind))[..], &place.0].concat(), &Mark(true));
+        rows.put(place.under(&of_kind(Kind(kind))), &Mark(true));
     }
     Ok(())
 }
@@ -150,7 +206,7 @@ pub(crate) fn listed(rows: &mut Rows<'_>, listed: Listed) -> Result<(), Stop> {
 fn unlist(rows: &mut Rows<'_>, place: &Place, kind: u64) -> Result<(), Stop> {
     if let Some(kept) = rows.get::<Kept>(key(place))? {
         rows.delete(key(place));
-        rows.delete([&of_kind(Kind(kind))[..], &place.0].concat());
+        rows.delete(place.under(&of_kind(Kind(kind))));
         rows.delete(arrival(kept.number));
         let Count { next, there } = rows.get("")?.unwrap_or_default();
         rows.put("", &Count { next, there: there.saturating_sub(1) });
@@ -165,15 +221,18 @@ fn vouch(rows: &mut Rows<'_>, schedule: &Record, place: Place) -> Result<(), Sto
     }
     rows.put(b"s", &InForce(place));
     disown(rows)?;
-    for key in subkeys(schedule).take(SUBKEYS_MAX) {
-        rows.put(subkey(&key), &Mark(true));
+    let mut keys: Vec<_> = subkeys(schedule).into_iter().collect();
+    // Of too many those count that are revoked: the others just sign nothing.
+    keys.sort_by_key(|(_, until)| *until);
+    for (key, until) in keys.into_iter().take(SUBKEYS_MAX) {
+        rows.put(subkey(&key), &Subkey(until.0));
     }
     Ok(())
 }
 
 /// From now on no other key signs for the user.
 fn disown(rows: &mut Rows<'_>) -> Result<(), Stop> {
-    for (known, _) in rows.scan::<Mark>(b"s\0", b"t", SUBKEYS_MAX)? {
+    for (known, _) in rows.scan::<Subkey>(b"s\0", b"t", SUBKEYS_MAX)? {
         rows.delete(known);
     }
     Ok(())
@@ -214,6 +273,8 @@ pub(crate) fn erase(
     from: &[u8],
 ) -> Result<Option<Vec<u8>>, Stop> {
     let some = rows.scan::<Mark>([b"a", from].concat(), b"b", ERASED_MAX)?;
+    let places = some.iter().filter_map(|(key, _)| Place::within(key));
+    rows.prefetch(places.map(|place| Want::one(key(&place))))?;
     for (key, _) in &some {
         // Behind the letter stands what the address has but for its author, and then the place.
         if let (Some(begins), Some(place)) = (key.get(1..17), Place::within(key))
@@ -225,17 +286,6 @@ pub(crate) fn erase(
     }
     let last = some.get(ERASED_MAX - 1);
     Ok(last.map(|(key, _)| [&key[1..], &[0]].concat()))
-}
-
-/// Whether its author took it back: then nobody brings it again.
-fn is_withdrawn(rows: &mut Rows<'_>, record: &Record, place: Place) -> Result<bool, Stop> {
-    for name in [&[][..], withdrawn_as(&place.id(), &record.address())] {
-        let last = rows.get::<InForce>(withdrawn(name))?;
-        if last.is_some_and(|InForce(last)| last <= place) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }
 
 /// Under which name: of what is replaceable those before it are not wanted again either.
@@ -279,14 +329,13 @@ pub(crate) fn remove(rows: &mut Rows<'_>, place: &Place, address: &Reference) ->
     };
     let kind = address.address().expect("records have one").kind.0;
     unlist(rows, place, kind)?;
-    rows.delete([&at(address)[..], &place.0].concat());
+    rows.delete(place.under(&at(address)));
     if kind == Kind::KEY_SCHEDULE.0
         && rows.get::<InForce>(b"s")?.is_some_and(|InForce(known)| known == *place)
     {
         disown(rows)?;
     }
-    let id = place.id();
-    rows.post(&ids(kept.named_in), &Superseded(id.0));
+    index_keys(place, Kind(kind), kept.audience, &kept.indexed).for_each(|key| rows.unindex(key));
     // The tags of what is in a blob nobody knows here: its lists name something that is not there.
     if let Content::Here(bytes) = kept.content
         && let Ok(record) = Record::read(bytes)
@@ -296,86 +345,14 @@ pub(crate) fn remove(rows: &mut Rows<'_>, place: &Place, address: &Reference) ->
     Ok(())
 }
 
-/// A part of a user's records: from the newest on, and of these kinds where any are named.
-#[derive(Clone, Debug)]
-pub(crate) struct Part {
-    /// The first place that is wanted, or what comes before it.
-    pub(crate) from: Vec<u8>,
-    /// Behind the last.
-    pub(crate) to: Vec<u8>,
-    pub(crate) kinds: Option<Vec<Kind>>,
-}
-
-/// Some records, and the place of the last that was looked at; `None` at the end.
-pub(crate) type Page = (Vec<(Place, Kept)>, Option<Place>);
-
-/// The first records of a part, at most so many. Where many kinds are named there may be others.
-pub(crate) fn page(rows: &mut Rows<'_>, part: &Part, most: usize) -> Result<Page, Stop> {
-    let Part { from, to, kinds } = part;
-    let key_of = |prefix: &[u8], place: &[u8]| [prefix, place].concat();
-    let Some(kinds) = kinds.as_ref().filter(|kinds| kinds.len() <= KINDS_MAX) else {
-        let kept = rows.scan::<Kept>(key_of(b"r", from), key_of(b"r", to), most)?;
-        let kept: Vec<_> = kept.into_iter().filter_map(with_place).collect();
-        let last = kept.last().map(|(place, _)| *place);
-        return Ok((kept, last));
-    };
-    let mut places = Vec::new();
-    for kind in kinds {
-        let prefix = of_kind(*kind);
-        let marks = rows.scan::<Mark>(key_of(&prefix, from), key_of(&prefix, to), most)?;
-        places.extend(marks.into_iter().filter_map(with_place).map(|(place, _)| place));
-    }
-    places.sort_unstable();
-    places.dedup();
-    places.truncate(most);
-    let last = places.last().copied();
-    // One may have gone since its mark was read.
-    let kept = places.into_iter().filter_map(|place| {
-        rows.get::<Kept>(key(&place)).map(|kept| kept.map(|kept| (place, kept))).transpose()
-    });
-    Ok((kept.collect::<Result<_, _>>()?, last))
-}
-
 /// The places of what is at an address, the newest first.
 pub(crate) fn places(
     rows: &mut Rows<'_>,
     address: &Reference,
     most: usize,
 ) -> Result<Vec<Place>, Stop> {
-    let found = rows.scan::<Mark>(at(address), after(at(address)), most)?;
-    Ok(found.into_iter().filter_map(with_place).map(|(place, _)| place).collect())
-}
-
-/// What came as the one of number `from` and later, and the number of what comes next.
-pub(crate) fn arrivals(
-    rows: &mut Rows<'_>,
-    from: u64,
-    most: usize,
-) -> Result<(Vec<(Place, Kept)>, u64), Stop> {
-    let next = rows.get::<Count>("")?.unwrap_or_default().next;
-    let (mut found, mut to) = (Vec::new(), next);
-    let came = rows.scan::<Arrival>(arrival(from), arrival(next), most)?;
-    if came.len() == most
-        && let Some((last, _)) = came.last()
-    {
-        let number = last.last_chunk().map_or(next, |number| u64::from_be_bytes(*number));
-        to = number + 1;
-    }
-    for (_, Arrival { place, is_passing, .. }) in came {
-        let there = if is_passing { passing(&place.id()) } else { key(&place) };
-        found.extend(rows.get::<Kept>(there)?.map(|kept| (place, kept)));
-    }
-    Ok((found, to))
-}
-
-fn with_place<T>((key, value): (bytes::Bytes, T)) -> Option<(Place, T)> {
-    Place::within(&key).map(|place| (place, value))
-}
-
-/// Behind all keys that begin so.
-fn after(mut prefix: Vec<u8>) -> Vec<u8> {
-    prefix.resize(prefix.len() + Place::BYTES + 1, 0xff);
-    prefix
+    let found = rows.scan_each::<Mark>(&[Want::prefixed(&at(address), most)])?;
+    Ok(found.iter().filter_map(|(key, _)| Place::within(key)).collect())
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
-use heliograph_contracts::entities::{OnMap, Post};
-use heliograph_mosaic_wire::{Draft, SecretKey, Tag, Timestamp};
+use heliograph_contracts::entities::OnMap;
+use heliograph_mosaic_wire::{Draft, Element, Filter, SecretKey, Timestamp};
 
 use super::*;
-use crate::records::rows::author;
+use crate::records::{part::Part, rows::author};
 
 const UNIQUE: Kind = Kind(0b1100);
 const EPHEMERAL: Kind = Kind(0b1101);
@@ -41,12 +41,12 @@ impl User {
     }
 
     fn keep(&mut self, record: &Record) -> Taken {
-        self.rows.change(|rows| keep(rows, record, 7, None)).unwrap().0
+        self.rows.change(|rows| keep(rows, record, Audience::OfKind, None)).unwrap().0
     }
 
     fn all(&mut self, kinds: Option<Vec<Kind>>) -> Vec<u64> {
-        let part = Part { from: vec![0], to: vec![0xff; 49], kinds };
-        self.times(|rows| Ok(page(rows, &part, 100)?.0))
+        let part = part(kinds.map(Element::Kinds).as_slice());
+        self.times(|rows| Ok(part.page(rows, None, 100)?.0))
     }
 
     fn times(
@@ -59,11 +59,15 @@ impl User {
 
     fn came_since(&mut self, number: u64) -> (Vec<u64>, u64) {
         let found = self.rows.change(|rows| {
-            let (found, next) = arrivals(rows, number, 2)?;
+            let (found, next) = part(&[]).arrivals(rows, number)?.unwrap();
             Ok::<_, Stop>((found.iter().map(|(place, _)| place.id().timestamp().0).collect(), next))
         });
         found.unwrap().0
     }
+}
+
+fn part(elements: &[Element]) -> Part {
+    Part::of(&Filter::new(elements).unwrap())
 }
 
 fn read_only(
@@ -105,10 +109,11 @@ fn a_record_takes_the_place_of_an_older_one_also_by_another_key_of_its_author() 
     };
     let vouched = schedule(&user, 2, &Tag::subkey(&other.public()));
     user.keep(&vouched);
-    let (taken, change) = user.rows.change(|rows| keep(rows, &second, 7, None)).unwrap();
+    let (taken, change) =
+        user.rows.change(|rows| keep(rows, &second, Audience::OfKind, None)).unwrap();
     assert_eq!(taken, Taken::New);
-    let [Post::Entity(to, _)] = &change.posts[..] else { panic!("{change:?}") };
-    assert_eq!(to, &ids(7), "its id names nothing any more");
+    let gone = (key(&Place::of(&first.id())).into(), false);
+    assert!(change.index.keys.contains(&gone), "its id names nothing any more");
     assert_eq!(user.all(Some(vec![REPLACEABLE])), [2]);
     let alone = schedule(&user, 3, &[]);
     user.keep(&alone);
@@ -125,8 +130,8 @@ fn of_two_that_are_as_old_everybody_keeps_the_same() {
             let record = user.record(REPLACEABLE, 1, payload);
             user.keep(&record);
         }
-        let part = Part { from: vec![0], to: vec![0xff; 49], kinds: None };
-        let (found, _) = user.rows.change(|rows| Ok::<_, Stop>(page(rows, &part, 9)?.0)).unwrap();
+        let (found, _) =
+            user.rows.change(|rows| Ok::<_, Stop>(part(&[]).page(rows, None, 9)?.0)).unwrap();
         assert_eq!(found.len(), 1);
         kept.push(found[0].0.0);
     }
@@ -140,11 +145,16 @@ fn listeners_get_all_that_comes_in_its_order_and_once() {
         let record = user.record(kind, at, "x");
         user.keep(&record);
     }
-    assert_eq!(user.came_since(0), (vec![5, 4], 2));
+    assert_eq!(user.came_since(0), (vec![5, 4, 3], 3));
     assert_eq!(user.came_since(2), (vec![3], 3));
     assert_eq!(user.came_since(3), (vec![], 3));
     let passing = user.record(EPHEMERAL, 4, "x").id();
     user.rows.change(|rows| passed(rows, &Passed(passing.0))).unwrap();
     assert_eq!(user.came_since(0), (vec![5, 3], 3), "its time is over");
     assert_eq!(user.came_since(3), (vec![], 3));
+    for at in 10..30 {
+        user.keep(&user.record(UNIQUE, at, "x"));
+    }
+    assert_eq!(user.came_since(3), ((10..26).collect(), 19), "some at a time");
+    assert_eq!(user.came_since(19), ((26..30).collect(), 23));
 }

@@ -2,17 +2,19 @@
 
 use std::io;
 
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream::FuturesUnordered};
 use heliograph_contracts::{
     blobs::{BlobError, Upload},
-    entities::{ChangeError, EntityError, EntityId, Once, Rows, Stop},
+    entities::{ChangeError, EntityError, EntityId, EntityKind, Rows, Stop, Want, index},
     model::Uploaded,
 };
-use heliograph_mosaic_wire::{Duty, PublicKey, Record, Reference};
+use heliograph_mosaic_wire::{PublicKey, Record, Reference};
 use heliograph_server::{Exhausted, Problem, codes};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
-    rows::{Author, Content, Kept, Place, author, ids, passing, record as key},
+    rows::{AUTHOR, Audience, Author, Content, Kept, Place, author, passing, record as key},
     rules::{self, Taken},
 };
 use crate::desk::Desk;
@@ -61,58 +63,81 @@ impl From<EntityError> for Failed {
     }
 }
 
+/// A record, and what its author's rows say of it.
+pub(crate) struct Found {
+    pub(crate) record: Record,
+    /// When it came, in milliseconds since the Unix epoch.
+    pub(crate) received_ms: u64,
+    pub(crate) audience: Audience,
+}
+
+/// Keys of an index, and the entities that they name.
+pub(crate) type Indexed = Vec<(Bytes, EntityId)>;
+
 impl Desk {
-    /// Keeps a record that was verified. Once this answers it is on disk on a majority, and every node finds it.
-    pub(crate) async fn keep(&self, record: &Record) -> Result<Taken, Failed> {
+    /// Keeps a record that was verified. Once this answers it is on disk on a majority, and every node finds it. What is
+    /// not kept costs no entry of a log, however often it comes.
+    pub(crate) async fn keep(&self, record: &Record, audience: Audience) -> Result<Taken, Failed> {
         let holder = author(&record.author());
-        // What is not kept costs no entry of a log, however often it comes.
+        if record.bytes().len() > ROW_BYTES_MAX {
+            return Box::pin(self.keep_blob(&holder, record, audience)).await;
+        }
+        let mut was_new = false;
+        let keep = |rows: &mut Rows<'_>| {
+            rules::keep(rows, record, audience, None)
+                .inspect(|taken| was_new |= *taken == Taken::New)
+        };
+        Ok(match self.entities.ensure(&holder, self.deadline(), keep).await? {
+            // An answer was lost on the way.
+            Taken::Known if was_new => Taken::New,
+            taken => taken,
+        })
+    }
+
+    /// What each shard's index of a kind has in these ranges, as the shards answer.
+    fn ask_indexes(
+        &self,
+        kind: EntityKind,
+        ranges: &[Want],
+    ) -> Result<FuturesUnordered<impl Future<Output = Result<Indexed, Failed>>>, Failed> {
+        let ask = move |index| async move {
+            let entries = |rows: &mut Rows<'_>| index::entries(rows, ranges);
+            let entries = self.entities.read(&index, self.deadline(), entries).await?;
+            Ok(entries
+                .into_iter()
+                .map(|(key, entry)| (key, EntityId { kind, key: entry.of }))
+                .collect())
+        };
+        Ok(self.entities.indexes(kind)?.into_iter().map(ask).collect())
+    }
+
+    /// The same of all together, ascending.
+    pub(crate) async fn indexed(
+        &self,
+        kind: EntityKind,
+        ranges: &[Want],
+    ) -> Result<Indexed, Failed> {
+        let mut all = self.ask_indexes(kind, ranges)?.try_concat().await?;
+        all.sort();
+        Ok(all)
+    }
+
+    async fn keep_blob(
+        &self,
+        holder: &EntityId,
+        record: &Record,
+        audience: Audience,
+    ) -> Result<Taken, Failed> {
         let judge = |rows: &mut Rows<'_>| rules::judge(rows, record);
-        let taken = match self.entities.read(&holder, self.deadline(), judge).await? {
-            Some(taken) => taken,
-            None if record.bytes().len() <= ROW_BYTES_MAX => {
-                let named_in = self.named_in(&record.id())?;
-                let keep = |rows: &mut Rows<'_>| rules::keep(rows, record, named_in, None);
-                let once = self.entities.once();
-                self.entities.change(&holder, once, self.deadline(), keep).await?
-            }
-            None => self.keep_blob(&holder, record).await?,
-        };
-        let is_kept = matches!(taken, Taken::New | Taken::Known);
-        if is_kept && record.kind().duty() != Duty::Ephemeral {
-            self.name(record, taken == Taken::New).await?;
+        if let Some(taken) = self.entities.read(holder, self.deadline(), judge).await? {
+            return Ok(taken);
         }
-        Ok(taken)
-    }
-
-    /// Which entity says whose record it is that has this id. The cluster's secret decides: else somebody could have one
-    /// entity say it of all.
-    fn named_in(&self, id: &Reference) -> Result<u16, Failed> {
-        let Once(hash) = self.entities.named("mosaic", &id.to_string())?;
-        Ok(u16::from_be_bytes([hash[0], hash[1]]))
-    }
-
-    /// Has all nodes find a record by its id. One that was known may lack that: whoever brought it first died right before.
-    async fn name(&self, record: &Record, is_new: bool) -> Result<(), Failed> {
-        let (id, whose) = (record.id(), Author(record.author().0));
-        let ids = ids(self.named_in(&id)?);
-        let named = |rows: &mut Rows<'_>| Ok::<_, Stop>(rows.get::<Author>(id.0)?.is_some());
-        if !is_new && self.entities.read(&ids, self.deadline(), named).await? {
-            return Ok(());
-        }
-        let name = |rows: &mut Rows<'_>| -> Result<(), Stop> {
-            rows.put(id.0, &whose);
-            Ok(())
-        };
-        Ok(self.entities.change(&ids, self.entities.once(), self.deadline(), name).await?)
-    }
-
-    async fn keep_blob(&self, holder: &EntityId, record: &Record) -> Result<Taken, Failed> {
-        let (bytes, named_in) = (record.bytes().len() as u64, self.named_in(&record.id())?);
+        let bytes = record.bytes().len() as u64;
         let upload = self.blobs.begin(holder)?;
         let piece = record.bytes().clone();
         self.blobs.write(holder, &upload, 0, piece, self.deadline()).await?;
         let keep =
-            |rows: &mut Rows<'_>, blob: &Uploaded| rules::keep(rows, record, named_in, Some(blob));
+            |rows: &mut Rows<'_>, blob: &Uploaded| rules::keep(rows, record, audience, Some(blob));
         let taken = self.hold(holder, &upload, bytes, keep).await?;
         if taken != Taken::New {
             self.blobs.abandon(holder, &upload, bytes, self.deadline()).await;
@@ -152,11 +177,18 @@ impl Desk {
             let places = self.entities.read(&holder, self.deadline(), places).await?;
             return Ok(places.into_iter().map(|place| (holder.clone(), place)).collect());
         }
-        let whose = |rows: &mut Rows<'_>| rows.get::<Author>(reference.0);
-        let whose =
-            self.entities.read(&ids(self.named_in(reference)?), self.deadline(), whose).await?;
-        let found = whose.map(|Author(key)| (author(&PublicKey(key)), Place::of(reference)));
-        Ok(found.into_iter().collect())
+        let place = Place::of(reference);
+        let ranges = [Want::one(key(&place))];
+        let (mut answers, mut nothing) = (self.ask_indexes(AUTHOR, &ranges)?, Ok(Vec::new()));
+        // A shard that is away holds up nothing that another one has.
+        while let Some(answer) = answers.next().await {
+            match answer.map(|mut found| found.pop()) {
+                Ok(Some((_, holder))) => return Ok(vec![(holder, place)]),
+                Ok(None) => {}
+                Err(error) => nothing = Err(error),
+            }
+        }
+        nothing
     }
 
     /// Takes the records away that a reference names, of one holder where one is named; answers whether there were any.
@@ -170,7 +202,7 @@ impl Desk {
         let mut were_there = false;
         loop {
             let found = match of {
-                // Also one whose id names nothing, since whoever brought it died right before.
+                // Also one that is passing, which no index has.
                 Some(of) if is_id => vec![(of.clone(), Place::of(reference))],
                 _ => self.find(reference).await?,
             };
@@ -179,8 +211,8 @@ impl Desk {
                 if of.is_some_and(|of| *of != holder) {
                     continue;
                 }
-                let Some(record) = self.look_up(&holder, &place).await? else { continue };
-                let address = record.address();
+                let Some(found) = self.look_up(&holder, &place).await? else { continue };
+                let address = found.record.address();
                 let remove = |rows: &mut Rows<'_>| remove(rows, &place, &address);
                 let once = self.entities.once();
                 self.entities.change(&holder, once, self.deadline(), remove).await?;
@@ -209,24 +241,24 @@ impl Desk {
         &self,
         holder: &EntityId,
         place: &Place,
-    ) -> Result<Option<Record>, Failed> {
+    ) -> Result<Option<Found>, Failed> {
         let kept = |rows: &mut Rows<'_>| -> Result<Option<Kept>, Stop> {
             let kept = rows.get(key(place))?;
             if kept.is_some() { Ok(kept) } else { rows.get(passing(&place.id())) }
         };
         match self.entities.read(holder, self.deadline(), kept).await? {
-            Some(kept) => self.open(holder, place, kept.content).await,
+            Some(kept) => self.open(holder, place, kept).await,
             None => Ok(None),
         }
     }
 
-    /// The record at this place that has this content; `None` where it went meanwhile.
+    /// The record at this place that is kept so; `None` where it went meanwhile.
     pub(crate) async fn open(
         &self,
         holder: &EntityId,
         place: &Place,
-        content: Content,
-    ) -> Result<Option<Record>, Failed> {
+        Kept { content, received_ms, audience, .. }: Kept,
+    ) -> Result<Option<Found>, Failed> {
         let bytes = match content {
             Content::Of(Author(key)) => {
                 return Box::pin(self.look_up(&author(&PublicKey(key)), place)).await;
@@ -240,6 +272,6 @@ impl Desk {
             }
         };
         let record = Record::read(bytes).map_err(|_| EntityError::from(Stop::Malformed))?;
-        Ok(Some(record))
+        Ok(Some(Found { record, received_ms, audience }))
     }
 }

@@ -2,10 +2,13 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod anywhere;
 mod blobs;
 mod dht;
 mod hidden;
+mod inbox;
 mod listen;
+mod subkeys;
 mod submit;
 mod tcp;
 mod users;
@@ -37,6 +40,8 @@ use tokio::{
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 pub(crate) const QUERY: [u8; 2] = [7, 0];
+/// For those whom it notifies.
+pub(crate) const LETTER: Kind = Kind(0b0100);
 
 /// Lets everybody in where operators are answered: to keep others out is the business of another door.
 struct Unlocked;
@@ -94,6 +99,14 @@ impl Node {
     /// Where operators come.
     pub(crate) fn operators(&self) -> SocketAddr {
         self.server.address(Port::Operators).unwrap()
+    }
+
+    /// What an operator is answered, which has to be 200. `request` is a method and a path behind `/admin/v1/mosaic/`.
+    pub(crate) async fn operate(&self, request: &str, body: &str) -> String {
+        let request = request.replacen(' ', " /admin/v1/mosaic/", 1);
+        let answer = exchange(self.operators(), &request, body).await;
+        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+        answer
     }
 
     pub(crate) async fn stopped(self) {

@@ -1,8 +1,8 @@
 //! Key schedules: which other keys sign for a user.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
-use crate::{PublicKey, Record, Tag};
+use crate::{PublicKey, Record, Tag, Timestamp, part};
 
 /// Before what an entry is about: its kind (1), a zero, its length (2), a marker (2), two zeros, a time (8).
 const ENTRY_HEAD_BYTES: usize = 16;
@@ -10,44 +10,52 @@ const ENTRY_HEAD_BYTES: usize = 16;
 const KEY_AT: usize = ENTRY_HEAD_BYTES + 8;
 /// The kind of an entry that is about a key that signs.
 const ATTESTATION: u8 = 1;
-/// The markers of keys that were revoked: for all time, or from some moment on, which for whoever asks now is the same.
-/// Nobody says which byte comes first.
-const REVOKED: [[u8; 2]; 4] = [[0x40, 0], [0, 0x40], [0x41, 0], [0, 0x41]];
+/// Markers: of a key that was revoked for all time, …
+const REVOKED: u8 = 0x40;
+/// … from the entry's time on, …
+const REVOKED_SINCE: u8 = 0x41;
+/// … and of one that signs nothing more.
+const OUT_OF_USE: u8 = 0x4f;
 
-/// The keys that sign for the author of a key schedule: those that it lists, without those that it revokes. None where
-/// another key than the author's own signed it, or where it cannot be read what is revoked.
-pub fn subkeys(schedule: &Record) -> impl Iterator<Item = PublicKey> {
+/// The other keys of the author of a key schedule, and the time before which each counts: [`Timestamp::MAX`] for those
+/// that it lists and does not revoke, 0 for those that never did. None where another key than the author's own signed it,
+/// or where it cannot be read what is revoked.
+pub fn subkeys(schedule: &Record) -> BTreeMap<PublicKey, Timestamp> {
     let is_own = schedule.signer() == schedule.author() && !schedule.is_compressed();
-    let revoked = if is_own { revoked(schedule.payload()) } else { None };
-    let listed = schedule.tags().filter_map(Tag::listed);
-    let keys: Vec<_> = match revoked {
-        Some(revoked) => listed.filter(|key| !revoked.contains(key)).collect(),
-        None => Vec::new(),
-    };
-    keys.into_iter()
+    is_own.then(|| read(schedule)).flatten().unwrap_or_default()
 }
 
 /// `None` where an entry cannot be read.
-fn revoked(mut rest: &[u8]) -> Option<BTreeSet<PublicKey>> {
-    let mut revoked = BTreeSet::new();
+fn read(schedule: &Record) -> Option<BTreeMap<PublicKey, Timestamp>> {
+    let listed = schedule.tags().filter_map(Tag::listed);
+    let mut keys: BTreeMap<_, _> = listed.map(|key| (key, Timestamp::MAX)).collect();
+    let mut rest = schedule.payload();
     while !rest.is_empty() {
         let head = rest.first_chunk::<ENTRY_HEAD_BYTES>()?;
         let length = usize::from(u16::from_le_bytes([head[2], head[3]]));
         // Else it would never come to its end.
         let length = Some(length).filter(|length| *length >= ENTRY_HEAD_BYTES)?;
         let (entry, more) = rest.split_at_checked(length)?;
-        if head[0] == ATTESTATION && REVOKED.contains(&[head[4], head[5]]) {
-            revoked.insert(PublicKey(*entry.get(KEY_AT..)?.first_chunk()?));
-        }
         rest = more;
+        // Nobody says which byte of the marker comes first.
+        let until = match (head[0], head[4] | head[5]) {
+            (ATTESTATION, REVOKED) => Timestamp(0),
+            (ATTESTATION, REVOKED_SINCE) => Timestamp(u64::from_be_bytes(part(head, 8))),
+            (ATTESTATION, OUT_OF_USE) => schedule.timestamp(),
+            _ => continue,
+        };
+        // One that is not listed signs nothing more, whatever time is named.
+        let key = PublicKey(*entry.get(KEY_AT..)?.first_chunk()?);
+        let known = keys.entry(key).or_insert(schedule.timestamp());
+        *known = until.min(*known);
     }
-    Some(revoked)
+    Some(keys)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Draft, Kind, SecretKey, Timestamp};
+    use crate::{Draft, Kind, SecretKey};
 
     #[test]
     fn who_is_revoked_signs_no_more() {
@@ -55,9 +63,9 @@ mod tests {
         let keys = [2, 3, 4].map(|seed| SecretKey::new(&[seed; 32]).public());
         let tags: Vec<u8> = keys.iter().flat_map(Tag::subkey).collect();
         let entry = |marker: u8, key: &PublicKey| {
-            [&[1, 0, 56, 0, marker, 0, 0, 0][..], &[0; 16], &key.0].concat()
+            [&[1, 0, 56, 0, marker, 0, 0, 0][..], &Timestamp(9).bytes(), &[0; 8], &key.0].concat()
         };
-        let payload = [entry(0x40, &keys[0]), entry(0, &keys[1])].concat();
+        let payload = [entry(0x40, &keys[0]), entry(0, &keys[1]), entry(0x41, &keys[2])].concat();
         let draft = Draft {
             kind: Kind::KEY_SCHEDULE,
             nonce: [0; 8],
@@ -67,12 +75,13 @@ mod tests {
             tags: &tags,
             payload: &payload,
         };
-        let listed = |signer| subkeys(&draft.sign(signer).unwrap()).collect::<Vec<_>>();
-        assert_eq!(listed(&user), keys[1..]);
+        let listed = |signer| subkeys(&draft.sign(signer).unwrap());
+        let ends = [Timestamp(0), Timestamp::MAX, Timestamp(9)];
+        assert_eq!(listed(&user), keys.into_iter().zip(ends).collect());
         assert!(listed(&SecretKey::new(&[2; 32])).is_empty(), "nobody vouches for themselves");
         for wrong in [&payload[..100], &[0; 16]] {
             let odd = Draft { payload: wrong, ..draft.clone() }.sign(&user).unwrap();
-            assert_eq!(subkeys(&odd).count(), 0, "who knows whom it revokes");
+            assert_eq!(subkeys(&odd).len(), 0, "who knows whom it revokes");
         }
     }
 }

@@ -16,6 +16,8 @@ impl<'a> Tag<'a> {
     const REPLY: u16 = 0x02;
     const ROOT: u16 = 0x03;
     const SUBKEY: u16 = 0x10;
+    /// A link, a picture, a film.
+    const URLS: [u16; 3] = [0x24, 0x25, 0x26];
 
     /// All of its bytes.
     pub fn bytes(self) -> &'a [u8] {
@@ -36,6 +38,11 @@ impl<'a> Tag<'a> {
     pub(crate) fn listed(self) -> Option<PublicKey> {
         let is_key = self.is(Self::SUBKEY) && self.0.len() == 40;
         is_key.then(|| PublicKey(part(self.0, 8)))
+    }
+
+    /// The address that it links to, as its author wrote it.
+    pub fn linked(self) -> Option<&'a [u8]> {
+        self.0.get(8..).filter(|_| Self::URLS.into_iter().any(|kind| self.is(kind)))
     }
 
     /// Lists a key in a key schedule.
