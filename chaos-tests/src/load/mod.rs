@@ -9,6 +9,7 @@
 //! * [`stored`] lets messages wait: memory, and whether others are slower for them. [`beside`] does
 //!   the same with idle connections.
 //! * [`entities`] changes and keeps what is no message: rates, memory, starts, each beside messages.
+//! * [`records`] are Mosaic's: submissions beside messages, and queries among few and many.
 //! * [`calls`] are frames that nobody stores, beside a plain TCP forwarder.
 //! * [`mod@file`] sends and fetches a large file: speed beside `cp`, memory.
 //! * [`kill`] kills leaders' nodes under load.
@@ -42,6 +43,7 @@ pub mod open;
 mod pacing;
 mod plot;
 mod recipient;
+pub mod records;
 pub mod reign;
 pub mod report;
 pub mod stalls;

@@ -2,11 +2,12 @@
 //!
 //! It shares no code with the server, so that a mistake in an encoder is not undone by the same
 //! mistake in the decoder. Plain HTTP and WS, or with TLS where a cluster's client ports have it. And a
-//! stock Meshtastic node's MQTT, as far as it is idle.
+//! stock Meshtastic node's MQTT, as far as it is idle. (Mosaic's, which only measures, does use the server's codec.)
 
 mod device;
 mod door;
 mod error;
+pub(crate) mod mosaic;
 mod radio;
 mod rest;
 mod security;

@@ -21,7 +21,7 @@ use super::{Security, WireError, security::Line};
 
 /// Read buffer of a socket. The library's default of 128 KiB a socket would be what a measurement
 /// with 10,000 of them shows; a frame of the workload has less than 4 KiB.
-const READ_BUFFER_BYTES: usize = 4 * 1024;
+pub(super) const READ_BUFFER_BYTES: usize = 4 * 1024;
 /// What [`Socket::feed_text`] may hold back; the library takes the memory only when it is needed.
 const WRITE_BUFFER_BYTES: usize = 32 * 1024;
 

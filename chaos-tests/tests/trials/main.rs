@@ -14,5 +14,6 @@ mod log_end;
 mod low_space;
 mod mesh;
 mod rolling;
+mod subscribers;
 #[path = "../support/mod.rs"]
 mod support;

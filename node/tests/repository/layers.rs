@@ -114,8 +114,13 @@ pub(crate) const EDGES: &[(&str, &[&str])] = &[
             "heliograph-client",
             "heliograph-cluster",
             "heliograph-contracts",
-            // In its tests.
+            "heliograph-mosaic-wire",
+            // In its tests: radios, and a door on simulated nodes.
             "heliograph-mesh-radio",
+            "heliograph-mosaic",
+            "heliograph-mosaic-client",
+            "heliograph-storage",
+            "heliograph-transport",
         ],
     ),
 ];

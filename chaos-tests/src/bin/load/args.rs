@@ -194,6 +194,21 @@ pub(crate) enum Command {
         #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
         starts: u32,
     },
+    /// Submit records of Mosaic beside messages, and ask for one author's among a thousand and among all
+    Records {
+        /// Submissions at once, each of another author
+        #[arg(long, default_value_t = 128, value_parser = value_parser!(u32).range(1..=10_000))]
+        in_flight: u32,
+        /// How many in all
+        #[arg(long, default_value_t = 1_000_000)]
+        records: u64,
+        /// Seconds of messages, and of queries
+        #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
+        seconds: u64,
+        /// Seconds until the queries: longer than the 30 s after which changes go to the disk
+        #[arg(long, default_value_t = 40)]
+        settle: u64,
+    },
     /// Everything that the product is held to: bars, what was seen, whether they are met
     ///
     /// Takes half an hour to three quarters. It is shorter with fewer parts (`--parts`), `--runs 1`,

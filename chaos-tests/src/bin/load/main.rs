@@ -11,7 +11,7 @@ use heliograph_chaos_tests::{
     descriptors,
     load::{
         beside, calls, closed, cold, crowd::Crowd, disk, entities, file, idle, idle_cpu, kill,
-        open, stalls, stored, suite, sweep, target::Target,
+        open, records, stalls, stored, suite, sweep, target::Target,
     },
 };
 use serde::Serialize;
@@ -44,6 +44,10 @@ async fn run(cli: Cli) -> Result<String> {
             let (warm_up, time) = (Duration::from_secs(3), Duration::from_secs(seconds));
             let plan = entities::Plan { at_once, warm_up, time, kept, starts };
             pretty(&entities::run(&fresh, plan).await?)
+        }
+        Command::Records { in_flight, records, seconds, settle } => {
+            let [time, settle] = [seconds, settle].map(Duration::from_secs);
+            pretty(&records::run(&fresh, records::Plan { in_flight, records, time, settle }).await?)
         }
         Command::Suite(suite) => {
             ensure!(cli.cluster.is_none(), "the suite has clusters of its own");
@@ -114,6 +118,7 @@ async fn on_target(cli: Cli) -> Result<String> {
         | Command::Cold { .. }
         | Command::Kill { .. }
         | Command::Entities { .. }
+        | Command::Records { .. }
         | Command::Suite(_) => {
             unreachable!("they bring their own cluster or need none: see above")
         }

@@ -1,0 +1,183 @@
+//! Records of Mosaic: submissions beside messages of the same size, and a query among many records beside the same among
+//! few.
+
+use std::{net::Ipv4Addr, ops::Range, time::Duration};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use futures_util::future::try_join_all;
+use heliograph_mosaic_wire::{
+    Draft, Element, Filter, Kind, Message, Outcome, SecretKey, Timestamp,
+};
+use serde::Serialize;
+use tokio::time::{Instant, timeout};
+
+use super::{
+    closed,
+    fill::Fill,
+    fleet::DEADLINE,
+    target::{Fresh, Target},
+    times::{Latency, Times},
+    traffic::{Over, Traffic},
+};
+use crate::wire::{Dial, Door, mosaic::Mosaic};
+
+/// Of a record, and of a message's content.
+const BYTES: usize = 256;
+/// What a record has beside its payload.
+const FRAME_BYTES: usize = 216;
+/// Records that are few.
+const FEW: u64 = 1_000;
+/// Records that are signed ahead, while nothing is measured.
+const ROUND: u64 = 100_000;
+/// What a query asks for.
+const LATEST: u16 = 50;
+
+/// What to measure.
+#[derive(Clone, Copy, Debug)]
+pub struct Plan {
+    /// Submissions at once, each of another author and from another address; and as many messages.
+    pub in_flight: u32,
+    /// How many records there are in the end.
+    pub records: u64,
+    /// For how long messages are sent, and queries asked.
+    pub time: Duration,
+    /// How long the nodes are left alone before that: until their rows are on disk.
+    pub settle: Duration,
+}
+
+/// What came of it.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct RecordsReport {
+    /// Messages accepted a second, which are read and acknowledged at once.
+    pub messages_per_second: f64,
+    /// Messages accepted a second that wait, and so become rows as records do: as many as a round has.
+    pub waiting_messages_per_second: f64,
+    /// Records accepted a second, in each round of 100,000.
+    pub records_per_second: Vec<f64>,
+    /// The first of these against `messages_per_second`.
+    pub rate_ratio: f64,
+    /// Until one author's latest 50 had come, among 1,000 records …
+    pub among_few: Latency,
+    /// … and among all.
+    pub among_many: Latency,
+    /// The medians against each other.
+    pub times_as_long: f64,
+}
+
+/// Measures it on two clusters of its own, which are asked in turns.
+///
+/// # Errors
+/// When something is not accepted, or a query finds something else than it should.
+pub async fn run(fresh: &Fresh, plan: Plan) -> Result<RecordsReport> {
+    let Plan { in_flight, records, time, settle } = plan;
+    ensure!(records >= u64::from(in_flight) * u64::from(LATEST), "too few for {LATEST} an author");
+    let (messages_per_second, waiting_messages_per_second) = messages(fresh, plan).await?;
+    let mut options = fresh.options("records");
+    options.settings.push(("HELIOGRAPH_MOSAIC__LISTEN".to_owned(), "127.0.0.1:0".to_owned()));
+    let many = Target::start(options.clone()).await?;
+    let mut records_per_second = Vec::new();
+    for first in (0..records).step_by(ROUND as usize) {
+        let end = records.min(first + ROUND);
+        records_per_second.push(publish(many.doors(), in_flight, first..end).await?);
+        eprintln!("{end} of {records} records");
+    }
+    let few = Target::start(options).await?;
+    publish(few.doors(), in_flight.min(10), 0..FEW.min(records)).await?;
+    tokio::time::sleep(settle).await;
+    let (times, until) = ([Times::default(), Times::default()], Instant::now() + time);
+    while Instant::now() < until {
+        for (target, times) in [&few, &many].into_iter().zip(&times) {
+            for door in target.doors() {
+                timeout(DEADLINE, ask(door, in_flight.min(10), times)).await??;
+            }
+        }
+    }
+    let [among_few, among_many] = times.map(|times| times.summary());
+    Ok(RecordsReport {
+        messages_per_second,
+        waiting_messages_per_second,
+        rate_ratio: records_per_second[0] / messages_per_second,
+        records_per_second,
+        among_few,
+        among_many,
+        times_as_long: among_many.p50_ms / among_few.p50_ms,
+    })
+}
+
+/// Messages a second: that pass, and that wait.
+async fn messages(
+    fresh: &Fresh,
+    Plan { in_flight, records, time, .. }: Plan,
+) -> Result<(f64, f64)> {
+    let (target, mailboxes, content_bytes) = (Target::fresh(fresh).await?, in_flight, BYTES);
+    let traffic = Traffic { over: Over::Ws, mailboxes, content_bytes, warm_up: time / 4, time };
+    let passing =
+        closed::run(&target, closed::Plan { in_flight, senders: closed::SENDERS, traffic }).await?;
+    let (messages, began) = (records.min(ROUND), Instant::now());
+    Fill { messages, mailboxes, content_bytes }.pour(target.doors(), 0).await?;
+    Ok((passing.accepted_per_second, messages as f64 / began.elapsed().as_secs_f64()))
+}
+
+fn author(number: u32) -> SecretKey {
+    SecretKey::new(&std::array::from_fn(|at| number.to_le_bytes()[at % 4]))
+}
+
+/// From an address of its own: one may submit little.
+async fn connect(door: &Door, number: u32) -> Result<Mosaic> {
+    let source = Ipv4Addr::from(u32::from(Ipv4Addr::new(127, 40, 0, 1)) + number);
+    let dial = Dial { source: Some(source.into()), ..door.dial(DEADLINE) };
+    timeout(DEADLINE, Mosaic::open(dial)).await?
+}
+
+/// Publishes the records of these numbers, and answers how many a second.
+async fn publish(doors: &[Door], authors: u32, numbers: Range<u64>) -> Result<f64> {
+    let mut tasks = Vec::new();
+    for (own, door) in (0..authors).zip(doors.iter().cycle()) {
+        let key = author(own);
+        let sign = |number: u64| {
+            let draft = Draft {
+                kind: Kind::MICROBLOG_ROOT,
+                nonce: rand::random(),
+                author: key.public(),
+                timestamp: Timestamp(number),
+                is_from_author: false,
+                tags: &[],
+                payload: &[b'x'; BYTES - FRAME_BYTES],
+            };
+            draft.sign(&key).map(|record| Message::Submission(record.bytes().clone()))
+        };
+        let numbers = numbers.clone().skip(own as usize).step_by(authors as usize);
+        let submissions = numbers.map(sign).collect::<Result<Vec<_>, _>>()?;
+        tasks.push(submit(connect(door, own).await?, submissions));
+    }
+    let began = Instant::now();
+    try_join_all(tasks).await?;
+    Ok((numbers.end - numbers.start) as f64 / began.elapsed().as_secs_f64())
+}
+
+async fn submit(mut server: Mosaic, submissions: Vec<Message>) -> Result<()> {
+    for submission in submissions {
+        server.say(&submission).await?;
+        match timeout(DEADLINE, server.next()).await.context("a record is not answered")?? {
+            Message::SubmissionResult(Outcome::ACCEPTED, _) => {}
+            other => bail!("{other:?}; nodes take no records on a disk that is 60 % full"),
+        }
+    }
+    Ok(())
+}
+
+/// Asks for the latest records of each of so many authors.
+async fn ask(door: &Door, authors: u32, times: &Times) -> Result<()> {
+    let mut server = connect(door, 0).await?;
+    for number in 0..authors {
+        let filter = Filter::new(&[Element::Authors(vec![author(number).public()])])?;
+        let (began, mut count) = (Instant::now(), 0);
+        server.say(&Message::Query([0; 2], LATEST, filter)).await?;
+        while let Message::Record(..) = server.next().await? {
+            count += 1;
+        }
+        times.record(began.elapsed());
+        ensure!(count == LATEST, "a query found {count} records");
+    }
+    Ok(())
+}
