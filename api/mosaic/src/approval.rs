@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use heliograph_contracts::entities::{EntityId, Rows, Want};
+use heliograph_contracts::entities::{EntityId, Want};
 use heliograph_server::{Answer, Call, Problem, answer_json, codes};
 use http::StatusCode;
 use metrics::gauge;
@@ -14,13 +14,14 @@ use crate::{
     metrics::WAITING,
     records::{
         rows::{AUTHOR, Audience, Place, UNAPPROVED},
-        rules,
         store::{Failed, Found},
     },
 };
 
 /// Records that are shown at once, and counted.
 const PAGE: usize = 100;
+/// Pages that are looked through for them: seconds. Of more that is hidden some has to be removed.
+const PAGES_MAX: usize = 1000;
 /// What is shown of each: as much as the page would.
 const LETTERS_MAX: usize = 2000;
 /// Between two counts.
@@ -70,12 +71,24 @@ impl Desk {
         }
     }
 
+    /// Without what is hidden: that is how a moderator gets rid of a spammer's.
     async fn unapproved(&self) -> Result<Vec<(EntityId, Place)>, Failed> {
-        let all = self.indexed(AUTHOR, &[Want::prefixed(UNAPPROVED, PAGE)]).await?.into_iter();
-        Ok(all
-            .filter_map(|(key, holder)| Some((holder, Place::within(&key)?)))
-            .take(PAGE)
-            .collect())
+        let (mut waiting, mut range) = (Vec::new(), [Want::prefixed(UNAPPROVED, PAGE)]);
+        for _ in 0..PAGES_MAX {
+            let page = self.indexed(AUTHOR, &range).await?;
+            waiting.extend(page.iter().take(PAGE).filter_map(|(key, holder)| {
+                let (place, author) = (Place::within(key)?, holder.key.as_str().parse().ok()?);
+                (!self.hidden.has_record(&author, place.id())).then(|| (holder.clone(), place))
+            }));
+            match page.get(PAGE - 1) {
+                Some((last, _)) if waiting.len() < PAGE => {
+                    range[0].from = [&last[..], &[0]].concat().into()
+                }
+                _ => break,
+            }
+        }
+        waiting.truncate(PAGE);
+        Ok(waiting)
     }
 
     async fn moderate(
@@ -87,14 +100,14 @@ impl Desk {
         let none = || Problem::from(codes::NOT_FOUND).detail("No such record waits for approval.");
         let Name::Record(id) = name else { return Err(none()) };
         let (holder, place) = self.find(&id).await?.pop().ok_or_else(none)?;
-        let before = self.look_up(&holder, &place).await?.ok_or_else(none)?.audience;
-        if before == Audience::Unapproved {
+        let found = self.look_up(&holder, &place).await?.ok_or_else(none)?;
+        if found.audience != audience {
+            if found.audience == Audience::OfKind {
+                return Err(none());
+            }
             // First, so that nothing is done that the log does not say.
             self.note(action, &name, "").await?;
-            let decide = |rows: &mut Rows<'_>| rules::moderate(rows, &place, audience);
-            self.entities.ensure(&holder, self.deadline(), decide).await?;
-        } else if before != audience {
-            return Err(none());
+            self.give_to(&found.record, audience).await?;
         }
         Ok(answer_json(StatusCode::OK, &json!({ "outcome": "done" })))
     }

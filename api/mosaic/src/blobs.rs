@@ -127,7 +127,7 @@ impl Desk {
         hash: &[u8; 32],
         owners: &[PublicKey],
     ) -> Result<bool, Failed> {
-        if reader.key.is_some_and(|key| *key != ANYBODY && owners.contains(key)) {
+        if self.user(reader).await?.is_some_and(|user| user != ANYBODY && owners.contains(&user)) {
             return Ok(true);
         }
         for owner in owners {
@@ -188,7 +188,7 @@ impl Desk {
             tracing::debug!(%error, "a blob is not taken");
             Outcome::TEMPORARY_ERROR
         };
-        let owner = client.key.get().copied().unwrap_or(ANYBODY);
+        let owner = self.user(&client.reader()).await.map_err(failed)?.unwrap_or(ANYBODY);
         if owner == ANYBODY && (self.users == Users::Added || !self.has_public_blobs()) {
             return Err(Outcome::REQUIRES_AUTHENTICATION);
         }
@@ -210,6 +210,10 @@ impl Desk {
         let known = known.map_err(|error| failed(error.into()))?;
         if known.contains(&owner) {
             return Err(Outcome::DUPLICATE);
+        }
+        // Their records would name it in vain.
+        if known.len() >= OWNERS_MAX && !self.has_public_blobs() {
+            return Err(Outcome::UNAUTHORIZED);
         }
         let upload = known.is_empty().then(|| self.blobs.begin(&holder)).transpose();
         let upload = upload.map_err(|error| failed(error.into()))?;

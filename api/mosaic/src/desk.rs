@@ -27,7 +27,7 @@ use crate::{
 /// How often one source may have something read: a page of records, or one that is elsewhere.
 const LOOKS: Rate = Rate { per_second: 100, burst: 5_000 };
 /// Shards that are asked for one key at the cost of a page.
-const SHARDS_A_LOOK: usize = 8;
+pub(crate) const SHARDS_A_LOOK: usize = 8;
 
 /// The Mosaic server of one node.
 pub(crate) struct Desk {

@@ -127,7 +127,7 @@ impl Desk {
         let filter = Filter::new(elements).expect("a few short conditions");
         let source = call.source().ok_or(codes::UNAVAILABLE)?;
         let reader = Reader::new(None, &source);
-        let wanted = Wanted::by(self, &reader, &filter)?;
+        let wanted = Wanted::by(self, &reader, &filter).await?;
         let mut search = Search::new(self, &wanted, call.budget().claim(), |_| u64::MAX);
         let mut records = Vec::new();
         for _ in 0..LOOKED_MAX {

@@ -13,9 +13,9 @@ use crate::{
     desk::Desk,
     records::{
         part::Part,
-        rows::{AUTHOR, Content, Kept, Place, TAG, author, tagged, timestamp},
+        rows::{AUTHOR, Audience, Content, Kept, Place, TAG, author, tagged, timestamp},
         rules::lists,
-        store::Failed,
+        store::{Failed, Found},
     },
     stream::Out,
 };
@@ -55,7 +55,11 @@ pub(crate) struct Wanted<'a> {
 
 impl<'a> Wanted<'a> {
     /// [`Failed::TooOpen`] where the filter names nothing narrow, or too many places.
-    pub(crate) fn by(desk: &Desk, reader: &Reader<'_>, filter: &'a Filter) -> Result<Self, Failed> {
+    pub(crate) async fn by(
+        desk: &Desk,
+        reader: &Reader<'_>,
+        filter: &'a Filter,
+    ) -> Result<Self, Failed> {
         let part = Part::of(filter);
         match named(filter) {
             Some(holders) if (1..=PLACES_MAX).contains(&holders.len()) => {
@@ -64,8 +68,9 @@ impl<'a> Wanted<'a> {
             None if part.is_narrow() => {
                 let mut holders = BTreeSet::from_iter(desk.entities.indexes(AUTHOR)?);
                 // Nobody looks through what is for others: what is for the reader alone is theirs, or in their inbox.
-                holders.extend(part.signers().into_iter().flatten().chain(reader.key).map(author));
-                let inbox = reader.key.map(Tag::notify).unwrap_or_default();
+                let user = desk.user(reader).await?;
+                holders.extend(part.signers().into_iter().flatten().chain(&user).map(author));
+                let inbox = user.as_ref().map(Tag::notify).unwrap_or_default();
                 holders.extend(Tags::read(&inbox).expect("it was just written").map(tagged));
                 Ok(Self { filter, part, holders, is_named: false })
             }
@@ -74,15 +79,15 @@ impl<'a> Wanted<'a> {
     }
 
     /// Whether it is here that a record is told of, which may be at several of the places.
-    fn is_told_by(&self, holder: &EntityId, record: &Record) -> bool {
+    fn is_told_by(&self, holder: &EntityId, Found { record, audience, .. }: &Found) -> bool {
         if self.is_named {
             return holder.kind != TAG
                 || lists(record).intersection(&self.holders).next() == Some(holder);
         }
         let teller = match record.kind().readers() {
             _ if self.part.signers().is_some() && record.signer() == record.author() => AUTHOR,
-            Some(Readers::Everybody) => INDEX,
-            Some(Readers::Notified) => TAG,
+            Some(Readers::Everybody) if *audience == Audience::OfKind => INDEX,
+            Some(Readers::Everybody | Readers::Notified) => TAG,
             Some(Readers::Author) | None => AUTHOR,
         };
         holder.kind == teller
@@ -213,7 +218,7 @@ impl Desk {
         }
         let Some(found) = self.open(holder, &place, kept).await? else { return Ok(None) };
         let is_given = wanted.filter.matches(&found.record, timestamp(found.received_ms))
-            && wanted.is_told_by(holder, &found.record)
+            && wanted.is_told_by(holder, &found)
             && self.gives(reader, &found).await?;
         Ok(is_given.then_some(found.record))
     }
@@ -228,7 +233,7 @@ impl Desk {
         filter: &Filter,
     ) -> Result<Outcome, Failed> {
         let reader = client.reader();
-        let wanted = Wanted::by(self, &reader, filter)?;
+        let wanted = Wanted::by(self, &reader, filter).await?;
         let mut search = Search::new(self, &wanted, client.budget.claim(), |_| u64::MAX);
         let mut held = client.budget.claim();
         let mut left = if limit == 0 { usize::MAX } else { limit.into() };

@@ -123,7 +123,7 @@ impl Desk {
         }
         Ok(match self.keep(record, audience).await? {
             Taken::New => Outcome::ACCEPTED,
-            Taken::Known | Taken::Superseded => Outcome::DUPLICATE,
+            Taken::Known | Taken::Withheld | Taken::Superseded => Outcome::DUPLICATE,
             Taken::Unsigned | Taken::Withdrawn => Outcome::UNAUTHORIZED,
         })
     }

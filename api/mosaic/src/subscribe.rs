@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     connection::Client,
-    desk::Desk,
+    desk::{Desk, SHARDS_A_LOOK},
     metrics::SUBSCRIPTIONS,
     query::{Search, Wanted},
     records::{part, store::Failed},
@@ -22,8 +22,8 @@ use crate::{
 const AGAIN: Duration = Duration::from_secs(1);
 /// How long it may take until changes are told.
 const WATCHED: Duration = Duration::from_secs(10);
-/// Between two looks at an index, which may change all the time.
-const INDEX_PAUSE: Duration = Duration::from_millis(200);
+/// Between two looks at indexes, which may change all the time: each has its turn after all others.
+const INDEX_PAUSE: Duration = Duration::from_millis(25);
 
 /// What is followed: a user, a tag, or a shard's index.
 struct Followed {
@@ -31,12 +31,14 @@ struct Followed {
     watch: Watch,
     /// The number of what comes next.
     next: u64,
+    /// How often it was looked at.
+    looks: usize,
 }
 
 impl Followed {
-    async fn changed(&mut self) {
+    async fn changed(&mut self, among: usize) {
         if self.holder.kind == INDEX {
-            sleep(INDEX_PAUSE).await;
+            sleep(INDEX_PAUSE * u32::try_from(among).expect("shards and keys are few")).await;
         }
         self.watch.changed().await;
     }
@@ -62,7 +64,7 @@ impl Desk {
     ) -> Result<Option<Outcome>, Failed> {
         let Listener { client, out, query, ended } = *listener;
         let reader = client.reader();
-        let wanted = Wanted::by(self, &reader, filter)?;
+        let wanted = Wanted::by(self, &reader, filter).await?;
         let Some(_watched) = self.watching.take(client.source, wanted.holders.len()) else {
             return Ok(Some(Outcome::TOO_FAST));
         };
@@ -100,7 +102,7 @@ impl Desk {
         // From here on nothing is missed.
         watch.changed().await;
         let next = self.entities.read(&holder, self.deadline(), part::next).await?;
-        Ok(Followed { holder, watch, next })
+        Ok(Followed { holder, watch, next, looks: 0 })
     }
 
     /// Tells of each record that comes. Whoever leads the shard, the next one has the next number.
@@ -121,7 +123,7 @@ impl Desk {
                 Ok(false) => tokio::select! {
                     biased; // whoever has enough waits for nothing
                     () = listener.ended.cancelled() => {}
-                    () = from.changed() => {}
+                    () = from.changed(wanted.holders.len()) => {}
                 },
             }
         }
@@ -139,9 +141,11 @@ impl Desk {
         let (Listener { client, out, query, ended }, first) = (*listener, from.next);
         let came = |rows: &mut Rows<'_>| wanted.part.arrivals(rows, first);
         let reader = client.reader();
-        if from.holder.kind == INDEX {
+        let is_index = from.holder.kind == INDEX;
+        if is_index && from.looks.is_multiple_of(SHARDS_A_LOOK) {
             self.charge(reader.source, 1)?;
         }
+        from.looks += 1;
         // Who cannot keep up with all that the filter asks for is told so: nothing is left out in silence.
         let came = self.entities.read(&from.holder, self.deadline(), came).await?;
         let (came, next) = came.ok_or(Failed::TooOpen)?;
@@ -153,6 +157,6 @@ impl Desk {
             from.next = number + 1;
         }
         from.next = next;
-        Ok(next > first)
+        Ok(if is_index { next - first == part::NEWS as u64 } else { next > first })
     }
 }

@@ -77,7 +77,7 @@ impl Desk {
         // Else whoever answers a user with a key of their own could not be told from a forger.
         let is_schedule = record.kind() == Kind::KEY_SCHEDULE
             && record.bytes().len() <= ROW_BYTES_MAX
-            && record.tags().all(|tag| tag.notified().is_none());
+            && record.tags().all(|tag| tag.listed().is_some());
         let allowance =
             || self.schedules.take_some(source, SCHEDULE_COST, SCHEDULES, Instant::now());
         Ok((is_schedule && allowance().check().is_ok()).then_some(Audience::OfKind))

@@ -181,6 +181,11 @@ pub(crate) enum CheckError {
         "`mosaic.roles` must name one of outbox, inbox and encryption; without `mosaic.listen` there is no such server"
     )]
     MosaicRoles,
+    /// It would withhold nothing.
+    #[error(
+        "`mosaic.inbox` must be \"public\" where the server is everybody's outbox; set `mosaic.users = \"added\"`, or leave \"outbox\" out of `mosaic.roles`"
+    )]
+    MosaicInbox,
     /// Clients could not come there, or nobody tells as much.
     #[error(
         "`mosaic.urls` must be addresses such as mosaic://relay.example.org:1320 (also mosaictcp:// and mosaicwss://), {BOOTSTRAP_BYTES_MAX} characters together"
@@ -341,6 +346,9 @@ fn limits(config: &Config) -> Result<(), CheckError> {
     calls(&config.calls)?;
     if config.mosaic.roles.is_empty() {
         return Err(CheckError::MosaicRoles);
+    }
+    if config.mosaic.withholds_in_vain() {
+        return Err(CheckError::MosaicInbox);
     }
     let is_url = |url: &String| {
         let schemes = ["mosaic://", "mosaictcp://", "mosaicwss://"];

@@ -37,3 +37,12 @@ impl Default for MosaicSection {
         }
     }
 }
+
+impl MosaicSection {
+    /// Whether strangers' answers are to be withheld where nobody is a stranger.
+    pub(super) fn withholds_in_vain(&self) -> bool {
+        self.inbox != Inbox::Public
+            && self.users == Users::Everybody
+            && self.roles.contains(&Role::Outbox)
+    }
+}

@@ -9,7 +9,7 @@ mod rows;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use heliograph_mosaic_wire::{PublicKey, Record};
+use heliograph_mosaic_wire::{PublicKey, Record, Reference};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -44,7 +44,12 @@ impl Hidden {
 
     /// Whether nobody may have this record.
     pub(crate) fn covers(&self, record: &Record) -> bool {
-        self.has(&record.author()) || self.contains(&Name::Record(record.id()))
+        self.has_record(&record.author(), record.id())
+    }
+
+    /// The same by its author and its id.
+    pub(crate) fn has_record(&self, author: &PublicKey, id: Reference) -> bool {
+        self.has(author) || self.contains(&Name::Record(id))
     }
 
     /// Whether nothing is taken of this user.

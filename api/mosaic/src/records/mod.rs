@@ -3,6 +3,7 @@
 pub(crate) mod part;
 pub(crate) mod rows;
 pub(crate) mod rules;
+pub(crate) mod schedule;
 pub(crate) mod store;
 
 use heliograph_contracts::entities::{Domain, EntityKind, Failure, Message, Rows};

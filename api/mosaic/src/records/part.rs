@@ -24,7 +24,7 @@ const RANGES_A_LOOK: usize = 8;
 /// Arrivals that are read together, each with its record; …
 const ARRIVALS: usize = 16;
 /// … and news of an index, most of which nobody asked for.
-const NEWS: usize = 256;
+pub(crate) const NEWS: usize = 256;
 
 /// Records in their order.
 pub(crate) type Records = Vec<(Place, Kept)>;

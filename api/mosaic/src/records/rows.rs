@@ -6,11 +6,12 @@
 //! (nothing)                                        how many came: Count
 //! r  PLACE                                         a record: Kept
 //! k  kind (8)  PLACE                               the same by its kind: Mark
-//! a  nonce (8)  kind (8)  PLACE                    the same by its address: Mark
+//! a  nonce (8)  kind (8)  PLACE                    the same by its address: Signer
 //! n  number (8)                                    in the order in which they came: Arrival
 //! e  id (48)                                       what is told to listeners alone, for minutes: Kept
 //! s                                                the user's latest key schedule: InForce
 //! s  key (32)                                      what it says of that key: Subkey
+//! x  key (32)                                      that key was revoked, also by an earlier one: Subkey
 //! w                                                the user took back all until then: InForce
 //! w  id (48), or nonce (8)  kind (8)               … or one record, or what was at an address: InForce
 //! ```
@@ -23,7 +24,8 @@
 //! r  PLACE                                         every record
 //! k  kind (8)  PLACE                               those for everybody, by their kind
 //! g  key (32)  PLACE                               … and by who signed them, if that is not the author
-//! b  hash (32)  key (32)  PLACE                    those that name a blob, and who signed them
+//! b  hash (32)  key (32)  PLACE                    those that name a blob, by author and by signer
+//! m  key (32)  PLACE                               key schedules in which that key says whose it is
 //! u  PLACE                                         those that wait for a moderator
 //! ```
 //!
@@ -119,9 +121,9 @@ pub(crate) fn signed_by(key: &PublicKey) -> Vec<u8> {
     [b"g", &key.0[..]].concat()
 }
 
-/// Before all records that name a blob and were signed by this key.
-pub(crate) fn naming(hash: &[u8; 32], signer: &PublicKey) -> Vec<u8> {
-    [b"b", &hash[..], &signer.0].concat()
+/// Before all records that name a blob and are by this key, or signed by it.
+pub(crate) fn naming(hash: &[u8; 32], key: &PublicKey) -> Vec<u8> {
+    [b"b", &hash[..], &key.0].concat()
 }
 
 /// Before all records that wait for a moderator.
@@ -145,6 +147,16 @@ pub(crate) fn passing(id: &Reference) -> Vec<u8> {
 /// The key of what says that another key signs for the user.
 pub(crate) fn subkey(key: &PublicKey) -> Vec<u8> {
     [b"s", &key.0[..]].concat()
+}
+
+/// The key of what says since when another key is revoked.
+pub(crate) fn revoked(key: &PublicKey) -> Vec<u8> {
+    [b"x", &key.0[..]].concat()
+}
+
+/// Before all key schedules in which this key says whose it is.
+pub(crate) fn attesting(key: &PublicKey) -> Vec<u8> {
+    [b"m", &key.0[..]].concat()
 }
 
 /// The key of what says that a user took this back.
@@ -172,7 +184,8 @@ pub(crate) struct Kept {
     /// All of it.
     pub(crate) content: Content,
     pub(crate) audience: Audience,
-    /// What stands before its place in the index, beside what its kind and audience say.
+    pub(crate) signer: Signer,
+    /// What stands before its place in the index, beside what its kind, audience and signer say.
     pub(crate) indexed: Vec<Bytes>,
 }
 impl Row for Kept {}
@@ -181,7 +194,29 @@ impl Kept {
     /// What stands for a record in a list: the rest is with its author.
     pub(crate) fn listed(number: u64, author: Author) -> Self {
         let (content, audience) = (Content::Of(author), Audience::OfKind);
-        Self { received_ms: 0, number, content, audience, indexed: Vec::new() }
+        Self {
+            received_ms: 0,
+            number,
+            content,
+            audience,
+            signer: Signer(None),
+            indexed: Vec::new(),
+        }
+    }
+}
+
+/// Who signed a record, where that is not its author.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Signer(#[serde(with = "serde_bytes")] pub(crate) Option<[u8; 32]>);
+impl Row for Signer {}
+
+impl Signer {
+    pub(crate) fn of(record: &Record) -> Self {
+        Self((record.signer() != record.author()).then_some(record.signer().0))
+    }
+
+    pub(crate) fn key(self) -> Option<PublicKey> {
+        self.0.map(PublicKey)
     }
 }
 
@@ -247,9 +282,9 @@ pub(crate) struct Subkey(pub(crate) u64);
 impl Row for Subkey {}
 
 impl Subkey {
-    /// Whether a record that it signed counts, which came then. A thief can date one back, but not have it come earlier.
-    pub(crate) fn signs(self, record: &Record, received_ms: u64) -> bool {
-        record.timestamp().max(timestamp(received_ms)).0 < self.0
+    /// Whether a record that it signed counts, which was made and came then. A thief can date one back, but not have it come earlier.
+    pub(crate) fn signs(self, made: Timestamp, received_ms: u64) -> bool {
+        made.max(timestamp(received_ms)).0 < self.0
     }
 }
 

@@ -7,26 +7,27 @@ use heliograph_contracts::{
     entities::{EntityId, Rows, Stop, Want},
     model::Uploaded,
 };
-use heliograph_mosaic_wire::{Duty, Kind, PublicKey, Readers, Record, Reference, Tag, subkeys};
+use heliograph_mosaic_wire::{Duty, Kind, PublicKey, Readers, Record, Reference, Tag};
 use serde::{Deserialize, Serialize};
 
-use super::rows::{
-    Arrival, Audience, Author, Content, Count, InForce, Kept, Listed, Mark, Passed, Place, Subkey,
-    UNAPPROVED, arrival, at, naming, of_kind, passing, record as key, signed_by, subkey, tagged,
-    withdrawn,
+use super::{
+    rows::{
+        Arrival, Audience, Author, Content, Count, InForce, Kept, Listed, Mark, Passed, Place,
+        Signer, Subkey, UNAPPROVED, arrival, at, attesting, naming, of_kind, passing,
+        record as key, revoked, signed_by, subkey, tagged, withdrawn,
+    },
+    schedule,
 };
 
 /// How long listeners have for what is told to them alone: a leader may die meanwhile. Nothing older is taken, so that
 /// nobody tells it once more.
 pub(crate) const PASSING: Duration = Duration::from_secs(5 * 60);
-/// Keys that one user may vouch for or revoke.
-const SUBKEYS_MAX: usize = 200;
 /// Tags by which a record is found; people write one or two. Each costs another shard as much as a message.
 pub(crate) const TAGS_MAX: usize = 8;
 /// Records that are found by one tag. Of more the last that came: nobody fills an inbox so that nothing gets in any more.
 const LISTED_MAX: u64 = 100_000;
-/// Records that are taken away at once: each is up to 24 rows and messages, of the thousand that a change may have.
-const ERASED_MAX: usize = 30;
+/// Records that are taken away at once: each is up to 40 rows and messages, of the thousand that a change may have.
+const ERASED_MAX: usize = 19;
 
 /// What became of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +36,8 @@ pub(crate) enum Taken {
     New,
     /// It was there.
     Known,
+    /// It was there, but not for all whom its kind is for.
+    Withheld,
     /// A newer one is there in its place.
     Superseded,
     /// Its author does not vouch for the key that signed it.
@@ -55,7 +58,8 @@ pub(crate) fn judge(rows: &mut Rows<'_>, record: &Record) -> Result<Option<Taken
     rows.prefetch(read.chain(older).chain([Want::one("")]))?;
     if let Some(other) = other {
         let now = rows.now()?;
-        let signs = rows.get::<Subkey>(other)?.is_some_and(|key| key.signs(record, now));
+        let signs =
+            rows.get::<Subkey>(other)?.is_some_and(|key| key.signs(record.timestamp(), now));
         // Who could vouch for themselves would be rid by nobody.
         if !signs || kind == Kind::KEY_SCHEDULE {
             return Ok(Some(Taken::Unsigned));
@@ -66,22 +70,43 @@ pub(crate) fn judge(rows: &mut Rows<'_>, record: &Record) -> Result<Option<Taken
             return Ok(Some(Taken::Withdrawn));
         }
     }
-    if rows.get::<Kept>(there)?.is_some() {
-        return Ok(Some(Taken::Known));
+    if let Some(kept) = rows.get::<Kept>(there)? {
+        return Ok(Some(if kept.audience == Audience::OfKind {
+            Taken::Known
+        } else {
+            Taken::Withheld
+        }));
     }
-    if kind.duty() == Duty::Replaceable {
-        let newest = places(rows, &record.address(), 1)?.pop();
-        // Of two that are as old every server keeps the same one.
-        return Ok(newest.filter(|newest| *newest < place).map(|_| Taken::Superseded));
-    }
-    Ok(None)
+    let is_superseded = kind.duty() == Duty::Replaceable && is_superseded(rows, record, place)?;
+    Ok(is_superseded.then_some(Taken::Superseded))
+}
+
+/// Whether a newer one is at its address. What a revoked key signed is in nobody's way.
+fn is_superseded(rows: &mut Rows<'_>, record: &Record, place: Place) -> Result<bool, Stop> {
+    let there = rows.scan_each::<Signer>(&[Want::prefixed(&at(&record.address()), 1)])?.pop();
+    let there = there.and_then(|(key, signer)| Some((Place::within(&key)?, signer)));
+    // Of two that are as old every server keeps the same one.
+    let Some((newest, signer)) = there.filter(|(newest, _)| *newest < place) else {
+        return Ok(false);
+    };
+    let Some(signer) = signer.key() else { return Ok(true) };
+    let Some(signer) = rows.get::<Subkey>(revoked(&signer))? else { return Ok(true) };
+    let kept = rows.get::<Kept>(key(&newest))?;
+    Ok(kept.is_some_and(|kept| signer.signs(newest.id().timestamp(), kept.received_ms)))
+}
+
+/// How a record is to be kept.
+pub(crate) struct Filing {
+    pub(crate) audience: Audience,
+    /// Of a key schedule: see [`heliograph_mosaic_wire::attested`].
+    pub(crate) attested: Vec<PublicKey>,
 }
 
 /// Keeps a record that was verified; `blob` has its bytes where they are too many for a row.
 pub(crate) fn keep(
     rows: &mut Rows<'_>,
     record: &Record,
-    audience: Audience,
+    filing: &Filing,
     blob: Option<&Uploaded>,
 ) -> Result<Taken, Stop> {
     if let Some(taken) = judge(rows, record)? {
@@ -94,46 +119,57 @@ pub(crate) fn keep(
             remove(rows, &older, &address)?;
         }
     }
-    let number = arrived(rows, Arrival { place, kind: kind.0, is_passing })?;
-    let received_ms = rows.now()?;
-    let indexed = indexed(record);
-    let kept = |content| Kept { received_ms, number, content, audience, indexed: indexed.clone() };
-    let here = Content::Here(record.bytes().clone());
+    let kept = Kept {
+        received_ms: rows.now()?,
+        number: arrived(rows, Arrival { place, kind: kind.0, is_passing })?,
+        content: Content::Here(record.bytes().clone()),
+        audience: filing.audience,
+        signer: Signer::of(record),
+        indexed: indexed(record, &filing.attested),
+    };
+    announce(rows, record, filing.audience);
     if is_passing {
-        pass(rows, place, &kept(here));
-    } else {
-        match blob {
-            Some(blob) => rows.put_blob(key(&place), blob, |blob| kept(Content::Blob(blob))),
-            None => rows.put(key(&place), &kept(here)),
-        }
-        rows.put(place.under(&of_kind(kind)), &Mark(true));
-        rows.put(place.under(&at(&address)), &Mark(true));
-        index_keys(&place, kind, audience, &indexed).for_each(|key| rows.index(key));
-        if kind == Kind::KEY_SCHEDULE {
-            vouch(rows, record, place)?;
-        }
+        pass(rows, place, &kept);
+        return Ok(Taken::New);
     }
-    if is_public(kind) {
-        let other = (record.signer() != record.author()).then_some(record.signer().0);
-        rows.announce(
-            [&kind.0.to_be_bytes()[..], other.as_slice().as_flattened(), &place.0].concat(),
-        );
+    rows.put(place.under(&of_kind(kind)), &Mark(true));
+    rows.put(place.under(&at(&address)), &kept.signer);
+    index_keys(&place, kind, &kept).for_each(|key| rows.index(key));
+    match blob {
+        Some(blob) => {
+            rows.put_blob(key(&place), blob, |blob| Kept { content: Content::Blob(blob), ..kept })
+        }
+        None => rows.put(key(&place), &kept),
     }
-    let author = Author(record.author().0);
-    tell(rows, record, &Listed::There { place, kind: kind.0, author, is_passing });
+    if kind == Kind::KEY_SCHEDULE {
+        schedule::vouch(rows, record, place)?;
+    }
     Ok(Taken::New)
 }
 
-fn is_public(kind: Kind) -> bool {
-    kind.readers() == Some(Readers::Everybody)
+/// Tells the lists of its tags that a record has come, and those who follow all shards.
+fn announce(rows: &mut Rows<'_>, record: &Record, audience: Audience) {
+    let (place, kind, Signer(signer)) =
+        (Place::of(&record.id()), record.kind(), Signer::of(record));
+    if is_public(kind, audience) {
+        rows.announce(
+            [&kind.0.to_be_bytes()[..], signer.as_slice().as_flattened(), &place.0].concat(),
+        );
+    }
+    let (author, is_passing) = (Author(record.author().0), kind.duty() == Duty::Ephemeral);
+    tell(rows, record, &Listed::There { place, kind: kind.0, author, is_passing });
+}
+
+fn is_public(kind: Kind, audience: Audience) -> bool {
+    kind.readers() == Some(Readers::Everybody) && audience == Audience::OfKind
 }
 
 /// See [`Kept::indexed`].
-fn indexed(record: &Record) -> Vec<Bytes> {
-    let signer = record.signer();
-    let other = (is_public(record.kind()) && signer != record.author()).then(|| signed_by(&signer));
+fn indexed(record: &Record, attested: &[PublicKey]) -> Vec<Bytes> {
+    let keys = || Signer::of(record).key().into_iter().chain([record.author()]);
     let blobs = record.tags().filter_map(Tag::linked).filter_map(blob_within).take(TAGS_MAX);
-    blobs.map(|hash| naming(&hash, &signer)).chain(other).map(Bytes::from).collect()
+    let blobs = blobs.flat_map(|hash| keys().map(move |key| naming(&hash, &key)));
+    blobs.chain(attested.iter().map(attesting)).map(Bytes::from).collect()
 }
 
 /// The hash that the last part of an address begins with.
@@ -143,25 +179,39 @@ fn blob_within(url: &[u8]) -> Option<[u8; 32]> {
 }
 
 /// All keys of a record in the index.
-fn index_keys(
-    place: &Place,
-    kind: Kind,
-    audience: Audience,
-    indexed: &[Bytes],
-) -> impl Iterator<Item = Vec<u8>> {
-    let by_kind = is_public(kind).then(|| place.under(&of_kind(kind)));
-    let waits = (audience == Audience::Unapproved).then(|| place.under(UNAPPROVED));
-    indexed.iter().map(|prefix| place.under(prefix)).chain(by_kind).chain(waits).chain([key(place)])
+fn index_keys(place: &Place, kind: Kind, kept: &Kept) -> impl Iterator<Item = Vec<u8>> {
+    let mut lists: Vec<_> = kept.indexed.iter().map(|list| list.to_vec()).collect();
+    if is_public(kind, kept.audience) {
+        lists.extend(kept.signer.key().iter().map(signed_by).chain([of_kind(kind)]));
+    } else if kept.audience == Audience::Unapproved {
+        lists.push(UNAPPROVED.to_vec());
+    }
+    lists.into_iter().map(|list| place.under(&list)).chain([key(place)])
 }
 
-/// A moderator says who gets a record that waited for one.
-pub(crate) fn moderate(rows: &mut Rows<'_>, place: &Place, audience: Audience) -> Result<(), Stop> {
-    if let Some(kept) = rows.get::<Kept>(key(place))?
-        && kept.audience == Audience::Unapproved
-    {
-        rows.put(key(place), &Kept { audience, ..kept });
-        rows.unindex(place.under(UNAPPROVED));
+/// Says who gets a record that was withheld. Where that is everybody it comes anew, for those who listen.
+pub(crate) fn moderate(
+    rows: &mut Rows<'_>,
+    record: &Record,
+    audience: Audience,
+) -> Result<(), Stop> {
+    let (place, kind) = (Place::of(&record.id()), record.kind());
+    let kept = rows.get::<Kept>(key(&place))?;
+    let Some(mut kept) = kept.filter(|kept| ![Audience::OfKind, audience].contains(&kept.audience))
+    else {
+        return Ok(());
+    };
+    kept.audience = audience;
+    rows.unindex(place.under(UNAPPROVED));
+    if audience == Audience::OfKind {
+        unlist(rows, &place, kind.0)?;
+        tell(rows, record, &Listed::Gone { place, kind: kind.0 });
+        kept.number = arrived(rows, Arrival { place, kind: kind.0, is_passing: false })?;
+        rows.put(place.under(&of_kind(kind)), &Mark(true));
+        index_keys(&place, kind, &kept).for_each(|key| rows.index(key));
+        announce(rows, record, audience);
     }
+    rows.put(key(&place), &kept);
     Ok(())
 }
 
@@ -214,30 +264,6 @@ fn unlist(rows: &mut Rows<'_>, place: &Place, kind: u64) -> Result<(), Stop> {
     Ok(())
 }
 
-/// From now on the keys of this schedule sign for the user, and no others. Whoever brings an old one changes nothing.
-fn vouch(rows: &mut Rows<'_>, schedule: &Record, place: Place) -> Result<(), Stop> {
-    if rows.get::<InForce>(b"s")?.is_some_and(|InForce(known)| known < place) {
-        return Ok(());
-    }
-    rows.put(b"s", &InForce(place));
-    disown(rows)?;
-    let mut keys: Vec<_> = subkeys(schedule).into_iter().collect();
-    // Of too many those count that are revoked: the others just sign nothing.
-    keys.sort_by_key(|(_, until)| *until);
-    for (key, until) in keys.into_iter().take(SUBKEYS_MAX) {
-        rows.put(subkey(&key), &Subkey(until.0));
-    }
-    Ok(())
-}
-
-/// From now on no other key signs for the user.
-fn disown(rows: &mut Rows<'_>) -> Result<(), Stop> {
-    for (known, _) in rows.scan::<Subkey>(b"s\0", b"t", SUBKEYS_MAX)? {
-        rows.delete(known);
-    }
-    Ok(())
-}
-
 /// Has listeners hear of a record that nobody else gets.
 fn pass(rows: &mut Rows<'_>, place: Place, kept: &Kept) {
     let id = place.id();
@@ -272,7 +298,7 @@ pub(crate) fn erase(
     newest: Place,
     from: &[u8],
 ) -> Result<Option<Vec<u8>>, Stop> {
-    let some = rows.scan::<Mark>([b"a", from].concat(), b"b", ERASED_MAX)?;
+    let some = rows.scan::<Signer>([b"a", from].concat(), b"b", ERASED_MAX)?;
     let places = some.iter().filter_map(|(key, _)| Place::within(key));
     rows.prefetch(places.map(|place| Want::one(key(&place))))?;
     for (key, _) in &some {
@@ -330,12 +356,10 @@ pub(crate) fn remove(rows: &mut Rows<'_>, place: &Place, address: &Reference) ->
     let kind = address.address().expect("records have one").kind.0;
     unlist(rows, place, kind)?;
     rows.delete(place.under(&at(address)));
-    if kind == Kind::KEY_SCHEDULE.0
-        && rows.get::<InForce>(b"s")?.is_some_and(|InForce(known)| known == *place)
-    {
-        disown(rows)?;
+    if kind == Kind::KEY_SCHEDULE.0 {
+        schedule::removed(rows, place)?;
     }
-    index_keys(place, Kind(kind), kept.audience, &kept.indexed).for_each(|key| rows.unindex(key));
+    index_keys(place, Kind(kind), &kept).for_each(|key| rows.unindex(key));
     // The tags of what is in a blob nobody knows here: its lists name something that is not there.
     if let Content::Here(bytes) = kept.content
         && let Ok(record) = Record::read(bytes)
@@ -351,7 +375,7 @@ pub(crate) fn places(
     address: &Reference,
     most: usize,
 ) -> Result<Vec<Place>, Stop> {
-    let found = rows.scan_each::<Mark>(&[Want::prefixed(&at(address), most)])?;
+    let found = rows.scan_each::<Signer>(&[Want::prefixed(&at(address), most)])?;
     Ok(found.iter().filter_map(|(key, _)| Place::within(key)).collect())
 }
 

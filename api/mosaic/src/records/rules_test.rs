@@ -8,6 +8,7 @@ const UNIQUE: Kind = Kind(0b1100);
 const EPHEMERAL: Kind = Kind(0b1101);
 const REPLACEABLE: Kind = Kind(0b1110);
 const VERSIONED: Kind = Kind(0b1111);
+const AS_IT_IS: Filing = Filing { audience: Audience::OfKind, attested: Vec::new() };
 
 struct User {
     key: SecretKey,
@@ -41,7 +42,7 @@ impl User {
     }
 
     fn keep(&mut self, record: &Record) -> Taken {
-        self.rows.change(|rows| keep(rows, record, Audience::OfKind, None)).unwrap().0
+        self.rows.change(|rows| keep(rows, record, &AS_IT_IS, None)).unwrap().0
     }
 
     fn all(&mut self, kinds: Option<Vec<Kind>>) -> Vec<u64> {
@@ -109,8 +110,7 @@ fn a_record_takes_the_place_of_an_older_one_also_by_another_key_of_its_author() 
     };
     let vouched = schedule(&user, 2, &Tag::subkey(&other.public()));
     user.keep(&vouched);
-    let (taken, change) =
-        user.rows.change(|rows| keep(rows, &second, Audience::OfKind, None)).unwrap();
+    let (taken, change) = user.rows.change(|rows| keep(rows, &second, &AS_IT_IS, None)).unwrap();
     assert_eq!(taken, Taken::New);
     let gone = (key(&Place::of(&first.id())).into(), false);
     assert!(change.index.keys.contains(&gone), "its id names nothing any more");

@@ -9,13 +9,14 @@ use heliograph_contracts::{
     entities::{ChangeError, EntityError, EntityId, EntityKind, Rows, Stop, Want, index},
     model::Uploaded,
 };
-use heliograph_mosaic_wire::{PublicKey, Record, Reference};
+use heliograph_mosaic_wire::{Kind, PublicKey, Record, Reference, attested};
 use heliograph_server::{Exhausted, Problem, codes};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
     rows::{AUTHOR, Audience, Author, Content, Kept, Place, author, passing, record as key},
-    rules::{self, Taken},
+    rules::{self, Filing, Taken},
+    schedule::ATTESTED_MAX,
 };
 use crate::desk::Desk;
 
@@ -79,17 +80,42 @@ impl Desk {
     /// not kept costs no entry of a log, however often it comes.
     pub(crate) async fn keep(&self, record: &Record, audience: Audience) -> Result<Taken, Failed> {
         let holder = author(&record.author());
-        if record.bytes().len() > ROW_BYTES_MAX {
-            return Box::pin(self.keep_blob(&holder, record, audience)).await;
+        let mut filing = Filing { audience, attested: Vec::new() };
+        if record.kind() == Kind::KEY_SCHEDULE {
+            let schedule = record.clone();
+            let checked = tokio::task::spawn_blocking(move || attested(&schedule, ATTESTED_MAX));
+            filing.attested = checked.await.expect("it reads bytes and nothing else");
         }
+        let taken = match record.bytes().len() {
+            ..=ROW_BYTES_MAX => self.keep_row(&holder, record, &filing).await?,
+            _ => Box::pin(self.keep_blob(&holder, record, &filing)).await?,
+        };
+        // It came as a stranger's, and the server is its author's by now.
+        if taken == Taken::Withheld && audience == Audience::OfKind {
+            Box::pin(self.give_to(record, audience)).await?;
+        }
+        Ok(taken)
+    }
+
+    /// Says who gets a record that was withheld.
+    pub(crate) async fn give_to(&self, record: &Record, audience: Audience) -> Result<(), Failed> {
+        let moderate = |rows: &mut Rows<'_>| rules::moderate(rows, record, audience);
+        Ok(self.entities.ensure(&author(&record.author()), self.deadline(), moderate).await?)
+    }
+
+    async fn keep_row(
+        &self,
+        holder: &EntityId,
+        record: &Record,
+        filing: &Filing,
+    ) -> Result<Taken, Failed> {
         let mut was_new = false;
         let keep = |rows: &mut Rows<'_>| {
-            rules::keep(rows, record, audience, None)
-                .inspect(|taken| was_new |= *taken == Taken::New)
+            rules::keep(rows, record, filing, None).inspect(|taken| was_new |= *taken == Taken::New)
         };
-        Ok(match self.entities.ensure(&holder, self.deadline(), keep).await? {
+        Ok(match self.entities.ensure(holder, self.deadline(), keep).await? {
             // An answer was lost on the way.
-            Taken::Known if was_new => Taken::New,
+            Taken::Known | Taken::Withheld if was_new => Taken::New,
             taken => taken,
         })
     }
@@ -126,7 +152,7 @@ impl Desk {
         &self,
         holder: &EntityId,
         record: &Record,
-        audience: Audience,
+        filing: &Filing,
     ) -> Result<Taken, Failed> {
         let judge = |rows: &mut Rows<'_>| rules::judge(rows, record);
         if let Some(taken) = self.entities.read(holder, self.deadline(), judge).await? {
@@ -137,7 +163,7 @@ impl Desk {
         let piece = record.bytes().clone();
         self.blobs.write(holder, &upload, 0, piece, self.deadline()).await?;
         let keep =
-            |rows: &mut Rows<'_>, blob: &Uploaded| rules::keep(rows, record, audience, Some(blob));
+            |rows: &mut Rows<'_>, blob: &Uploaded| rules::keep(rows, record, filing, Some(blob));
         let taken = self.hold(holder, &upload, bytes, keep).await?;
         if taken != Taken::New {
             self.blobs.abandon(holder, &upload, bytes, self.deadline()).await;

@@ -38,10 +38,10 @@ async fn a_blob_is_found_by_its_hash_and_is_what_that_says() {
     }
 }
 
-const PICTURE: &[u8] = b"a picture";
+pub(crate) const PICTURE: &[u8] = b"a picture";
 
 /// How it goes when somebody says that these bytes are the picture.
-async fn bring(node: &Node, who: Option<u8>, bytes: &'static [u8]) -> Outcome {
+pub(crate) async fn bring(node: &Node, who: Option<u8>, bytes: &'static [u8]) -> Outcome {
     let submission = Message::BlobSubmission(blake3::hash(PICTURE).into(), bytes.into());
     match ask(&node.connect(who.map(user).as_ref()).await, &submission).await {
         Message::BlobSubmissionResult(outcome, _) => outcome,
@@ -49,7 +49,7 @@ async fn bring(node: &Node, who: Option<u8>, bytes: &'static [u8]) -> Outcome {
     }
 }
 
-async fn gets(node: &Node, who: Option<u8>) -> bool {
+pub(crate) async fn gets(node: &Node, who: Option<u8>) -> bool {
     let get = Message::BlobGet(blake3::hash(PICTURE).into());
     match ask(&node.connect(who.map(user).as_ref()).await, &get).await {
         Message::BlobResult(Outcome::SUCCESS, _, bytes) if bytes == PICTURE => true,

@@ -1,9 +1,9 @@
 //! Who reads what strangers answer.
 
 use heliograph_mosaic::{Config, Inbox, Users};
-use heliograph_mosaic_wire::{Draft, Element, Outcome, Record, Tag};
+use heliograph_mosaic_wire::{Draft, Element, Filter, Kind, Message, Outcome, Record, Tag};
 
-use crate::{Node, draft, exchange, get, now, publish, query, submit, user};
+use crate::{Node, QUERY, draft, exchange, get, now, publish, query, submit, user, within};
 
 /// A server of the first user, and what they and then a stranger, twice, wrote to them.
 async fn answered(inbox: Inbox) -> (Node, Vec<Record>) {
@@ -37,10 +37,49 @@ async fn read(node: &Node, reader: Option<u8>, records: &[Record]) -> Vec<Record
 #[tokio::test]
 async fn a_private_inbox_is_for_those_whom_it_concerns() {
     let (node, records) = answered(Inbox::Private).await;
-    for (reader, count) in [(None, 1), (Some(3), 1), (Some(1), 3), (Some(2), 3)] {
+    for (reader, count) in [(None, 1), (Some(3), 1), (Some(1), 3)] {
         assert_eq!(read(&node, reader, &records).await, records[..count], "{reader:?}");
     }
     assert!(node.operate("GET unapproved", "").await.ends_with(r#"{"records":[]}"#));
+    let (author, named) =
+        (node.connect(Some(&user(2))).await, (records[0].kind(), &records[0].id()));
+    assert_eq!(get(&author, &[records[1].id()]).await.0, records[1..2]);
+    let (kind, tags) = (Kind::KEY_SCHEDULE, &Tag::reply(named, named));
+    let disguised = Draft { kind, tags, ..draft(&user(2), 1, b"spam") }.sign(&user(2)).unwrap();
+    assert_eq!(submit(&author, &disguised).await, Outcome::UNAUTHORIZED);
+
+    node.operate(&format!("PUT users/{}", user(2).public()), "").await;
+    assert_eq!(submit(&author, &records[1]).await, Outcome::DUPLICATE);
+    assert_eq!(read(&node, None, &records).await, records[..2], "it is in an outbox now");
+}
+
+#[tokio::test]
+async fn listeners_hear_of_what_is_approved_and_moderators_of_nothing_that_is_hidden() {
+    let (node, records) = answered(Inbox::Moderated).await;
+    let (connection, mut streams) = (node.connect(None).await, Vec::new());
+    for element in [
+        Element::Authors(vec![user(2).public()]),
+        Element::Included(Tag::notify(&user(1).public()).into()),
+        Element::Kinds(vec![records[1].kind()]),
+    ] {
+        let filter = Filter::new(&[element, Element::Until(records[1].timestamp())]).unwrap();
+        let mut stream = connection.ask(&Message::Subscribe(QUERY, 0, filter)).await.unwrap();
+        assert_eq!(within(stream.next()).await.unwrap(), Message::LocallyComplete(QUERY));
+        streams.push(stream);
+    }
+    for verdict in ["decline", "approve"] {
+        node.operate(&format!("POST unapproved/{}/{verdict}", records[1].id()), "").await;
+    }
+    for mut stream in streams {
+        assert_eq!(
+            within(stream.next()).await.unwrap(),
+            Message::Record(QUERY, records[1].bytes().clone())
+        );
+    }
+    let waits = async || node.operate("GET unapproved", "").await.contains("moref0");
+    assert!(waits().await);
+    node.operate(&format!("PUT hidden/{}", user(2).public()), r#"{"reason": "spam"}"#).await;
+    within(async { while waits().await {} }).await;
 }
 
 #[tokio::test]

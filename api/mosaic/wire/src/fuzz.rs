@@ -49,7 +49,8 @@ fn look_at(message: &Message) {
     if let Message::Submission(record) = message
         && let Some(record) = read(record)
     {
-        let _ = (Record::verify(record.bytes().clone()), subkeys(&record));
+        let _ =
+            (Record::verify(record.bytes().clone()), subkeys(&record), crate::attested(&record, 1));
         let _ = Bootstrap::read(record.author(), record.payload());
         let _ = (record.payload(), record.tags().filter_map(Tag::notified).count());
     }

@@ -41,7 +41,7 @@ pub use message::{
 pub use printable::NotPrintable;
 pub use record::{Draft, Invalid, RECORD_BYTES_MAX, Record};
 pub use reference::{Address, Reference};
-pub use schedule::subkeys;
+pub use schedule::{attested, subkeys};
 pub use tag::{Tag, Tags};
 pub use timestamp::Timestamp;
 

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use ed25519_dalek::Signature;
+
 use crate::{PublicKey, Record, Tag, Timestamp, part};
 
 /// Before what an entry is about: its kind (1), a zero, its length (2), a marker (2), two zeros, a time (8).
@@ -10,6 +12,8 @@ const ENTRY_HEAD_BYTES: usize = 16;
 const KEY_AT: usize = ENTRY_HEAD_BYTES + 8;
 /// The kind of an entry that is about a key that signs.
 const ATTESTATION: u8 = 1;
+/// How an attestation by a key of Ed25519 begins; then come that key, the master key, and a signature of all three.
+const ATTESTS: [u8; 8] = [0x2c, 0x28, 0x98, 0xf5, 0x8b, 0, 64, 0];
 /// Markers: of a key that was revoked for all time, …
 const REVOKED: u8 = 0x40;
 /// … from the entry's time on, …
@@ -29,18 +33,11 @@ pub fn subkeys(schedule: &Record) -> BTreeMap<PublicKey, Timestamp> {
 fn read(schedule: &Record) -> Option<BTreeMap<PublicKey, Timestamp>> {
     let listed = schedule.tags().filter_map(Tag::listed);
     let mut keys: BTreeMap<_, _> = listed.map(|key| (key, Timestamp::MAX)).collect();
-    let mut rest = schedule.payload();
-    while !rest.is_empty() {
-        let head = rest.first_chunk::<ENTRY_HEAD_BYTES>()?;
-        let length = usize::from(u16::from_le_bytes([head[2], head[3]]));
-        // Else it would never come to its end.
-        let length = Some(length).filter(|length| *length >= ENTRY_HEAD_BYTES)?;
-        let (entry, more) = rest.split_at_checked(length)?;
-        rest = more;
+    for entry in entries(schedule.payload())? {
         // Nobody says which byte of the marker comes first.
-        let until = match (head[0], head[4] | head[5]) {
+        let until = match (entry[0], entry[4] | entry[5]) {
             (ATTESTATION, REVOKED) => Timestamp(0),
-            (ATTESTATION, REVOKED_SINCE) => Timestamp(u64::from_be_bytes(part(head, 8))),
+            (ATTESTATION, REVOKED_SINCE) => Timestamp(u64::from_be_bytes(part(entry, 8))),
             (ATTESTATION, OUT_OF_USE) => schedule.timestamp(),
             _ => continue,
         };
@@ -50,6 +47,43 @@ fn read(schedule: &Record) -> Option<BTreeMap<PublicKey, Timestamp>> {
         *known = until.min(*known);
     }
     Some(keys)
+}
+
+/// Of the first so many keys that a schedule does not revoke for good, those that say themselves that they are its
+/// author's: anybody can list a key. Takes up to two signatures for each.
+pub fn attested(schedule: &Record, most: usize) -> Vec<PublicKey> {
+    let keys = subkeys(schedule);
+    let entries = entries(schedule.payload()).unwrap_or_default().into_iter();
+    let attestations = entries.filter_map(|entry| {
+        let (said, rest) = entry[ENTRY_HEAD_BYTES..].split_first_chunk::<72>()?;
+        let key = PublicKey(part(said, 8));
+        let is_meant = said.starts_with(&ATTESTS) && said.ends_with(&schedule.author().0);
+        (is_meant && *keys.get(&key)? > schedule.timestamp()).then_some((
+            key,
+            said,
+            rest.first_chunk()?,
+        ))
+    });
+    // Nobody says whether it is signed as records are, or by plain Ed25519.
+    let signed = attestations.take(most).filter(|(key, said, signature)| {
+        let plain = Signature::from_bytes(signature);
+        key.has_signed(*said, signature)
+            || key.verifying().is_some_and(|key| key.verify_strict(*said, &plain).is_ok())
+    });
+    signed.map(|(key, ..)| key).collect()
+}
+
+/// Each with its head; `None` where one cannot be read.
+fn entries(mut rest: &[u8]) -> Option<Vec<&[u8]>> {
+    let mut entries = Vec::new();
+    while !rest.is_empty() {
+        let head = rest.first_chunk::<ENTRY_HEAD_BYTES>()?;
+        let length = usize::from(u16::from_le_bytes([head[2], head[3]]));
+        // Else it would never come to its end.
+        let length = Some(length).filter(|length| *length >= ENTRY_HEAD_BYTES)?;
+        entries.push(rest.split_off(..length)?);
+    }
+    Some(entries)
 }
 
 #[cfg(test)]

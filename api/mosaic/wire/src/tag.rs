@@ -35,7 +35,7 @@ impl<'a> Tag<'a> {
     }
 
     /// The key that a key schedule lists here.
-    pub(crate) fn listed(self) -> Option<PublicKey> {
+    pub fn listed(self) -> Option<PublicKey> {
         let is_key = self.is(Self::SUBKEY) && self.0.len() == 40;
         is_key.then(|| PublicKey(part(self.0, 8)))
     }

@@ -47,19 +47,26 @@ impl Service {
     ) -> Result<RelayAnswer, Failure> {
         self.acting_for(entity.slot)?;
         if let Some(cause) = turn {
-            let taken =
-                tokio::time::timeout_at(deadline, self.entities.turns.take(entity, cause)).await;
-            match taken {
-                Ok(true) => {}
-                Ok(false) => return Err(Failure::Overloaded),
-                Err(_) => return Err(Failure::NotActing),
-            }
+            self.take_turn(entity, cause, deadline).await?;
         }
         // It may have waited for long.
         let (shard, _) = self.acting_for(entity.slot)?;
         let now_ms = shard.now_ms();
         let view = shard.read(|rows| queries::view(rows, entity, wants, now_ms));
         view.map(RelayAnswer::View).map_err(unreadable)
+    }
+
+    async fn take_turn(
+        &self,
+        entity: &EntityPlace,
+        cause: Cause,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        match tokio::time::timeout_at(deadline, self.entities.turns.take(entity, cause)).await {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(Failure::Overloaded),
+            Err(_) => Err(Failure::NotActing),
+        }
     }
 
     /// Has something done to the entities of a shard.
@@ -77,6 +84,10 @@ impl Service {
             EntityCommand::Change(change) => Some((change.entity.clone(), change.cause)),
             _ => None,
         };
+        // It may have read without one. Else a stream of such would keep whoever reads twice from ever being done.
+        if let Some((entity, cause @ Cause::Ensured(_))) = &turn {
+            self.take_turn(entity, *cause, deadline).await?;
+        }
         let outcome = self.propose_in(&handle, Command::Entities(command), deadline).await?;
         if let Some((entity, cause)) = turn {
             self.entities.turns.leave(&entity, cause);
