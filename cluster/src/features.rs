@@ -1,19 +1,32 @@
-//! When features of the cluster ([`Feature`]) are switched on, and who can take part then. The meta leader
-//! switches one on when every member announces it, by a command: it is never switched off, and a process
-//! that does not know it cannot take part any more.
+//! When features of the cluster ([`Feature`]) are switched on, and who can take part then. In a cluster
+//! that forms the meta leader switches on what every member announces; later ones wait until the
+//! operator finishes the upgrade. None is ever switched off, and a process that does not know one
+//! cannot take part any more.
 
 pub use heliograph_contracts::{FEATURES_KNOWN, Feature};
 use heliograph_transport::NodeId;
 
 use crate::{failure::NodeFailure, member::MemberState, topology::Topology};
 
-/// What can be switched on now: what all members announce, and is not on. `announced` answers
-/// nothing for a node that nothing is known of at the moment. A node that was only invited yet has
-/// no say: it is refused when it comes and does not know what is on.
-pub(crate) fn ready(topology: &Topology, announced: impl Fn(NodeId) -> u64) -> u64 {
+/// Whether the cluster has yet to get its first features: every release knows some.
+pub(crate) fn is_forming(topology: &Topology) -> bool {
+    topology.features == 0
+}
+
+/// Who must know a feature before it is on. A node that was only invited yet has no say: it is
+/// refused when it comes and does not know what is on.
+pub(crate) fn deciders(topology: &Topology) -> impl Iterator<Item = NodeId> {
     let here = topology.members.iter().filter(|member| member.state != MemberState::Invited);
-    let common = here.fold(u64::MAX, |bits, member| bits & announced(member.id));
-    common & !topology.features
+    here.map(|member| member.id)
+}
+
+/// What is switched on without an operator: what all members of a cluster that forms announce.
+/// `announced` answers nothing for a node that nothing is known of at the moment.
+pub(crate) fn ready(topology: &Topology, announced: impl Fn(NodeId) -> u64) -> u64 {
+    match is_forming(topology) {
+        true => deciders(topology).fold(u64::MAX, |bits, node| bits & announced(node)),
+        false => 0,
+    }
 }
 
 /// Whether this process may take part: it knows all that is switched on.
@@ -45,7 +58,7 @@ mod tests {
     #[test]
     fn only_what_every_member_announces_is_ready_and_only_once() {
         assert_eq!(ready(&topology(0), |_| 0b11), 0b11);
-        assert_eq!(ready(&topology(0b01), |_| 0b11), 0b10);
+        assert_eq!(ready(&topology(0b01), |_| 0b11), 0, "that is for the operator");
         assert_eq!(ready(&topology(0), |node| u64::from(node.0)), 0, "1, 2 and 3 share no bit");
         assert_eq!(ready(&topology(0), |node| if node == NodeId(2) { 0 } else { 0b11 }), 0);
         let mut invited = topology(0);

@@ -58,6 +58,15 @@ const ACTIONS = {
     command: "heliograph cluster rebalance --wait",
     done: "Replicas and leaders are being evened out.",
   }),
+  finishUpgrade: () => ({
+    says: "Finish",
+    title: "Finish the upgrade?",
+    about: "What the new release brings is switched on, for the whole cluster.",
+    care: "No node can go back to the release before after that.",
+    path: "finish-upgrade",
+    command: "heliograph cluster finish-upgrade",
+    done: "The upgrade is finished.",
+  }),
   repeat: ({ message }) => ({
     says: "Repeat",
     title: message === "all" ? "Try all of them again?" : `Try message ${message} again?`,

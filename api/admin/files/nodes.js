@@ -2,8 +2,8 @@
 
 import { actButton } from "./actions.js";
 import { $, button, element, show } from "./elements.js";
-import { RENEWAL_DAYS } from "./upkeep.js";
-import { count, daysUntil, lasting, size } from "./words.js";
+import { CERTIFICATES, isDue } from "./upkeep.js";
+import { begin, count, ending, lasting, size } from "./words.js";
 
 // Up to so many are shown with all that is known of them, the others once they are opened.
 const UNFOLDED_MAX = 6;
@@ -32,7 +32,13 @@ function describe({ state, liveness, ready, reason, silent_ms }, { groups }) {
   return ready ? ["well", "serves clients"] : ["watch", reason];
 }
 
-function drawFacts(node, newest, now) {
+// The most entries that one of a node's voters lacks.
+function lagOf({ id }, { groups }) {
+  const own = groups.flatMap(({ followers }) => followers.filter(({ replica }) => replica.node === id));
+  return Math.max(0, ...own.map(({ behind_entries }) => behind_entries ?? 0));
+}
+
+function drawFacts(node, lag, newest, now) {
   const facts = element("dl");
   const add = (name, value, isOdd) => {
     if (value) facts.append(element("div", "", isOdd ? "odd" : "", element("dt", name), element("dd", value)));
@@ -42,9 +48,9 @@ function drawFacts(node, newest, now) {
   add("Log", node.log_bytes !== null && size(node.log_bytes));
   const isOld = node.version && node.version !== newest;
   add("Version", node.version && (isOld ? `${node.version}, others have ${newest}` : node.version), isOld);
-  if (node.certificates_end) {
-    const days = daysUntil(node.certificates_end, now);
-    add("Certificates", days < 0 ? "have ended" : `end in ${count(days, "day")}`, days < RENEWAL_DAYS);
+  add("Lag", lag ? `up to ${count(lag, "entry", "entries")}` : node.ready && "none");
+  for (const one of node.certificates) {
+    add(begin(CERTIFICATES[one.kind].name), ending(one.end, now), isDue(one, now));
   }
   return facts;
 }
@@ -58,7 +64,7 @@ function draw(node, status, newest, now, mark) {
   const acts = ACTS[node.state].filter((what) => what !== "drain" || node.liveness === "live");
   const buttons = element("p", "", "acts", ...acts.map((what) => actButton({ what, node: node.id }, status)));
   if (node.leads) buttons.append(button("Its shards", () => mark(node.id)));
-  const card = element("details", "", "node", summary, drawFacts(node, newest, now), buttons);
+  const card = element("details", "", "node", summary, drawFacts(node, lagOf(node, status), newest, now), buttons);
   card.id = `node-${node.id}`;
   card.dataset.mood = mood;
   card.open = status.nodes.length <= UNFOLDED_MAX;

@@ -34,14 +34,18 @@ function drawLegend(states) {
   });
 }
 
+function behind({ behind_entries = null } = {}) {
+  if (behind_entries === null) return "";
+  return behind_entries ? `, ${count(behind_entries, "entry", "entries")} behind` : ", up to date";
+}
+
 function drawReplicas(group) {
   const held = group.held.map(({ node }) => {
     const isDamaged = group.damaged.includes(node);
     const role = group.leader === null ? "is there" : node === group.leader ? "leads" : "follows";
-    return [node, isDamaged ? "damaged, begins anew" : group.live.includes(node) ? role : "away"];
+    const lag = behind(group.followers.find(({ replica }) => replica.node === node));
+    return [node, isDamaged ? "damaged, begins anew" : `${group.live.includes(node) ? role : "away"}${lag}`];
   });
-  const behind = ({ behind_entries }) =>
-    behind_entries === null ? "" : `, ${count(behind_entries, "entry", "entries")} behind`;
   const learning = group.learners.map((learner) => [learner.replica.node, `catches up${behind(learner)}`]);
   const drawn = [...held, ...learning].map(([node, how]) =>
     element("li", "", "", element("b", `Node ${node}`), ` ${how}`),

@@ -2,10 +2,24 @@
 
 import { canMoveFrom } from "./groups.js";
 import { LOG, hosts, ids, isAway, isDrained, short } from "./members.js";
-import { begin, count, daysUntil, lasting, list, nodes as named } from "./words.js";
+import { begin, count, daysUntil, ending, lasting, list, nodes as named } from "./words.js";
 
-// Days before its end at which a certificate is spoken of.
-export const RENEWAL_DAYS = 30;
+const SIGN = [
+  { say: "Sign it anew, where the authorities' keys are:", command: "heliograph init-tls --dir tls --renew" },
+  { say: "Copy to each node its own, and have it read them:", command: "systemctl reload heliograph" },
+];
+const REPLACE = {
+  say: "Take the three steps in docs/operations.md, Certificates. The first:",
+  command: "heliograph init-tls --dir tls --new-authorities",
+};
+// Of each kind: how many days before its end it is spoken of, and what renews it. The cluster renews one by ACME with a
+// third of its time left, which may be less than a month.
+export const CERTIFICATES = {
+  peer: { name: "peer certificate", days: 30, ways: SIGN },
+  ca: { name: "authority", days: 30, ways: [REPLACE] },
+  client: { name: "client certificate", days: 30, ways: SIGN },
+  acme: { name: "ACME certificate", days: 7, ways: [{ say: "Read why it is not renewed:", command: LOG }] },
+};
 // After so many days another backup should be there.
 const BACKUP_DAYS = 2;
 // Reasons of nodes that other findings tell better.
@@ -52,16 +66,16 @@ export function waiting(_, { stuck }) {
   return { mood: "watch", says, text: "They failed again and again and were set aside; all others go on.", ways };
 }
 
+export const isDue = ({ kind, end }, now) => daysUntil(end, now) < CERTIFICATES[kind].days;
+
 export function certificates({ nodes }, { now }) {
-  const ending = nodes.filter((node) => node.certificates_end && daysUntil(node.certificates_end, now) < RENEWAL_DAYS);
-  if (!ending.length) return null;
-  const days = Math.min(...ending.map((node) => daysUntil(node.certificates_end, now)));
-  const says = `certificates of ${named(ids(ending))} ${days < 0 ? "have ended" : `end in ${count(days, "day")}`}`;
-  const ways = [
-    { say: "Sign them anew, where the authorities' keys are:", command: "heliograph init-tls --dir tls --renew" },
-    { say: "Copy to each node its own, and have it read them:", command: "systemctl reload heliograph" },
-  ];
-  return { mood: "watch", says, text: "Nobody new connects with a certificate that has ended.", ways };
+  const all = nodes.flatMap(({ id, certificates }) => certificates.map((one) => ({ id, ...one })));
+  return Object.entries(CERTIFICATES).flatMap(([kind, { name, ways }]) => {
+    const due = all.filter((one) => one.kind === kind && isDue(one, now));
+    if (!due.length) return [];
+    const says = `the ${name} of ${named(ids(due))} ${ending(Math.min(...due.map(({ end }) => end)), now)}`;
+    return [{ mood: "watch", says, text: "Nobody new connects with a certificate that has ended.", ways }];
+  });
 }
 
 // Where backups are taken one after another; there need be none.
@@ -95,11 +109,22 @@ function describeLeaving({ id, holds }, status) {
   return { mood: "watch", says: `node ${id} cannot leave`, text, ways };
 }
 
-export function upgrade({ nodes }) {
+// All that answer call their release the same, and what it brings is not on yet.
+function unfinished({ older, silent }) {
+  if (older.length || silent.length) {
+    const text = `It can be finished once the new release answers on ${named([...older, ...silent])}.`;
+    return { mood: "work", says: "an upgrade is under way", text, ways: [] };
+  }
+  const text = "All nodes run the new release. Until you finish, what it brings is off and each node can go back.";
+  const ways = [{ say: "Once you trust it:", act: { what: "finishUpgrade" }, isNext: true }];
+  return { mood: "work", says: "an upgrade can be finished", text, ways };
+}
+
+export function upgrade({ nodes, upgrade }) {
   const known = nodes.filter(({ version }) => version);
   const order = (one, other) => one.localeCompare(other, "en", { numeric: true });
   const versions = [...new Set(known.map(({ version }) => version))].sort(order);
-  if (versions.length < 2) return null;
+  if (versions.length < 2) return upgrade ? unfinished(upgrade) : null;
   const newest = versions.pop();
   const old = known.filter(({ version }) => version !== newest);
   const runs = old.length === 1 ? "runs" : "run";

@@ -37,3 +37,5 @@ export function lasting(seconds) {
 
 // Whole days until a time, below 0 after it.
 export const daysUntil = (end, now) => Math.floor((end - now) / DAY);
+
+export const ending = (end, now) => (end < now ? "has ended" : `ends in ${count(daysUntil(end, now), "day")}`);

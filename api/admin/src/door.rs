@@ -91,6 +91,7 @@ impl Door for Admin {
             .post("/admin/v1/stuck/{message}/repeat", "admin_repeat", &desk, Desk::repeat)
             .post("/admin/v1/stuck/{message}/drop", "admin_drop", &desk, Desk::drop)
             .post("/admin/v1/rebalance", "admin_rebalance", &desk, Desk::rebalance)
+            .post("/admin/v1/finish-upgrade", "admin_finish_upgrade", &desk, Desk::finish_upgrade)
             .post("/admin/v1/settings", "admin_settings", &desk, Desk::set)
             .post("/admin/v1/devices/quota", "admin_quota", &desk, Desk::grant)
             .post("/admin/v1/backup/cut", "admin_cut", &desk, Desk::cut)
@@ -208,6 +209,10 @@ impl Desk {
         self.admin.rebalance(deadline()).await.map_err(problem)?;
         tracing::info!(action = "rebalance", "an operator changed the cluster");
         Ok(answer_json(StatusCode::OK, &json!({ "outcome": "begun" })))
+    }
+
+    async fn finish_upgrade(&self, _: &mut Call) -> Result<Answer, Problem> {
+        self.change(AdminCommand::FinishUpgrade).await
     }
 
     async fn set(&self, call: &mut Call) -> Result<Answer, Problem> {

@@ -425,6 +425,15 @@ impl AdminClient {
         self.client.keyed(Method::POST, path, None, Duration::ZERO).await.map(drop)
     }
 
+    /// Declares an upgrade finished: no node can go back to the release before.
+    ///
+    /// # Errors
+    /// While a member is older or does not answer.
+    pub async fn finish_upgrade(&self) -> Result<(), ClientError> {
+        let path = "/admin/v1/finish-upgrade";
+        self.client.keyed(Method::POST, path, None, Duration::ZERO).await.map(drop)
+    }
+
     /// Changes what becomes of a node.
     ///
     /// # Errors

@@ -198,7 +198,7 @@ fn follow(context: &Arc<Context>, verdict: Verdict) {
     }
 }
 
-/// On the meta leader: switches on what every member knows.
+/// On the meta leader of a cluster that forms: switches on what every member knows.
 async fn switch_features_on(context: &Arc<Context>) {
     let (Some(meta), Some(topology)) = (context.group(META), context.topology()) else { return };
     if meta.leads().role != Role::Acting {

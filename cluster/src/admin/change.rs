@@ -8,8 +8,9 @@ use tokio::time::Instant;
 
 use super::{
     LEADER_PAUSE,
-    command::prepare,
-    service::{REPORT_DEADLINE, reported},
+    command::{Learned, prepare},
+    service::{REPORT_DEADLINE, hear_all, reported},
+    upgrade,
 };
 use crate::{
     context::Context,
@@ -47,14 +48,19 @@ pub(super) async fn change(
             return Err(AdminError::OldNodes);
         }
     }
-    let boot = match command {
+    let mut learned = Learned::default();
+    match command {
         AdminCommand::Drain { node, until: DrainEnd::Restart } => {
-            running(context, &topology, NodeId(node), deadline).await?
+            learned.boot = running(context, &topology, NodeId(node), deadline).await?;
         }
-        _ => 0,
-    };
+        AdminCommand::FinishUpgrade => {
+            let heard = hear_all(context, &topology, deadline).await;
+            learned.features = upgrade::finish(&topology, &heard)?;
+        }
+        _ => {}
+    }
     let entropy = context.surroundings.entropy.as_ref();
-    let (command, outcome) = prepare(command, &topology, boot, entropy);
+    let (command, outcome) = prepare(command, &topology, learned, entropy);
     loop {
         match registry::tell(context, &command, deadline).await {
             Told::Applied(MetaOutcome::Done) => return Ok(outcome),

@@ -8,12 +8,20 @@ use heliograph_transport::NodeId;
 
 use crate::{member::MemberState, meta::MetaCommand, topology::Topology};
 
-/// What the meta group is told for it, and what the operator is told when that is done. `boot` is
-/// the process of the node that runs now; only a drain for its restart looks at it.
+/// What nodes had to be asked for a command.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Learned {
+    /// For a drain until a restart: the process of the node that runs now.
+    pub(super) boot: u64,
+    /// For the end of an upgrade: what all members know.
+    pub(super) features: u64,
+}
+
+/// What the meta group is told for it, and what the operator is told when that is done.
 pub(super) fn prepare(
     command: AdminCommand,
     topology: &Topology,
-    boot: u64,
+    Learned { boot, features }: Learned,
     entropy: &dyn Entropy,
 ) -> (MetaCommand, AdminOutcome) {
     let state = |node, state| MetaCommand::SetState { node: NodeId(node), state };
@@ -40,6 +48,9 @@ pub(super) fn prepare(
         AdminCommand::Grant { device, quota } => {
             let mailbox = topology.key_hasher().mailbox(&device);
             (MetaCommand::Grant { mailbox, quota }, AdminOutcome::Done)
+        }
+        AdminCommand::FinishUpgrade => {
+            (MetaCommand::ActivateFeatures { features }, AdminOutcome::Done)
         }
         AdminCommand::Undrain { node } => (state(node, MemberState::Active), AdminOutcome::Done),
         AdminCommand::Remove { node } if has_left(topology, NodeId(node)) => {

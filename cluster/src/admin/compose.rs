@@ -3,13 +3,16 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use heliograph_contracts::admin::{
-    ClusterHealth, ClusterStatus, GroupStatus, LearnerStatus, Liveness, MoveStatus, NodeState,
-    NodeStatus, Progress, ReplicaStatus,
+    ClusterHealth, ClusterStatus, GroupStatus, Liveness, MoveStatus, NodeState, NodeStatus,
+    Progress, ReplicaLag, ReplicaStatus,
 };
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 
-use super::wire::{GroupReport, NodeReport};
+use super::{
+    upgrade,
+    wire::{GroupReport, NodeReport},
+};
 use crate::{
     groups::{META, group_of},
     inspect::group_name,
@@ -58,6 +61,7 @@ pub(crate) fn compose(known: &Known<'_>) -> ClusterStatus {
         groups,
         moves,
         settings: known.topology.settings.all(),
+        upgrade: upgrade::unfinished(known.topology, &known.heard),
     }
 }
 
@@ -109,7 +113,11 @@ fn group(known: &Known<'_>, group: GroupId, placement: &Placement) -> GroupStatu
         })
         .collect();
     let leader = reports.iter().filter(|(_, report)| report.acts).max_by_key(|(_, r)| r.term);
-    let learners = leader.map_or_else(Vec::new, |(_, report)| learners(report));
+    let learners =
+        leader.map_or_else(Vec::new, |(_, report)| lags(report, &report.learners).collect());
+    let followers = leader.map_or_else(Vec::new, |(node, report)| {
+        lags(report, &report.voters).filter(|lag| lag.replica.node != node.0).collect()
+    });
     let is_held = |node: NodeId| held.iter().any(|replica| replica.node == node.0);
     let is_damaged =
         |heard: &Heard| heard.report.as_ref().is_some_and(|report| report.damaged.contains(&id));
@@ -120,6 +128,7 @@ fn group(known: &Known<'_>, group: GroupId, placement: &Placement) -> GroupStatu
         leader: leader.map(|(node, _)| node.0),
         acting_term: leader.map(|(_, report)| report.term),
         term: reports.iter().map(|(_, report)| report.term).max().unwrap_or(0),
+        followers,
         learners,
         commit_index: reports.iter().filter_map(|(_, report)| report.committed).max(),
         live: reports.iter().filter(|(node, _)| is_held(*node)).map(|(node, _)| node.0).collect(),
@@ -129,13 +138,13 @@ fn group(known: &Known<'_>, group: GroupId, placement: &Placement) -> GroupStatu
     }
 }
 
-fn learners(leader: &GroupReport) -> Vec<LearnerStatus> {
-    let learner = |(id, matching): &(u64, Option<u64>)| LearnerStatus {
+fn lags(leader: &GroupReport, replicas: &[(u64, Option<u64>)]) -> impl Iterator<Item = ReplicaLag> {
+    let lag = |(id, matching): &(u64, Option<u64>)| ReplicaLag {
         replica: ReplicaStatus { node: node_of(*id).0, incarnation: incarnation_of(*id) },
         behind_entries: matching
             .map(|matching| leader.last.unwrap_or(matching).saturating_sub(matching)),
     };
-    leader.learners.iter().map(learner).collect()
+    replicas.iter().map(lag)
 }
 
 fn move_of(group: &GroupStatus) -> Option<MoveStatus> {
@@ -194,7 +203,7 @@ fn node(known: &Known<'_>, member: &Member, groups: &[GroupStatus]) -> NodeStatu
         holds: count(&|group| group.held.iter().any(|replica| replica.node == member.id.0)),
         disk_free_bytes: disk.map(|disk| disk.free_bytes),
         log_bytes: disk.map(|disk| disk.log_bytes),
-        certificates_end: heard.report.as_ref().and_then(|report| report.certificates_end),
+        certificates: heard.report.iter().flat_map(|report| report.certificates.clone()).collect(),
         version: heard.report.map(|report| report.version),
     }
 }

@@ -1,3 +1,5 @@
+use heliograph_contracts::admin::{AdminError, Upgrade};
+
 use super::*;
 use crate::{raft::raft_id, topology::Settings};
 
@@ -27,6 +29,7 @@ fn group_report(group: u32, leader: u16, node: u16, term: u64) -> GroupReport {
         committed: Some(term * 10 + u64::from(node)),
         last: Some(100),
         learners: Vec::new(),
+        voters: Vec::new(),
     }
 }
 
@@ -124,8 +127,8 @@ fn learners_tell_how_far_they_are() {
     assert_eq!(
         status.groups[1].learners,
         [
-            LearnerStatus { replica: replica(4, 1), behind_entries: Some(40) },
-            LearnerStatus { replica: replica(5, 0), behind_entries: None },
+            ReplicaLag { replica: replica(4, 1), behind_entries: Some(40) },
+            ReplicaLag { replica: replica(5, 0), behind_entries: None },
         ]
     );
 }
@@ -142,6 +145,39 @@ fn a_group_that_is_not_where_it_should_be_is_a_move() {
         behind_entries,
     };
     assert_eq!(move_of(&group), Some(moving(None)));
-    group.learners = vec![LearnerStatus { replica: replica(4), behind_entries: Some(5) }];
+    group.learners = vec![ReplicaLag { replica: replica(4), behind_entries: Some(5) }];
     assert_eq!(move_of(&group), Some(moving(Some(5))));
+}
+
+#[test]
+fn followers_are_as_far_behind_as_their_leader_says() {
+    let status = status(|heard| {
+        let leader = heard.get_mut(&NodeId(2)).unwrap().report.as_mut().unwrap();
+        let voters = [(1, Some(60)), (2, Some(100)), (3, None)];
+        leader.groups[1].voters = voters.map(|(node, has)| (raft_id(NodeId(node), 0), has)).into();
+    });
+    let lags = status.groups[1].followers.iter().map(|lag| (lag.replica.node, lag.behind_entries));
+    assert_eq!(lags.collect::<Vec<_>>(), [(1, Some(40)), (3, None)]);
+}
+
+#[test]
+fn an_upgrade_waits_for_who_is_older_or_silent() {
+    let topology = Topology { features: 0b01, ..topology() };
+    let judge = |nodes: &[(&str, u64)]| {
+        let told = nodes.iter().map(|&(version, features)| {
+            let report = NodeReport { version: version.into(), features, ..<_>::default() };
+            Heard { report: Some(report), silence: None }
+        });
+        let heard = (1..).map(NodeId).zip(told).collect();
+        (upgrade::unfinished(&topology, &heard), upgrade::finish(&topology, &heard))
+    };
+    let waits = |older: &[u16], silent: &[u16]| {
+        Some(Upgrade { older: older.into(), silent: silent.into() })
+    };
+    let (old, mended, new) = (("0.2.9", 0b01), ("0.2.10", 0b01), ("0.3.0", 0b11));
+    assert_eq!(judge(&[old, old, old]), (None, Ok(0b01)));
+    assert_eq!(judge(&[mended, old, mended]), (None, Err(AdminError::OlderRelease(2))));
+    assert_eq!(judge(&[new, old, old]), (waits(&[2, 3], &[]), Err(AdminError::OlderRelease(2))));
+    assert_eq!(judge(&[new, new]), (waits(&[], &[3]), Err(AdminError::UnknownRelease(3))));
+    assert_eq!(judge(&[new, new, new]), (waits(&[], &[]), Ok(0b11)));
 }

@@ -5,6 +5,7 @@
 //! - `rebalance`: has the meta leader even the load out.
 //! - `stuck`: what waits for a person, and what becomes of it.
 //! - `report`: what one node tells of itself; `compose`: the cluster out of all reports, pure.
+//! - `upgrade`: whether one can be finished, pure.
 //! - `wire`: what nodes ask each other for it.
 //! - `service`: the node's `ClusterAdmin`.
 
@@ -17,6 +18,7 @@ mod rebalance;
 mod report;
 mod service;
 mod stuck;
+mod upgrade;
 mod wire;
 
 use std::time::Duration;

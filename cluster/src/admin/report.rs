@@ -17,15 +17,15 @@ const SHORT: &str = "short of disk space: it takes no new messages and leads not
 pub(crate) async fn report(context: &Context) -> NodeReport {
     let host = std::sync::Arc::clone(&context.config.host);
     let version = host.version().to_owned();
-    let certificates_end = host.certificates_end();
+    let certificates = host.certificates();
     let disk = offload(move || host.disk()).await;
     let groups = context.all_groups().iter().map(|group| group_report(group)).collect();
     let lacks = context.fitness.is_short().then_some(SHORT);
     let not_ready = context.not_ready_reason().or(lacks).map(str::to_owned);
     let progress = context.controller.progress();
     let damaged = context.damaged.lock().keys().map(|group| group.0).collect();
-    let boot = context.boot;
-    NodeReport { version, boot, not_ready, disk, certificates_end, groups, progress, damaged }
+    let (boot, features) = (context.boot, context.config.features);
+    NodeReport { version, boot, not_ready, disk, features, certificates, groups, progress, damaged }
 }
 
 fn group_report(group: &RaftGroup) -> GroupReport {
@@ -35,9 +35,9 @@ fn group_report(group: &RaftGroup) -> GroupReport {
     let metrics = metrics.borrow_watched();
     let voters: Vec<u64> = group.raft.voter_ids().collect();
     let replication = metrics.replication.iter().flatten();
-    let learners = replication
-        .filter(|(id, _)| !voters.contains(id))
-        .map(|(id, matching)| (*id, matching.as_ref().map(|log_id| log_id.index)));
+    let (voters, learners) = replication
+        .map(|(id, matching)| (*id, matching.as_ref().map(|log_id| log_id.index)))
+        .partition(|(id, _)| voters.contains(id));
     GroupReport {
         group: group.id.0,
         term: leadership.term,
@@ -45,6 +45,7 @@ fn group_report(group: &RaftGroup) -> GroupReport {
         acts,
         committed: metrics.local_committed.as_ref().map(|log_id| log_id.index),
         last: metrics.last_log.as_ref().map(|log_id| log_id.index),
-        learners: learners.collect(),
+        learners,
+        voters,
     }
 }

@@ -20,7 +20,7 @@ use super::{
     stuck,
     wire::{self, AdminAnswer, AdminRequest, NodeReport},
 };
-use crate::context::Context;
+use crate::{context::Context, topology::Topology};
 
 /// How long a node may take to tell how it does. A busy one answers in milliseconds; one that
 /// takes longer is shown as not answering.
@@ -39,13 +39,7 @@ impl Admin {
     async fn compose_status(&self, deadline: Instant) -> Result<ClusterStatus, AdminError> {
         let context = &self.context;
         let topology = context.topology().ok_or(AdminError::NotFormed)?;
-        let deadline = deadline.min(Instant::now() + REPORT_DEADLINE);
-        let asked = topology.members.iter().map(|member| async move {
-            let report = reported(context, member.id, deadline).await;
-            let silence = context.detector.lock().silence(member.id, Instant::now());
-            (member.id, Heard { report, silence })
-        });
-        let heard: BTreeMap<NodeId, Heard> = join_all(asked).await.into_iter().collect();
+        let heard = hear_all(context, &topology, deadline).await;
         Ok(compose(&Known {
             cluster_id: context.config.cluster_id,
             asked: context.local(),
@@ -113,6 +107,21 @@ impl ClusterAdmin for Admin {
     ) -> BoxFuture<'_, Result<Bytes, AdminError>> {
         Box::pin(copy::blob(&self.context, piece, deadline))
     }
+}
+
+/// Asks all members at once how they do.
+pub(super) async fn hear_all(
+    context: &Arc<Context>,
+    topology: &Topology,
+    deadline: Instant,
+) -> BTreeMap<NodeId, Heard> {
+    let deadline = deadline.min(Instant::now() + REPORT_DEADLINE);
+    let asked = topology.members.iter().map(|member| async move {
+        let report = reported(context, member.id, deadline).await;
+        let silence = context.detector.lock().silence(member.id, Instant::now());
+        (member.id, Heard { report, silence })
+    });
+    join_all(asked).await.into_iter().collect()
 }
 
 /// What `node` tells of itself; none when it does not answer in time.

@@ -4,7 +4,7 @@
 
 use bytes::{BufMut, Bytes};
 use heliograph_contracts::admin::{
-    DiskUse, GroupCopy, GroupCut, Progress, Resolution, StuckMessage,
+    CertificateEnd, DiskUse, GroupCopy, GroupCut, Progress, Resolution, StuckMessage,
 };
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -122,9 +122,12 @@ pub(crate) struct NodeReport {
     /// Why it does not serve.
     pub(crate) not_ready: Option<String>,
     pub(crate) disk: Option<DiskUse>,
-    /// When the first of its certificates ends, in seconds since the Unix epoch.
+    /// The features it knows.
     #[serde(default)]
-    pub(crate) certificates_end: Option<u64>,
+    pub(crate) features: u64,
+    /// What it serves with.
+    #[serde(default)]
+    pub(crate) certificates: Vec<CertificateEnd>,
     /// Its replicas.
     pub(crate) groups: Vec<GroupReport>,
     /// How far the cluster is with moving replicas, where this node decides that.
@@ -150,6 +153,9 @@ pub(crate) struct GroupReport {
     pub(crate) last: Option<u64>,
     /// As a leader: the replicas that do not vote, by Raft id, and up to where their logs agree.
     pub(crate) learners: Vec<(u64, Option<u64>)>,
+    /// As a leader: the same of those that vote, itself among them.
+    #[serde(default)]
+    pub(crate) voters: Vec<(u64, Option<u64>)>,
 }
 
 /// Encodes with the envelope.

@@ -175,6 +175,7 @@ impl Plan {
         hasher.update(manifest.backup_id.as_bytes());
         hasher.update(&config.cluster_id);
         hasher.update(&[config.replicas]);
+        hasher.update(&FEATURES_KNOWN.to_be_bytes());
         for member in &members {
             hasher
                 .update(format!("{}\n{}\n{}\n", member.id, member.address, member.zone).as_bytes());
@@ -191,7 +192,8 @@ impl Plan {
             meta: Placement::formed(&nodes),
             shards: placed.iter().map(|nodes| Placement::formed(nodes)).collect(),
             settings,
-            features: old.features,
+            // A new cluster has no release to go back to.
+            features: FEATURES_KNOWN,
         };
         Ok(Self { topology, terms_above: 1 + (bits >> (64 - TERM_BITS)) })
     }

@@ -137,7 +137,10 @@ async fn nodes_of_another_size_agree_on_everything() {
     assert_eq!(holders, [3, 3]);
     assert!(registries.windows(2).all(|pair| pair[0] == pair[1]));
     let registry = &registries[0].0;
-    assert_eq!((registry.version, registry.features, registry.members.len()), (10, 1, 5));
+    assert_eq!(
+        (registry.version, registry.features, registry.members.len()),
+        (10, crate::FEATURES_KNOWN, 5)
+    );
     assert_eq!((registry.settings.secret_key, registry.settings.replicas), ([7; 32], 3));
 }
 

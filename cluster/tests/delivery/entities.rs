@@ -8,7 +8,7 @@ use heliograph_cluster::machine::{
     Command, EntityChange, EntityCommand, EntityPlace, Epoch, Parcel,
 };
 use heliograph_contracts::{
-    admin::{AdminError, ClusterAdmin, Resolution, Stuck, StuckReason},
+    admin::{AdminCommand, AdminError, ClusterAdmin, Resolution, Stuck, StuckReason, Upgrade},
     entities::{
         Cause, ChangeError, Domain, Domains, Entities, EntityError, EntityId, EntityKind, Failure,
         Later, Message, Once, Row, Rows, Stop, encode,
@@ -315,13 +315,28 @@ fn sim_a_row_says_more_once_all_nodes_read_it() {
         assert_eq!(change(&cluster, 2, &old_use).await, Ok(2));
         assert_eq!(change(&cluster, 1, &new_use(Some(9))).await, Err(Stop::TooEarly));
         assert_eq!(change(&cluster, 2, &old_use).await, Ok(3));
+        let admin = cluster.node(0).admin();
+        let finish = || admin.change(AdminCommand::FinishUpgrade, deadline());
+        assert_eq!(finish().await, Err(AdminError::OlderRelease(3)));
         upgrade(&mut cluster, 2).await;
+        // However long all have run the new release, there is a way back until the operator says so.
+        tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+        assert_eq!(change(&cluster, 1, &new_use(Some(9))).await, Err(Stop::TooEarly));
+        cluster.stop(2).await;
+        assert_eq!(finish().await, Err(AdminError::UnknownRelease(3)));
+        cluster.features[2] &= !LIMITS;
+        cluster.boot(2).await;
+        cluster.ready().await;
+        upgrade(&mut cluster, 2).await;
+        assert_eq!(admin.status(deadline()).await.unwrap().upgrade, Some(Upgrade::default()));
+        finish().await.unwrap();
         eventually("the feature is on", || {
             let features = |index| cluster.node(index).topology().map(|known| known.features);
             (0..NODES).all(|index| features(index).is_some_and(|on| on & LIMITS != 0))
         })
         .await;
         assert_eq!(change(&cluster, 1, &new_use(Some(9))).await, Ok(4));
+        assert_eq!(admin.status(deadline()).await.unwrap().upgrade, None);
         // Whoever would be older now says so, and takes nothing for damaged.
         assert_eq!(change(&cluster, 2, &old_use).await, Err(Stop::TooNew));
     });

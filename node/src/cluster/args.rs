@@ -48,6 +48,8 @@ pub(super) enum ClusterCommand {
     Audit(StatusArgs),
     /// Even replicas and leaders out over the nodes now, and not slowly and later
     Rebalance(RebalanceArgs),
+    /// Switch on what the new release brings, once all nodes run it: there is no way back after that
+    FinishUpgrade(StatusArgs),
     /// Form new quorums out of stopped nodes when a majority is lost for ever: LOSES DATA
     Recover(RecoverArgs),
 }

@@ -5,7 +5,11 @@ use std::{fs, path::Path};
 use anyhow::Context as _;
 use serde_json::json;
 
-use super::{args::CertificatesArgs, table::table, target::Target};
+use super::{
+    args::CertificatesArgs,
+    table::{ending, table},
+    target::Target,
+};
 use crate::{
     clock,
     console::{Output, done, say},
@@ -35,13 +39,15 @@ pub(super) async fn run(args: &CertificatesArgs) -> Result<(), Failure> {
     match output {
         Output::Text => {
             let now = clock::since_epoch().as_secs();
-            let mut rows =
-                vec![["NODE", "THE FIRST CERTIFICATE ENDS IN"].map(str::to_owned).to_vec()];
-            rows.extend(status.nodes.iter().map(|node| {
-                let days = node.certificates_end.map(|end| end.saturating_sub(now) / clock::DAY);
-                let days = days.map_or("not known".into(), |days| format!("{days} days"));
-                vec![node.id.to_string(), days]
-            }));
+            let mut rows = vec![["NODE", "CERTIFICATE", "END"].map(str::to_owned).to_vec()];
+            for node in &status.nodes {
+                let row = |kind, end| vec![node.id.to_string(), kind, end];
+                let known = node.certificates.iter();
+                rows.extend(known.map(|one| row(one.kind.to_string(), ending(one.end, now))));
+                if node.certificates.is_empty() {
+                    rows.push(row("-".into(), "not known".into()));
+                }
+            }
             say!("{}", table(&rows).trim_end());
             say!(
                 "{}",
@@ -56,7 +62,7 @@ pub(super) async fn run(args: &CertificatesArgs) -> Result<(), Failure> {
             let ends = status
                 .nodes
                 .iter()
-                .map(|node| json!({ "node": node.id, "end": node.certificates_end }));
+                .map(|node| json!({ "node": node.id, "certificates": node.certificates }));
             say!("{}", json!({ "nodes": ends.collect::<Vec<_>>(), "are_renewed": is_kept }));
         }
     }

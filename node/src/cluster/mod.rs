@@ -50,6 +50,7 @@ pub(crate) fn run(args: &ClusterArgs) -> Result<(), Failure> {
         ClusterCommand::Status(args) => block_on(status(&args.admin)),
         ClusterCommand::Recover(args) => recover::run(args),
         ClusterCommand::Rebalance(args) => block_on(rebalance(args)),
+        ClusterCommand::FinishUpgrade(args) => block_on(finish_upgrade(&args.admin)),
         ClusterCommand::Set(args) => block_on(set(args)),
         ClusterCommand::Settings(args) => block_on(settings(&args.admin)),
         ClusterCommand::Stuck(args) => block_on(stuck::run(args)),
@@ -102,6 +103,12 @@ async fn set(args: &SetArgs) -> Result<(), Failure> {
     let setting = args.parse().or_exit(Reason::Configuration)?;
     Target::find(&args.admin)?.set(setting).await?;
     done(args.admin.output, "it is in force on all nodes within a second");
+    Ok(())
+}
+
+async fn finish_upgrade(args: &AdminArgs) -> Result<(), Failure> {
+    Target::find(args)?.finish_upgrade().await?;
+    done(args.output, "all that the nodes' release brings is switched on");
     Ok(())
 }
 

@@ -4,7 +4,9 @@ use std::{collections::BTreeMap, fmt::Write as _};
 
 use heliograph_contracts::{
     Setting,
-    admin::{ClusterStatus, GroupStatus, NodeNumber, NodeStatus, ReplicaStatus},
+    admin::{
+        CertificateKind, ClusterStatus, GroupStatus, NodeNumber, NodeStatus, ReplicaStatus, Upgrade,
+    },
 };
 use indicatif::HumanBytes;
 
@@ -12,6 +14,10 @@ use crate::{clock, pki::certificate::WARNING_DAYS};
 
 /// The most groups that are shown one by one when they are well: more would scroll the trouble away.
 const WELL_GROUPS_MAX: usize = 4;
+
+/// Days before its end at which a certificate by ACME is overdue, as the alert has it: the cluster
+/// renews it with a third of its time left, which may be less than a month.
+const ACME_WARNING_DAYS: u64 = 7;
 
 /// The whole status at `now`, in seconds since the Unix epoch.
 pub(super) fn status(status: &ClusterStatus, now: u64) -> String {
@@ -27,6 +33,7 @@ pub(super) fn status(status: &ClusterStatus, now: u64) -> String {
     );
     text += &nodes(&status.nodes);
     text += &certificates(&status.nodes, now);
+    text.extend(status.upgrade.as_ref().map(upgrade));
     text.push('\n');
     text += &groups(&status.groups);
     if !status.moves.is_empty() {
@@ -88,15 +95,43 @@ fn nodes(nodes: &[NodeStatus]) -> String {
     text
 }
 
+/// Of each kind the one that ends first.
 fn certificates(nodes: &[NodeStatus], now: u64) -> String {
-    let ends = nodes.iter().filter_map(|node| Some((node.certificates_end?, node.id)));
-    let Some((end, node)) = ends.min() else { return String::new() };
-    let days = end.saturating_sub(now) / clock::DAY;
-    let advice = match days {
-        WARNING_DAYS.. => "",
-        _ => ": renew them with `heliograph init-tls --renew`",
+    use CertificateKind::{Acme, Ca, Client, Peer};
+    let line = |kind| {
+        let ends = nodes.iter().filter_map(|node| {
+            Some((node.certificates.iter().find(|one| one.kind == kind)?.end, node.id))
+        });
+        let (end, node) = ends.min()?;
+        let advice = match (kind, end.saturating_sub(now) / clock::DAY) {
+            (_, WARNING_DAYS..) | (Acme, ACME_WARNING_DAYS..) => "",
+            (Acme, _) => ": the nodes' logs say why it is not renewed",
+            (Ca, _) => ": change the authority (docs/operations.md, Certificates)",
+            (Peer | Client, _) => ": renew it, with `heliograph init-tls --renew` if that made it",
+        };
+        Some(format!(
+            "the first {kind} certificate, of node {node}, {}{advice}\n",
+            ending(end, now)
+        ))
     };
-    format!("the first certificate, of node {node}, ends in {days} days{advice}\n")
+    [Peer, Ca, Client, Acme].into_iter().filter_map(line).collect()
+}
+
+/// What is to be said at `now` of a certificate with this end.
+pub(super) fn ending(end: u64, now: u64) -> String {
+    match end.checked_sub(now) {
+        Some(left) => format!("ends in {} days", left / clock::DAY),
+        None => "has ended".to_owned(),
+    }
+}
+
+fn upgrade(Upgrade { older, silent }: &Upgrade) -> String {
+    let how = match (older.as_slice(), silent.as_slice()) {
+        ([], []) => "can be finished: `heliograph cluster finish-upgrade` ends the way back".into(),
+        ([], silent) => format!("is under way: node {} does not answer", list(silent)),
+        (older, _) => format!("is under way: node {} runs an older release", list(older)),
+    };
+    format!("an upgrade {how}\n")
 }
 
 fn is_well(group: &GroupStatus) -> bool {
@@ -194,6 +229,7 @@ pub(super) fn table(rows: &[Vec<String>]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use heliograph_contracts::admin::CertificateEnd;
     use serde_json::json;
 
     use super::*;
@@ -246,11 +282,26 @@ shard 0  3   -     12
     #[test]
     fn the_first_certificate_that_ends_is_named() {
         let mut example = example();
-        example.nodes[0].certificates_end = Some(100 * 86_400);
-        example.nodes[1].certificates_end = Some(50 * 86_400);
+        let ends = |kind, day: u64| CertificateEnd { kind, end: day * 86_400 };
+        example.nodes[0].certificates =
+            vec![ends(CertificateKind::Peer, 100), ends(CertificateKind::Acme, 25)];
+        example.nodes[1].certificates = vec![ends(CertificateKind::Peer, 50)];
         let says = |now: u64, line: &str| status(&example, now * 86_400).contains(line);
-        assert!(says(10, "the first certificate, of node 2, ends in 40 days\n"));
-        assert!(says(21, "ends in 29 days: renew them with `heliograph init-tls --renew`\n"));
+        assert!(says(10, "the first peer certificate, of node 2, ends in 40 days\n"));
+        assert!(says(10, "the first acme certificate, of node 1, ends in 15 days\n"));
+        assert!(says(21, "ends in 29 days: renew it, with `heliograph init-tls --renew`"));
+        assert!(says(26, "of node 1, has ended: the nodes' logs say why"));
+    }
+
+    #[test]
+    fn an_upgrade_says_what_it_waits_for() {
+        let says = |older, silent, line: &str| {
+            let upgrade = Some(Upgrade { older, silent });
+            status(&ClusterStatus { upgrade, ..example() }, 0).contains(line)
+        };
+        assert!(says(vec![1], vec![2], "under way: node 1 runs an older release"));
+        assert!(says(vec![], vec![2], "under way: node 2 does not answer"));
+        assert!(says(vec![], vec![], "can be finished: `heliograph cluster finish-upgrade`"));
     }
 
     #[test]

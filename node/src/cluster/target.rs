@@ -309,6 +309,11 @@ impl Target {
         self.ask(is_unanswered, async |client| client.rebalance().await).await
     }
 
+    /// Declares an upgrade finished.
+    pub(super) async fn finish_upgrade(&self) -> Result<(), Failure> {
+        self.ask(is_unanswered, async |client| client.finish_upgrade().await).await
+    }
+
     /// Has the leaders of all groups begin copies.
     pub(crate) async fn cut(&self) -> Result<Vec<GroupCut>, Failure> {
         let cut = async |client: AdminClient| client.cut().await;

@@ -9,6 +9,7 @@ mod network;
 use std::{fs, path::PathBuf};
 
 use clap::Args;
+use heliograph_contracts::admin::CertificateKind;
 use serde::Serialize;
 use serde_json::json;
 
@@ -130,8 +131,8 @@ fn certificates(config: &Config) -> Vec<Finding> {
     let known = known.filter_map(|(which, path)| Some((which, end(&path)?, path)));
     let judge = known.map(|(which, end, path)| {
         let of = match which {
-            "peer" => "for peers",
-            "ca" => "authority",
+            CertificateKind::Peer => "for peers",
+            CertificateKind::Ca => "authority",
             _ => "for clients",
         };
         let days = end.saturating_sub(now) / clock::DAY;

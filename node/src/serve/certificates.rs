@@ -4,6 +4,7 @@
 use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
+use heliograph_contracts::admin::{CertificateEnd, CertificateKind as Kind};
 use heliograph_server::Server;
 use heliograph_transport::QuicNetwork;
 use parking_lot::Mutex;
@@ -23,15 +24,12 @@ use crate::{
 /// How often the log warns of one that ends soon.
 const PAUSE: Duration = Duration::from_secs(DAY);
 
-/// Which certificate, as the metric's label, and when it ends, in seconds since the Unix epoch.
-type Ends = Vec<(&'static str, u64)>;
-
-/// The files with the certificates that a node serves with, each by the metric's label.
-pub(crate) fn certificate_files(config: &Config) -> Vec<(&'static str, PathBuf)> {
+/// The files with the certificates that a node serves with.
+pub(crate) fn certificate_files(config: &Config) -> Vec<(Kind, PathBuf)> {
     let [own, _] = renewal::peer_files(config);
-    let mut files = vec![("peer", own), ("ca", config.peer.ca_file.clone())];
+    let mut files = vec![(Kind::Peer, own), (Kind::Ca, config.peer.ca_file.clone())];
     if config.client.tls == ClientTls::Required {
-        files.extend(config.client.certificate_file.clone().map(|path| ("client", path)));
+        files.extend(config.client.certificate_file.clone().map(|path| (Kind::Client, path)));
     }
     files
 }
@@ -40,7 +38,7 @@ pub(crate) fn certificate_files(config: &Config) -> Vec<(&'static str, PathBuf)>
 #[derive(Debug, Default)]
 pub(super) struct Certificates {
     /// Those that were read last.
-    read: Mutex<Ends>,
+    read: Mutex<Vec<CertificateEnd>>,
     /// Who gets the client port's; nobody where that is read.
     acme: Option<Acme>,
 }
@@ -52,11 +50,14 @@ impl Certificates {
 
     /// Reads the ends of those that the configuration names.
     pub(super) fn read(&self, config: &Config) -> anyhow::Result<()> {
-        let mut ends = Ends::new();
-        for (which, path) in certificate_files(config) {
+        let mut ends = Vec::new();
+        for (kind, path) in certificate_files(config) {
             let end = fs::read(&path).map_err(anyhow::Error::new);
             let end = end.and_then(|pem| Ok(certificate::first_end(&pem)?));
-            ends.push((which, end.with_context(|| path.display().to_string())?));
+            ends.push(CertificateEnd {
+                kind,
+                end: end.with_context(|| path.display().to_string())?,
+            });
         }
         *self.read.lock() = ends;
         self.measure();
@@ -64,9 +65,9 @@ impl Certificates {
     }
 
     fn measure(&self) {
-        let issued = self.acme.as_ref().and_then(|acme| *acme.end().borrow());
-        let issued = issued.map(|end| ("client", end));
-        for (which, end) in self.read.lock().iter().copied().chain(issued) {
+        for CertificateEnd { kind, end } in self.ends() {
+            // Alerts are about what clients are shown, whoever renews it.
+            let which = if kind == Kind::Acme { Kind::Client } else { kind }.to_string();
             metrics::gauge!(CERTIFICATE_EXPIRY_TIME, "certificate" => which).set(end as f64);
         }
     }
@@ -93,9 +94,11 @@ impl Certificates {
         self.read(config).or_exit(Reason::Configuration)
     }
 
-    /// When the first one ends that somebody has to renew, in seconds since the Unix epoch.
-    pub(super) fn first_end(&self) -> Option<u64> {
-        self.read.lock().iter().map(|(_, end)| *end).min()
+    /// Those that were read, and the one that was issued.
+    pub(super) fn ends(&self) -> Vec<CertificateEnd> {
+        let issued = self.acme.as_ref().and_then(|acme| *acme.end().borrow());
+        let issued = issued.map(|end| CertificateEnd { kind: Kind::Acme, end });
+        self.read.lock().iter().copied().chain(issued).collect()
     }
 
     /// Warns once a day of those that end soon, until `stopping`.
@@ -114,16 +117,16 @@ impl Certificates {
     }
 
     fn warn(&self, now: u64) {
-        for (certificate, end) in &*self.read.lock() {
+        for CertificateEnd { kind, end } in &*self.read.lock() {
             match end.checked_sub(now) {
                 Some(left) if left > WARNING_DAYS * DAY => {}
                 Some(left) => tracing::warn!(
-                    certificate,
+                    certificate = %kind,
                     days = left / DAY,
                     "a certificate ends soon: renew it (docs/operations.md, Certificates)"
                 ),
                 None => tracing::error!(
-                    certificate,
+                    certificate = %kind,
                     "a certificate has ended: nobody new connects until it is renewed"
                 ),
             }

@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use heliograph_contracts::admin::{DiskUse, Host};
+use heliograph_contracts::admin::{CertificateEnd, DiskUse, Host};
 
 use super::certificates::Certificates;
 
@@ -37,8 +37,8 @@ impl Host for Machine {
         Some(DiskUse { free_bytes, log_bytes, total_bytes })
     }
 
-    fn certificates_end(&self) -> Option<u64> {
-        self.certificates.first_end()
+    fn certificates(&self) -> Vec<CertificateEnd> {
+        self.certificates.ends()
     }
 }
 

@@ -109,6 +109,10 @@ fn a_cluster_gets_its_certificate_by_itself() {
     let dir = tempfile::tempdir().unwrap();
     let looks = |nodes: &[Node]| (NOBODY, nodes[2].http);
     let (mut nodes, _authority) = certified(dir.path(), looks, |_| String::new());
+    let (url, token) = (format!("http://127.0.0.1:{}", nodes[0].admin), dir.path().join("token"));
+    let ask = ["cluster", "certificates", "--url", &url, "--token-file", token.to_str().unwrap()];
+    let listed = support::heliograph(&ask);
+    assert_eq!(support::text(&listed.stdout).matches("acme ").count(), 3, "{listed:?}");
     // It is not asked for again: all know it.
     nodes[0].kill();
     nodes[0].restart();

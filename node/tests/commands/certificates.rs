@@ -21,7 +21,7 @@ fn certificates_and_authorities_are_renewed_while_the_cluster_runs() {
     let token = dir.path().join("token");
     let status = ["cluster", "status", "--url", &url, "--token-file", token.to_str().unwrap()];
     let status = text(&support::heliograph(&status).stdout);
-    let says = |days: u8| status.contains(&format!("ends in {days} days: renew them with `"));
+    let says = |days: u8| status.contains(&format!("ends in {days} days: renew it, with `"));
     assert!(says(1) || says(2), "{status}");
     let connects = |nodes: &[Node]| -> f64 {
         nodes.iter().map(|node| node.metric("heliograph_transport_connects_total")).sum()
@@ -69,7 +69,9 @@ fn nodes_renew_their_certificates_once_the_cluster_has_their_authority() {
         });
         assert!(node.days_left("client") < 3.0, "that is somebody else's business");
     }
-    assert!(cluster(&["certificates"]).contains("by themselves"));
+    let listed = cluster(&["certificates"]);
+    assert!(listed.contains("by themselves"));
+    assert_eq!(listed.matches("peer         ends in 39").count(), 3, "{listed}");
     let audit = cluster(&["audit"]);
     assert!(audit.lines().nth(1).is_some_and(|last| last.contains("authority")), "{audit}");
 

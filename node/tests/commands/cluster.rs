@@ -173,6 +173,9 @@ fn an_upgrade_as_documented_needs_nothing_but_a_drain_and_a_restart() {
 
     support::signal(nodes[1].pid, rustix::process::Signal::TERM);
     dev.wait_for_line("node 2 has ended");
+    let early = cluster(dir.path(), &["finish-upgrade"]);
+    let said = text(&early.stderr);
+    assert!(!early.status.success() && said.contains("node 2 does not answer"), "{said}");
     dev.bring_back();
     let port = HttpNode::new(&nodes[1].url);
     support::within(90, || match port.get("/readyz", "") {
@@ -184,6 +187,8 @@ fn an_upgrade_as_documented_needs_nothing_but_a_drain_and_a_restart() {
         (&status["health"], &status["nodes"][1]["state"]),
         (&"healthy".into(), &"active".into())
     );
+    let finished = cluster(dir.path(), &["finish-upgrade"]);
+    assert!(finished.status.success(), "{}", text(&finished.stderr));
     dev.interrupt();
     assert_eq!(dev.wait_for_exit(), Some(0), "{}", dev.output());
 }

@@ -4,6 +4,7 @@
 //
 // node console.mjs PAGE CLUSTER SETTINGS: the folder of the page's scripts, the file that names the nodes, and the names
 // of all settings. Prints "they know what to do".
+// Where SCREENSHOTS names a folder, each view is kept there: narrow and wide, light and dark.
 
 import assert from "node:assert";
 import { execFileSync } from "node:child_process";
@@ -27,7 +28,7 @@ function cluster(size, away = []) {
     const isThere = !away.includes(id);
     const heard = isThere ? { liveness: "live", ready: true, reason: null, version: "0.2.0" } : { liveness: "gone" };
     const address = `relay-${id}:7400`;
-    return { id, address, state: "active", leads: 0, holds: 3, certificates_end: NOW + 90 * DAY, ...heard };
+    return { id, address, state: "active", leads: 0, holds: 3, certificates: [], ...heard };
   };
   const held = [1, 2, 3].map((id) => ({ node: id, incarnation: 0 }));
   const live = [1, 2, 3].filter((id) => !away.includes(id));
@@ -85,10 +86,15 @@ function judge() {
   assert.match(read(leaving).all, /Have the cluster forget it/);
 
   const old = cluster(3);
-  old.nodes[0].certificates_end = NOW + 12 * DAY;
+  old.nodes[0].certificates = ["peer", "acme"].map((kind) => ({ kind, end: NOW + 12 * DAY }));
   old.nodes[2].version = "0.10.0";
-  assert.match(read(old).sentence, /certificates of node 1 end in 12 days\.$/);
+  assert.match(read(old).sentence, /; the peer certificate of node 1 ends in 12 days\.$/);
   assert.match(read(old).all, /Nodes 1 and 2 run 0\.2\.0, the others 0\.10\.0/);
+  assert.doesNotMatch(read(old).all, /ACME/, "the cluster has time for that");
+  assert.match(read(old, { now: NOW + 13 * DAY }).all, /ACME certificate of node 1 has ended/);
+  const unfinished = read({ ...cluster(3, [2]), upgrade: { older: [], silent: [2] } }).all;
+  assert.match(unfinished, /once the new release answers on node 2/);
+  assert.doesNotMatch(unfinished, /finishUpgrade/);
 
   const full = { stuck: { ...known.stuck, disks: [1, 2, 3] } };
   assert.match(read(cluster(3), full).sentence, /^No new messages are accepted/);
@@ -99,6 +105,21 @@ function judge() {
   const silent = verdictWithout({ code: "silent" }, cluster(3));
   assert.match(silent.sentence, /^Node 1, which this page asks, does not answer/);
   assert.match(silent.found[0].ways[0].say, /relay-2 \(node 2\) or relay-3 \(node 3\)/);
+}
+
+async function shoot(page, view) {
+  const folder = process.env.SCREENSHOTS;
+  if (!folder) return;
+  const before = page.viewportSize();
+  for (const [size, width] of Object.entries({ narrow: 360, wide: 1200 })) {
+    await page.setViewportSize({ ...before, width });
+    for (const colorScheme of ["dark", "light"]) {
+      await page.emulateMedia({ colorScheme });
+      const path = `${folder}/console-${view}-${size}-${colorScheme}.png`;
+      await page.screenshot({ path, animations: "disabled", fullPage: true });
+    }
+  }
+  await page.setViewportSize(before);
 }
 
 async function signIn(page, token) {
@@ -128,6 +149,21 @@ async function drain(page) {
   await page.getByText("All is well").waitFor();
 }
 
+// There is one release only: status is made to tell of an upgrade, the button reaches the real node.
+async function finishUpgrade(page) {
+  await page.route("**/status", async (route) => {
+    const status = await (await route.fetch()).json();
+    await route.fulfill({ json: { ...status, upgrade: { older: [], silent: [] } } });
+  });
+  const button = page.getByRole("button", { name: "Finish the upgrade" });
+  await button.waitFor();
+  await shoot(page, "upgrade");
+  await button.click();
+  await page.getByRole("dialog").getByRole("button", { name: "Finish", exact: true }).click();
+  await page.getByText("The upgrade is finished.").waitFor();
+  await page.unrouteAll({ behavior: "wait" });
+}
+
 async function operate() {
   const { nodes, admin_token_file } = JSON.parse(readFileSync(file));
   const executablePath = execFileSync("which", ["chromium"], { encoding: "utf8" }).trim();
@@ -147,13 +183,19 @@ async function operate() {
   assert.deepEqual(await page.locator("#settings dt").allTextContents(), settings.split(","));
   await page.getByRole("radio", { name: "Shard 0" }).press("Space");
   await page.getByRole("heading", { name: "Shard 0: a leader and all replicas" }).waitFor();
+  await page.getByText("follows, up to date").nth(1).waitFor();
+  assert.equal(await page.getByText("Peer certificate").count(), 3);
+  await page.getByText("What clients may do").click();
+  await shoot(page, "well");
 
   await drain(page);
+  await finishUpgrade(page);
   process.kill(nodes[2].pid, "SIGKILL");
   await page.getByText("Messages are accepted and delivered; node 3 is away.").waitFor();
   await page.getByText("systemctl start heliograph").waitFor();
   await page.getByText("heliograph cluster replace 3").waitFor();
   assert(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), "it fits");
+  await shoot(page, "away");
 
   await page.getByRole("button", { name: "Sign out" }).click();
   await page.getByLabel("Admin token").waitFor();

@@ -52,6 +52,8 @@ pub enum AdminCommand {
         /// The node.
         node: NodeNumber,
     },
+    /// What the release of all nodes brings is switched on, for ever: none can go back after that.
+    FinishUpgrade,
 }
 
 /// What lets a drained node take its full part again.
@@ -85,7 +87,7 @@ impl AdminCommand {
             | Self::Drain { node, .. }
             | Self::Undrain { node }
             | Self::Remove { node } => Some(*node),
-            Self::Set { .. } | Self::Grant { .. } => None,
+            Self::Set { .. } | Self::Grant { .. } | Self::FinishUpgrade => None,
         }
     }
 
@@ -99,6 +101,7 @@ impl AdminCommand {
             Self::Remove { .. } => "remove",
             Self::Set { .. } => "set",
             Self::Grant { .. } => "grant",
+            Self::FinishUpgrade => "finish-upgrade",
         }
     }
 }

@@ -79,8 +79,18 @@ pub enum AdminError {
     #[error("the registry has changed meanwhile: look at the status, then repeat")]
     Conflict,
     /// Nodes of the release before do not know the setting.
-    #[error("nodes of an older release do not know this setting: upgrade all, then repeat")]
+    #[error(
+        "nodes of an older release do not know this setting: upgrade all, run `heliograph cluster finish-upgrade`, then repeat"
+    )]
     OldNodes,
+    /// Finishing the upgrade would shut a member out.
+    #[error("node {0} runs an older release than others: upgrade it, then repeat")]
+    OlderRelease(NodeNumber),
+    /// Finishing the upgrade might shut a member out.
+    #[error(
+        "node {0} does not answer, and may run an older release: bring it back or `remove` it, then repeat"
+    )]
+    UnknownRelease(NodeNumber),
     /// As many devices have a quota of their own as may.
     #[error("1000 devices have a quota of their own already: give one back with --default")]
     QuotasFull,
@@ -112,6 +122,8 @@ impl AdminError {
                 | Self::CopyGone { .. }
                 | Self::NoCut
                 | Self::OldNodes
+                | Self::OlderRelease(_)
+                | Self::UnknownRelease(_)
                 | Self::BlobUnavailable(_)
         )
     }

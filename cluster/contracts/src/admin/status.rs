@@ -31,6 +31,18 @@ pub struct ClusterStatus {
     /// What operators may change while it runs, as it is.
     #[serde(default)]
     pub settings: Vec<Setting>,
+    /// None unless a node knows features that the cluster has not switched on.
+    #[serde(default)]
+    pub upgrade: Option<Upgrade>,
+}
+
+/// An upgrade that its operator has not declared finished: nodes may go back to the release before.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Upgrade {
+    /// Members that run an older release than others.
+    pub older: Vec<NodeNumber>,
+    /// Members that do not answer, and so may. Without either it can be finished.
+    pub silent: Vec<NodeNumber>,
 }
 
 /// How the cluster does as a whole.
@@ -85,9 +97,43 @@ pub struct NodeStatus {
     pub disk_free_bytes: Option<u64>,
     /// Bytes of its log on disk.
     pub log_bytes: Option<u64>,
-    /// When the first of its certificates ends, in seconds since the Unix epoch.
+    /// What it serves with; none when it does not answer.
     #[serde(default)]
-    pub certificates_end: Option<u64>,
+    pub certificates: Vec<CertificateEnd>,
+}
+
+/// Until when one of a node's certificates is good.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CertificateEnd {
+    /// Which.
+    pub kind: CertificateKind,
+    /// In seconds since the Unix epoch.
+    pub end: u64,
+}
+
+/// What a certificate is for, and with that who renews it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum CertificateKind {
+    /// It proves the node to its peers.
+    Peer,
+    /// That of the peers' authority; of several the first to end.
+    Ca,
+    /// It proves the node to clients, and is read from a file.
+    Client,
+    /// It proves the node to clients, and the cluster gets it by ACME.
+    Acme,
+}
+
+impl fmt::Display for CertificateKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Peer => "peer",
+            Self::Ca => "ca",
+            Self::Client => "client",
+            Self::Acme => "acme",
+        })
+    }
 }
 
 /// What the registry says of a node.
@@ -158,8 +204,11 @@ pub struct GroupStatus {
     pub target: Vec<ReplicaStatus>,
     /// Where the voters are, as last committed and reported.
     pub held: Vec<ReplicaStatus>,
+    /// The voters beside the leader, as it sees them; none without one.
+    #[serde(default)]
+    pub followers: Vec<ReplicaLag>,
     /// Replicas that catch up and do not vote yet.
-    pub learners: Vec<LearnerStatus>,
+    pub learners: Vec<ReplicaLag>,
     /// The index up to which the group's log is committed, as far as anybody answers.
     pub commit_index: Option<u64>,
     /// Voters that answered.
@@ -178,9 +227,9 @@ pub struct ReplicaStatus {
     pub incarnation: u32,
 }
 
-/// A replica that catches up.
+/// How far a replica is behind its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LearnerStatus {
+pub struct ReplicaLag {
     /// Which.
     pub replica: ReplicaStatus,
     /// How many entries it lacks; none before it has answered its leader.
@@ -220,10 +269,9 @@ pub trait Host: fmt::Debug + Send + Sync + 'static {
     /// How the disk does; none when that cannot be told. Blocks for a few system calls.
     fn disk(&self) -> Option<DiskUse>;
 
-    /// When the first of the process's certificates ends, in seconds since the Unix epoch; none where it
-    /// has none.
-    fn certificates_end(&self) -> Option<u64> {
-        None
+    /// The certificates that the process serves with.
+    fn certificates(&self) -> Vec<CertificateEnd> {
+        Vec::new()
     }
 }
 
