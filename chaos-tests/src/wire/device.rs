@@ -23,7 +23,21 @@ pub struct Device {
 /// # Errors
 /// When the node does not answer within `deadline`, or refuses.
 pub async fn register(rest: &mut Rest, id: &str, deadline: Duration) -> Result<Device, WireError> {
-    let pair = SigningKey::from_bytes(&rand::random());
+    register_with(rest, id, &rand::random(), deadline).await
+}
+
+/// As [`register`], with the key pair of `secret`. Who tries again needs the same one: an attempt
+/// without an answer may have taken the id.
+///
+/// # Errors
+/// When the node does not answer within `deadline`, or refuses.
+pub async fn register_with(
+    rest: &mut Rest,
+    id: &str,
+    secret: &[u8; 32],
+    deadline: Duration,
+) -> Result<Device, WireError> {
+    let pair = SigningKey::from_bytes(secret);
     let mut body = json!({
         "device_id": id,
         "public_key": BASE64.encode(pair.verifying_key().as_bytes()),

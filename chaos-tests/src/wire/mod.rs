@@ -14,7 +14,7 @@ mod security;
 mod socket;
 
 pub use self::{
-    device::{Device, register},
+    device::{Device, register, register_with},
     door::Door,
     error::WireError,
     radio::Radio,

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     history::{MailboxNumber, Operation, Phase, Recorder},
-    wire::{Device, Rest, WireError, register},
+    wire::{Device, Rest, WireError, register_with},
 };
 
 /// How long registering a device may take, with all repetitions.
@@ -323,9 +323,10 @@ impl Workload {
         let id = self.letters.device(role, number);
         let deadline = Instant::now() + REGISTER;
         let mut at = number as usize;
+        let secret = rand::random();
         loop {
             let node = self.nodes[at % self.nodes.len()];
-            match register(&mut Rest::new(node, None), &id, CALL).await {
+            match register_with(&mut Rest::new(node, None), &id, &secret, CALL).await {
                 Ok(device) => return Ok(device),
                 Err(error) if Instant::now() >= deadline => {
                     return Err(error).context("a device could not be registered");
