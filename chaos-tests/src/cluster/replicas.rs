@@ -60,6 +60,16 @@ fn is_behind(replicas: &[(u16, Replica)]) -> bool {
     !differing.is_empty() && differing.iter().all(is_behind)
 }
 
+/// The groups to be read again: a replica is behind, or lacks what it fetches within a second or two.
+fn unsettled(replicas: &[(u16, Replica)]) -> Vec<u32> {
+    let mut groups: BTreeMap<u32, Vec<(u16, Replica)>> = BTreeMap::new();
+    for read in replicas {
+        groups.entry(read.1.group).or_default().push(read.clone());
+    }
+    groups.retain(|_, all| is_behind(all) || all.iter().any(|(_, one)| one.lacking > 0));
+    groups.into_keys().collect()
+}
+
 impl LocalCluster {
     /// How long it took, from now, until all nodes had applied everything. Nothing may be sent
     /// meanwhile.
@@ -152,21 +162,28 @@ impl LocalCluster {
     pub async fn read_replicas(&mut self) -> Result<Vec<(u16, Replica)>> {
         let mut replicas = self.stop_and_read().await?;
         for _ in 1..ROUNDS {
-            // A replica fetches what it lacks within a second or two.
-            let is_lacking = replicas.iter().any(|(_, replica)| replica.lacking > 0);
-            if !is_behind(&replicas) && !is_lacking {
+            let open = unsettled(&replicas);
+            if open.is_empty() {
                 break;
             }
             // Something became due while they stopped, and not all had applied it: now they do.
             let ids = self.ids();
             self.start_all(&ids).await?;
-            replicas = self.stop_and_read().await?;
+            // Of many groups some are always at work: those that were read at rest stay as they were.
+            replicas.retain(|(_, replica)| !open.contains(&replica.group));
+            let again = self.stop_and_read().await?.into_iter();
+            replicas.extend(again.filter(|(_, replica)| open.contains(&replica.group)));
         }
         Ok(replicas)
     }
 
     async fn stop_and_read(&mut self) -> Result<Vec<(u16, Replica)>> {
-        self.caught_up().await?;
+        let rested = self.caught_up().await;
+        // Where nodes hold different groups that shows no more than that nothing happens, and
+        // after a long run something may become due each second.
+        if self.nodes().len() <= REPLICAS {
+            rested?;
+        }
         let ids = self.ids();
         self.terminate(&ids).await?;
         let mut replicas = Vec::new();
@@ -199,6 +216,15 @@ async fn metric(rest: &mut Rest, name: &str) -> Result<f64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_group_that_differs_at_the_same_entry_gets_no_second_reading() {
+        let read = [(1, 5, "a"), (1, 6, "b"), (2, 5, "a"), (2, 5, "b"), (3, 5, "a"), (3, 5, "a")];
+        let read = read.map(|(group, applied_index, digest)| {
+            (1, Replica { group, applied_index, digest: digest.into(), blobs: 0, lacking: 0 })
+        });
+        assert_eq!(unsettled(&read), [1]);
+    }
 
     #[test]
     fn who_stopped_sooner_is_told_from_who_went_astray() {
