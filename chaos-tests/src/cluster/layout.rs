@@ -45,6 +45,7 @@ pub(super) struct Layout {
     wiring: Wiring,
     client: ClientPort,
     radios: bool,
+    zones: u16,
     members: Vec<u16>,
     cluster_id: String,
 }
@@ -57,7 +58,7 @@ impl Layout {
         ports: &PortBlock,
         options: &Options,
     ) -> Result<Self> {
-        let Options { nodes, wiring, client, radios, .. } = *options;
+        let Options { nodes, zones, wiring, client, radios, .. } = *options;
         ensure!((1..=FOUNDERS_MAX).contains(&nodes), "a cluster has 1 to {FOUNDERS_MAX} nodes");
         fs::create_dir_all(dir)?;
         let token = dir.join(TOKEN_FILE);
@@ -70,6 +71,7 @@ impl Layout {
             wiring,
             client,
             radios,
+            zones,
             members: (1..=nodes).collect(),
             cluster_id: String::new(),
         };
@@ -79,7 +81,7 @@ impl Layout {
 
     /// Makes certificates and configurations of a cluster of its own, in place of those that are there.
     pub(super) fn found(&mut self, binary: &Path) -> Result<()> {
-        let tls = self.dir.join("tls");
+        let tls = self.tls();
         if tls.exists() {
             fs::remove_dir_all(&tls)?;
         }
@@ -97,7 +99,7 @@ impl Layout {
     /// Signs and configures one node more, where that was not done before.
     pub(super) fn enlist(&self, binary: &Path, id: u16) -> Result<()> {
         ensure!((1..=NODES_MAX).contains(&id), "nodes are numbered up to {NODES_MAX}");
-        let tls = self.dir.join("tls");
+        let tls = self.tls();
         if !tls.join(format!("node-{id}.crt")).exists() {
             let mut command = Command::new(binary);
             command.args(["init-tls", "--dir"]).arg(&tls).arg("--add-node").arg(spec(id));
@@ -148,6 +150,16 @@ impl Layout {
         SocketAddr::new(ip, self.first_port + PEER)
     }
 
+    /// Where a node stands; empty without zones.
+    pub(super) fn zone(&self, id: u16) -> String {
+        (id - 1).checked_rem(self.zones).map_or_else(String::new, |at| format!("zone-{}", at + 1))
+    }
+
+    /// The folder of `init-tls`.
+    pub(super) fn tls(&self) -> PathBuf {
+        self.dir.join("tls")
+    }
+
     /// What the operators' requests carry.
     pub(super) fn token() -> &'static str {
         TOKEN
@@ -169,11 +181,14 @@ impl Layout {
     fn configure(&self, id: u16) -> Result<()> {
         let dir = self.node_dir(id);
         fs::create_dir_all(&dir)?;
-        let tls = self.dir.join("tls");
+        let tls = self.tls();
         let members: Vec<String> = self
             .members
             .iter()
-            .map(|id| format!("{{ id = {id}, address = \"{}\" }}", self.peer_address(*id)))
+            .map(|id| {
+                let (address, zone) = (self.peer_address(*id), self.zone(*id));
+                format!("{{ id = {id}, address = \"{address}\", zone = {zone:?} }}")
+            })
             .collect();
         let replicas = self.members.len().min(3);
         let http = self.at(id, HTTP);

@@ -38,7 +38,7 @@ impl LocalCluster {
     pub async fn join(&mut self, id: u16) -> Result<Standing> {
         ensure!(!self.ids().contains(&id), "node {id} is there already");
         let address = self.enlist(id)?;
-        let invitation = json!({"address": address.to_string()});
+        let invitation = json!({"address": address.to_string(), "zone": self.layout.zone(id)});
         let reply = self.change(&format!("nodes/{id}/invite"), &invitation).await?;
         self.let_join(id, token(&reply)?)?;
         self.restart(&[id])?;

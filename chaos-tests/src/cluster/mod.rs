@@ -18,6 +18,7 @@ mod ports;
 mod process;
 mod replicas;
 mod standing;
+mod upkeep;
 
 pub use self::{
     address::{address_of, proxy_of},

@@ -15,6 +15,8 @@ pub struct Options {
     pub name: &'static str,
     /// How many nodes.
     pub nodes: u16,
+    /// In how many zones they stand, by turns; 0 for none.
+    pub zones: u16,
     /// What their disks are.
     pub disks: Disks,
     /// How they reach each other.
@@ -80,6 +82,7 @@ impl Options {
         Self {
             name,
             nodes: 3,
+            zones: 0,
             disks: Disks::Plain,
             wiring: Wiring::Direct,
             links: Impairment::default(),

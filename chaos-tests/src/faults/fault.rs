@@ -137,6 +137,13 @@ pub enum Fault {
         /// Which of the two builds.
         build: Build,
     },
+    /// A node is drained by its operator and restarted; complete when the cluster is whole.
+    Drain {
+        /// The node.
+        node: u16,
+    },
+    /// The certificates of all nodes become due; complete when each has renewed its own.
+    Renew,
     /// The running cluster is backed up.
     Backup,
     /// All nodes are killed, and their disks are made of the last backup, for a new cluster.
@@ -209,6 +216,8 @@ impl Fault {
             Self::Join { .. } => "join",
             Self::Leave { .. } => "leave",
             Self::Upgrade { .. } => "upgrade",
+            Self::Drain { .. } => "drain",
+            Self::Renew => "renew",
             Self::Backup => "backup",
             Self::Restore { .. } => "restore",
             Self::Overload { .. } => "overload",
@@ -240,6 +249,8 @@ impl Fault {
             self,
             Self::Stop { .. }
                 | Self::Upgrade { .. }
+                | Self::Drain { .. }
+                | Self::Renew
                 | Self::Join { .. }
                 | Self::Leave { .. }
                 | Self::Backup
@@ -269,6 +280,7 @@ impl Fault {
             | Self::Replace { node }
             | Self::Join { node }
             | Self::Leave { node }
+            | Self::Drain { node }
             | Self::Upgrade { node, .. } => vec![*node],
             Self::Partition { cuts, clients, .. } => {
                 let ends = cuts.iter().flat_map(|(from, to)| [*from, *to]);
@@ -278,6 +290,7 @@ impl Fault {
             Self::Heal
             | Self::Links { .. }
             | Self::Calm
+            | Self::Renew
             | Self::Backup
             | Self::Overload { .. }
             | Self::LoadEnds
@@ -306,12 +319,14 @@ impl Fault {
             Self::Heal | Self::Settle => Effect::Reached,
             // One node is away at a time, and comes back before the fault is complete.
             Self::Upgrade { .. }
+            | Self::Drain { .. }
             // Who comes or goes is none of those that a majority needs at that moment.
             | Self::Join { .. }
             | Self::Leave { .. }
             | Self::Slow { .. }
             | Self::Links { .. }
             | Self::Calm
+            | Self::Renew
             | Self::Backup
             | Self::Clock { .. }
             | Self::Strobe { .. }

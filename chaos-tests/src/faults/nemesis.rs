@@ -155,6 +155,14 @@ impl Nemesis {
             | Fault::Repair { .. }
             | Fault::Damage { .. }
             | Fault::LoseDisk { .. } => return self.disks(cluster, fault).await,
+            Fault::Drain { node } => {
+                let why = format!("it led {} groups, then none", cluster.drain(*node).await?);
+                return Ok(Inflicted::Installed(Some(why)));
+            }
+            Fault::Renew => {
+                let why = format!("{} nodes serve with new certificates", cluster.renew().await?);
+                return Ok(Inflicted::Installed(Some(why)));
+            }
             Fault::Backup => cluster.back_up().await?,
             Fault::Restore { .. } => cluster.restore().await?,
             Fault::Settle => self.settle(cluster, workload).await?,

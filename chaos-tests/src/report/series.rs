@@ -208,7 +208,9 @@ pub(super) fn bands(history: &History) -> Vec<Band> {
                     Phase::Fail => "skipped",
                     Phase::Invoke | Phase::Unknown => "indeterminate",
                 };
-                let goes_on = !matches!(fault, Fault::Upgrade { .. }) && phase != Phase::Fail;
+                let is_over =
+                    matches!(fault, Fault::Upgrade { .. } | Fault::Drain { .. } | Fault::Renew);
+                let goes_on = !is_over && phase != Phase::Fail;
                 if !goes_on {
                     open.pop();
                 }

@@ -165,6 +165,7 @@ fn options(order: &Order) -> Options {
     Options {
         name: "chaos",
         nodes: profile.nodes,
+        zones: profile.zones,
         disks: match profile.faulty_disks && preload::library().is_ok() {
             true => Disks::Faulty { seed: order.seed },
             false => Disks::Plain,

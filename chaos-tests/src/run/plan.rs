@@ -109,6 +109,10 @@ pub(super) fn faults(spec: &Spec, field: &mut Field, rng: &mut SmallRng) -> Vec<
         Spec::Stop { target } => {
             return choose(*target, rng).into_iter().map(|node| Fault::Stop { node }).collect();
         }
+        Spec::Drain { target } => {
+            return choose(*target, rng).into_iter().map(|node| Fault::Drain { node }).collect();
+        }
+        Spec::Renew {} => return vec![Fault::Renew],
         Spec::LoseDisk { target } => {
             let nodes = choose(*target, rng).into_iter();
             return nodes.map(|node| Fault::LoseDisk { node }).collect();
@@ -181,7 +185,9 @@ pub(super) fn remedy(fault: &Fault) -> Option<Fault> {
 
 /// Whether a step's faults can do without the pause that a step is held for.
 pub(super) fn is_rolling(step: &Step) -> bool {
-    step.faults.iter().all(|spec| matches!(spec, Spec::Upgrade { .. } | Spec::Restore {}))
+    step.faults
+        .iter()
+        .all(|spec| matches!(spec, Spec::Upgrade { .. } | Spec::Drain { .. } | Spec::Restore {}))
 }
 
 fn partitions(shape: Shape, field: &mut Field, rng: &mut SmallRng) -> Vec<Fault> {

@@ -19,7 +19,7 @@ const REPLICAS: u16 = 3;
 const PICTURES: u32 = 8;
 
 /// The profiles that come with the program.
-pub const BUILT_IN: [(&str, &str); 9] = [
+pub const BUILT_IN: [(&str, &str); 10] = [
     ("smoke", include_str!("../../profiles/smoke.toml")),
     ("standard", include_str!("../../profiles/standard.toml")),
     ("disk", include_str!("../../profiles/disk.toml")),
@@ -28,6 +28,7 @@ pub const BUILT_IN: [(&str, &str); 9] = [
     ("membership", include_str!("../../profiles/membership.toml")),
     ("storm", include_str!("../../profiles/storm.toml")),
     ("upgrade", include_str!("../../profiles/upgrade.toml")),
+    ("production", include_str!("../../profiles/production.toml")),
     ("soak", include_str!("../../profiles/soak.toml")),
 ];
 
@@ -42,6 +43,9 @@ pub struct Profile {
     /// How many nodes: 3 or 5.
     #[serde(default = "three")]
     pub nodes: u16,
+    /// In how many zones they stand, by turns.
+    #[serde(default)]
+    pub zones: u16,
     /// For how long faults are inflicted; each step is done once in any case.
     pub minutes: f64,
     /// How long a fault lasts where its step does not say.
@@ -229,6 +233,13 @@ pub enum Spec {
         /// To which.
         build: crate::faults::Build,
     },
+    /// Nodes are drained and restarted, one after the other.
+    Drain {
+        /// Which.
+        target: Target,
+    },
+    /// The certificates of all nodes become due, and the cluster renews them.
+    Renew {},
     /// The cluster is backed up, lost a while later, and made anew of the backup.
     Restore {},
 }
@@ -397,6 +408,8 @@ impl Spec {
             Self::Overload { .. } => "overload",
             Self::Storm { .. } => "storm",
             Self::Upgrade { .. } => "upgrade",
+            Self::Drain { .. } => "drain",
+            Self::Renew {} => "renew",
             Self::Restore {} => "restore",
         }
     }
