@@ -5,6 +5,16 @@ use std::{collections::BTreeSet, fs, path::Path, process::Command};
 
 const REFERENCE: &str = include_str!("../../../docs/reference/metrics.md");
 const RUNBOOKS: &str = include_str!("../../../docs/runbooks.md");
+/// The runbooks whose remedy nothing goes through. The list is to get shorter.
+const UNDRILLED: &[&str] = &[
+    "HeliographReplicasMoveOn",
+    "HeliographKeysNotDestroyed",
+    "HeliographRequestsFail",
+    "HeliographClientMemoryFull",
+    "HeliographAcceptFails",
+    "HeliographMosaicSubmissionsFail",
+    "HeliographMeshAirFull",
+];
 
 /// The files of a folder of the chart, one after the other.
 fn files(folder: &str) -> String {
@@ -44,6 +54,50 @@ fn each_alert_has_a_runbook() {
     let named = words_after(&rules, "runbook: ");
     let expected = alerts.iter().map(|name| format!("docs/runbooks.md#{}", name.to_lowercase()));
     assert_eq!(named, expected.collect::<Vec<_>>());
+}
+
+/// Adds the tests below `dir`, and the faults of the chaos profiles there.
+fn find_drills(dir: &Path, drills: &mut BTreeSet<String>) {
+    for entry in fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            if !path.ends_with("target") && !path.ends_with("node_modules") {
+                find_drills(&path, drills);
+            }
+        } else if dir.ends_with("profiles") {
+            let text = fs::read_to_string(path).unwrap();
+            let kinds = words_after(&text, "kind = ").into_iter();
+            drills.extend(kinds.map(|kind| kind.trim_matches(['"', ',']).to_owned()));
+        } else if path.extension().is_some_and(|ending| ending == "rs") {
+            let text = fs::read_to_string(path).unwrap().replace("#[tokio::test", "#[test");
+            let tests = text.split("#[test").skip(1);
+            let names = tests.filter_map(|test| test.split_once("fn ")?.1.split('(').next());
+            drills.extend(names.map(str::to_owned));
+        }
+    }
+}
+
+#[test]
+fn each_runbook_names_drills_that_exist() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+    let mut drills = BTreeSet::new();
+    for folder in ["api", "chaos-tests", "cluster", "node"] {
+        find_drills(&root.join(folder), &mut drills);
+    }
+    assert!(!drills.contains("find_drills"), "a helper is no test");
+    let mut undrilled = Vec::new();
+    for runbook in RUNBOOKS.split("\n## ").skip(1) {
+        let alert = runbook.lines().next().unwrap();
+        let line = runbook.lines().find_map(|line| line.strip_prefix("- **Drill:** "));
+        let line = line.unwrap_or_else(|| panic!("{alert} says nothing of its drill"));
+        for name in line.split('`').skip(1).step_by(2) {
+            assert!(drills.contains(name), "{alert}: {name} is no test, and no profile's fault");
+        }
+        if !line.contains('`') {
+            undrilled.push(alert);
+        }
+    }
+    assert_eq!(undrilled, UNDRILLED);
 }
 
 #[test]

@@ -205,6 +205,16 @@ fn another_gateway_takes_over() {
 }
 
 #[test]
+fn a_gateway_that_is_back_after_hours_brings_what_waited() {
+    let mut mesh = Mesh::new(&[9]);
+    mesh.send("m", &[5]).unwrap();
+    mesh.0.pass(Duration::from_secs(23 * 3600));
+    assert!(mesh.message("m").is_late);
+    assert_eq!(mesh.transmit(9), Some(5));
+    assert!(!mesh.message("m").is_late);
+}
+
+#[test]
 fn without_a_gateway_it_fails_after_a_day() {
     let mut mesh = Mesh::new(&[9]);
     mesh.send("m", &[5]).unwrap();
