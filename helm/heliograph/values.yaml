@@ -18,6 +18,9 @@ joinSecretName: heliograph-join
 replicas: 3
 # How many shards the mailboxes are spread over. Fixed once the cluster has formed.
 shards: 16
+# Where nodes stand, in turn: of three zones node 4 is in the first again. Replicas are spread over them. Each has a storage
+# class whose volumes are there alone, e.g. { name: eu-west-1a, storageClass: disks-1a }. A node's zone does not change.
+zones: []
 
 # 32 hexadecimal digits: the id in the cluster.toml that `heliograph init-tls` wrote. Required.
 clusterId: ""
@@ -159,6 +162,17 @@ backup:
   secretName: ""
   # A volume claim for the keys that backups are sealed with. Whoever reads the object store must not have them.
   keysClaimName: ""
+
+# A new cluster out of a backup, with `helm install`: docs/operations.md, Kubernetes.
+restore:
+  # s3://bucket/folder/time, or a folder on the volume of claimName. Empty it as soon as all pods are ready.
+  from: ""
+  # The secret with the files of this backup's keys.
+  keysSecretName: ""
+  # For an object store: a secret like that of backup.secretName.
+  secretName: ""
+  # In place of one: a volume claim that all pods can read at once, as the user 10001.
+  claimName: ""
 
 log:
   level: info,openraft=error,openraft::raft::raft_inner=off,openraft::raft::api::management=off,openraft::core::heartbeat=off

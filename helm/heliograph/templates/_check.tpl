@@ -43,6 +43,17 @@
 {{- fail "backup.schedule needs admin.service.enabled: backups are fetched from the operators' port" -}}
 {{- end -}}
 {{- end -}}
+{{- with $values.restore.from -}}
+{{- if $.Release.IsUpgrade -}}
+{{- fail "restore.from is for `helm install` alone, on empty volumes: once the pods are ready, upgrade with --set restore.from=" -}}
+{{- end -}}
+{{- if not $values.restore.keysSecretName -}}
+{{- fail "restore.from needs restore.keysSecretName: the secret with the keys of this backup" -}}
+{{- end -}}
+{{- if ne (hasPrefix "s3://" .) (empty $values.restore.claimName) -}}
+{{- fail "restore.from is either s3://bucket/folder/time, or a folder on the volume of restore.claimName" -}}
+{{- end -}}
+{{- end -}}
 {{- if and $values.calls.turnUrls (not $values.calls.turnSecretName) -}}
 {{- fail "calls.turnUrls needs calls.turnSecretName: name the secret that the TURN servers have as well" -}}
 {{- end -}}

@@ -31,6 +31,12 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 {{ include "heliograph.fullname" . }}-peers.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end -}}
 
+{{- /* The entry of `zones` for a node, as JSON, given the root and the node. */ -}}
+{{- define "heliograph.zone" -}}
+{{- $zones := (index . 0).Values.zones -}}
+{{- index $zones (mod (sub (index . 1) 1) (len $zones)) | toJson -}}
+{{- end -}}
+
 {{- /* The host that clients know. */ -}}
 {{- define "heliograph.host" -}}
 {{- (urlParse .Values.client.publicUrl).hostname -}}

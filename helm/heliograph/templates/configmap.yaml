@@ -18,7 +18,7 @@ data:
     replicas = {{ int .Values.replicas }}
     members = [
     {{- range $i := untilStep 1 (int (add1 (int .Values.nodes))) 1 }}
-      { id = {{ $i }}, address = "{{ $name }}-{{ $i }}.{{ include "heliograph.peers" $ }}:7400" },
+      { id = {{ $i }}, address = "{{ $name }}-{{ $i }}.{{ include "heliograph.peers" $ }}:7400"{{ if $.Values.zones }}, zone = {{ (include "heliograph.zone" (list $ $i) | fromJson).name | quote }}{{ end }} },
     {{- end }}
     ]
 

@@ -84,33 +84,26 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
+      {{- if .Values.restore.from }}
+      # It refuses a volume that holds data.
+      initContainers:
+        - name: restore
+          {{- $from := printf "%s%s" (ternary "" "/restore/from/" (empty .Values.restore.claimName)) .Values.restore.from }}
+          args: ["restore", "--from", {{ $from | quote }}, "--keys", "/restore/keys", "--scratch", "/restore/scratch", "--config", "/etc/heliograph/heliograph.toml"]
+          {{- with .Values.restore.secretName }}
+          envFrom:
+            - secretRef: { name: {{ . | quote }} }
+          {{- end }}
+          {{- include "heliograph.node" . | nindent 10 }}
+            - { name: restore-keys, mountPath: /restore/keys, readOnly: true }
+            - { name: restore-scratch, mountPath: /restore/scratch }
+            {{- if .Values.restore.claimName }}
+            - { name: restore-from, mountPath: /restore/from, readOnly: true }
+            {{- end }}
+      {{- end }}
       containers:
         - name: heliograph
-          image: {{ include "heliograph.image" . }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
           args: ["serve", "--config", "/etc/heliograph/heliograph.toml"]
-          env:
-            - name: HELIOGRAPH_NODE__ID
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
-            {{- if .Values.joinSecretName }}
-            # Looked for by a node without a disk alone.
-            - { name: HELIOGRAPH_NODE__JOIN_TOKEN_FILE, value: /etc/heliograph/join/$(HELIOGRAPH_NODE__ID) }
-            {{- end }}
-            {{- if .Values.admin.secretName }}
-            # For commands within the pod. Off loopback the port speaks HTTPS, and has the certificate of a name.
-            {{- if .Values.admin.service.enabled }}
-            - name: HELIOGRAPH_ADMIN_URL
-              value: https://{{ $name }}-$(HELIOGRAPH_NODE__ID).{{ include "heliograph.peers" . }}:7401
-            {{- else }}
-            - { name: HELIOGRAPH_ADMIN_URL, value: "http://127.0.0.1:7401" }
-            {{- end }}
-            - { name: HELIOGRAPH_ADMIN_TOKEN_FILE, value: /etc/heliograph/admin/token }
-            {{- end }}
-            {{- with .Values.extraEnv }}
-            {{- toYaml . | nindent 12 }}
-            {{- end }}
           ports:
             - { name: https, containerPort: 8443, protocol: TCP }
             - { name: health, containerPort: 7402, protocol: TCP }
@@ -144,43 +137,7 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 2
-          resources:
-            {{- toYaml .Values.resources | nindent 12 }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: ["ALL"]
-          volumeMounts:
-            - { name: data, mountPath: /var/lib/heliograph }
-            - { name: config, mountPath: /etc/heliograph/heliograph.toml, subPath: heliograph.toml, readOnly: true }
-            # Of the secret each container sees its own files alone. Files that are mounted so stay as they were when the pod
-            # started: after `init-tls --renew`, and once the secret has the new ones, restart the pods. SIGHUP is not enough.
-            - { name: tls, mountPath: /etc/heliograph/tls/cluster-ca.crt, subPath: cluster-ca.crt, readOnly: true }
-            - { name: tls, mountPath: /etc/heliograph/tls/node.crt, subPathExpr: node-$(HELIOGRAPH_NODE__ID).crt, readOnly: true }
-            - { name: tls, mountPath: /etc/heliograph/tls/node.key, subPathExpr: node-$(HELIOGRAPH_NODE__ID).key, readOnly: true }
-            {{- if .Values.client.tlsSecretName }}
-            - { name: client, mountPath: /etc/heliograph/client, readOnly: true }
-            {{- else if not .Values.acme.names }}
-            - { name: tls, mountPath: /etc/heliograph/client/tls.crt, subPathExpr: node-$(HELIOGRAPH_NODE__ID)-https.crt, readOnly: true }
-            - { name: tls, mountPath: /etc/heliograph/client/tls.key, subPathExpr: node-$(HELIOGRAPH_NODE__ID)-https.key, readOnly: true }
-            {{- end }}
-            {{- if and .Values.admin.service.enabled (not .Values.client.tlsSecretName) }}
-            # By it commands within the pod know their node.
-            - { name: tls, mountPath: /etc/heliograph/client/ca.crt, subPath: client-ca.crt, readOnly: true }
-            {{- end }}
-            {{- if .Values.joinSecretName }}
-            - { name: join, mountPath: /etc/heliograph/join, readOnly: true }
-            {{- end }}
-            {{- if .Values.calls.turnSecretName }}
-            - { name: calls, mountPath: /etc/heliograph/calls, readOnly: true }
-            {{- end }}
-            {{- if .Values.mesh.enabled }}
-            - { name: mesh, mountPath: /etc/heliograph/mesh, readOnly: true }
-            {{- end }}
-            {{- if .Values.admin.secretName }}
-            - { name: admin, mountPath: /etc/heliograph/admin, readOnly: true }
-            {{- end }}
+          {{- include "heliograph.node" . | nindent 10 }}
       volumes:
         - name: config
           configMap:
@@ -240,6 +197,18 @@ spec:
               {{- end }}
               {{- end }}
         {{- end }}
+        {{- if .Values.restore.from }}
+        - name: restore-keys
+          secret:
+            secretName: {{ .Values.restore.keysSecretName | quote }}
+            defaultMode: 0440
+        - name: restore-scratch
+          emptyDir: {}
+        {{- with .Values.restore.claimName }}
+        - name: restore-from
+          persistentVolumeClaim: { claimName: {{ . | quote }}, readOnly: true }
+        {{- end }}
+        {{- end }}
   volumeClaimTemplates:
     - metadata:
         name: data
@@ -253,3 +222,69 @@ spec:
         resources:
           requests:
             storage: {{ .Values.persistence.size }}
+
+{{- /* What each container has that reads the node's configuration. The mounts come last: more may follow. */ -}}
+{{- define "heliograph.node" -}}
+{{- $name := include "heliograph.fullname" . -}}
+image: {{ include "heliograph.image" . }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+env:
+  - name: HELIOGRAPH_NODE__ID
+    valueFrom:
+      fieldRef:
+        fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
+  {{- if .Values.joinSecretName }}
+  # Looked for by a node without a disk alone.
+  - { name: HELIOGRAPH_NODE__JOIN_TOKEN_FILE, value: /etc/heliograph/join/$(HELIOGRAPH_NODE__ID) }
+  {{- end }}
+  {{- if .Values.admin.secretName }}
+  # For commands within the pod. Off loopback the port speaks HTTPS, and has the certificate of a name.
+  {{- if .Values.admin.service.enabled }}
+  - name: HELIOGRAPH_ADMIN_URL
+    value: https://{{ $name }}-$(HELIOGRAPH_NODE__ID).{{ include "heliograph.peers" . }}:7401
+  {{- else }}
+  - { name: HELIOGRAPH_ADMIN_URL, value: "http://127.0.0.1:7401" }
+  {{- end }}
+  - { name: HELIOGRAPH_ADMIN_TOKEN_FILE, value: /etc/heliograph/admin/token }
+  {{- end }}
+  {{- with .Values.extraEnv }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
+resources:
+  {{- toYaml .Values.resources | nindent 2 }}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities:
+    drop: ["ALL"]
+volumeMounts:
+  - { name: data, mountPath: /var/lib/heliograph }
+  - { name: config, mountPath: /etc/heliograph/heliograph.toml, subPath: heliograph.toml, readOnly: true }
+  # Of the secret each container sees its own files alone. Files that are mounted so stay as they were when the pod
+  # started: after `init-tls --renew`, and once the secret has the new ones, restart the pods. SIGHUP is not enough.
+  - { name: tls, mountPath: /etc/heliograph/tls/cluster-ca.crt, subPath: cluster-ca.crt, readOnly: true }
+  - { name: tls, mountPath: /etc/heliograph/tls/node.crt, subPathExpr: node-$(HELIOGRAPH_NODE__ID).crt, readOnly: true }
+  - { name: tls, mountPath: /etc/heliograph/tls/node.key, subPathExpr: node-$(HELIOGRAPH_NODE__ID).key, readOnly: true }
+  {{- if .Values.client.tlsSecretName }}
+  - { name: client, mountPath: /etc/heliograph/client, readOnly: true }
+  {{- else if not .Values.acme.names }}
+  - { name: tls, mountPath: /etc/heliograph/client/tls.crt, subPathExpr: node-$(HELIOGRAPH_NODE__ID)-https.crt, readOnly: true }
+  - { name: tls, mountPath: /etc/heliograph/client/tls.key, subPathExpr: node-$(HELIOGRAPH_NODE__ID)-https.key, readOnly: true }
+  {{- end }}
+  {{- if and .Values.admin.service.enabled (not .Values.client.tlsSecretName) }}
+  # By it commands within the pod know their node.
+  - { name: tls, mountPath: /etc/heliograph/client/ca.crt, subPath: client-ca.crt, readOnly: true }
+  {{- end }}
+  {{- if .Values.joinSecretName }}
+  - { name: join, mountPath: /etc/heliograph/join, readOnly: true }
+  {{- end }}
+  {{- if .Values.calls.turnSecretName }}
+  - { name: calls, mountPath: /etc/heliograph/calls, readOnly: true }
+  {{- end }}
+  {{- if .Values.mesh.enabled }}
+  - { name: mesh, mountPath: /etc/heliograph/mesh, readOnly: true }
+  {{- end }}
+  {{- if .Values.admin.secretName }}
+  - { name: admin, mountPath: /etc/heliograph/admin, readOnly: true }
+  {{- end }}
+{{- end }}

@@ -74,6 +74,8 @@ fn everything() -> Value {
             "secretName": "store",
             "keysClaimName": "backup-keys",
         },
+        "restore": { "from": "s3://backups/relay/a", "secretName": "store", "keysSecretName": "k" },
+        "zones": [{ "name": "east", "storageClass": "e" }, { "name": "west", "storageClass": "w" }],
         "service": { "type": "LoadBalancer", "port": 443, "annotations": { "a": "b" } },
         "ingress": { "enabled": true, "className": "outside", "tlsSecretName": "relay" },
         "gateway": { "enabled": true, "name": "outside", "namespace": "gateways" },
@@ -184,6 +186,9 @@ fn the_chart_refuses_what_would_not_work() {
         (json!({ "ingress": { "enabled": true } }), "set the address that clients use"),
         (json!({ "ingress": { "enabled": true }, "client": proxied }), "client.trustedProxies"),
         (json!({ "gateway": { "enabled": true }, "client": proxied }), "name the Gateway"),
+        (json!({ "restore": { "from": "s3://a/b" } }), "needs restore.keysSecretName"),
+        (json!({ "restore": { "from": "a", "keysSecretName": "k" } }), "restore.claimName"),
+        (json!({ "zones": [{ "name": "east" }] }), "storageClass is required"),
         (json!({ "colour": "red" }), "colour is not allowed"),
         (json!({ "admin": { "service": { "colour": "red" } } }), "colour is not allowed"),
     ] {
@@ -196,6 +201,30 @@ fn the_chart_refuses_what_would_not_work() {
         let Some(output) = run("helm", &["template", CHART, "--set-literal", &id]) else { return };
         assert!(text(&output).contains("take the id from the cluster.toml"), "{}", text(&output));
     }
+}
+
+#[test]
+fn a_nodes_claim_is_in_the_zone_that_the_cluster_is_told() {
+    let Some(made) = made(&json!({ "zones": everything()["zones"] })) else { return };
+    let made = made.unwrap();
+    for (node, zone, class) in [(1, "east", "e"), (2, "west", "w"), (3, "east", "e")] {
+        let member = made.lines().find(|line| line.contains(&format!("{{ id = {node},"))).unwrap();
+        assert!(member.contains(&format!("zone = \"{zone}\"")), "{member}");
+        let name = format!("name: data-heliograph-{node}\n");
+        let claim = made.split("\n---\n").find(|part| part.contains(&name)).unwrap();
+        assert!(claim.contains(&format!("storageClassName: \"{class}\"")), "{claim}");
+        assert!(claim.contains("helm.sh/resource-policy: keep"), "{claim}");
+    }
+}
+
+#[test]
+fn no_upgrade_restores() {
+    let id = "ab".repeat(16);
+    let values = format!("clusterId={id},restore.from=s3://a/b,restore.keysSecretName=k");
+    let Some(output) = run("helm", &["template", CHART, "--is-upgrade", "--set", &values]) else {
+        return;
+    };
+    assert!(text(&output).contains("for `helm install` alone"), "{}", text(&output));
 }
 
 /// As much of Kubernetes as tells that five nodes run; answers its address.
@@ -251,7 +280,7 @@ fn commands_of_the_charts_own_test_are_understood() {
     let commands = made.lines().filter_map(|line| line.trim().strip_prefix("args: "));
     let commands = commands.map(|line| serde_json::from_str::<Vec<String>>(line).unwrap());
     let commands: Vec<_> = commands.filter(|command| command[0] != "serve").collect();
-    assert_eq!(commands.len(), 5, "a backup, one a node, and one that receives");
+    assert_eq!(commands.len(), 6, "a restore, a backup, one a node, and one that receives");
     let dir = tempfile::tempdir().unwrap();
     for command in commands {
         let here =
@@ -263,6 +292,7 @@ fn commands_of_the_charts_own_test_are_understood() {
         // It gets as far as what the pod has.
         let lacks = match &*command[0] {
             "backup" => "--url",
+            "restore" => "/etc/heliograph/heliograph.toml",
             _ => "cannot read /tls/client-ca.crt",
         };
         assert!(text(&heliograph).contains(lacks), "{}", text(&heliograph));
