@@ -63,6 +63,9 @@ enum Command {
     },
     /// Run the Helm chart's pods as Kubernetes would: install, change, kill, grow and shrink, under traffic. Needs root and helm
     Chart {
+        /// A control plane that decides which pods there are, as .ci/kubernetes starts one. Never that of a cluster in use
+        #[arg(long, value_name = "FILE")]
+        kubeconfig: Option<PathBuf>,
         /// The build under test; the one beside this program, built when needed, if not given
         #[arg(long, value_name = "FILE")]
         bin: Option<PathBuf>,
@@ -131,10 +134,10 @@ fn execute(cli: Cli) -> Result<Outcome> {
             let order = order(&args.common, args.bin, args.upgrade_to)?;
             runtime()?.block_on(run_one(&order, &args.common, "")).map(|(outcome, _)| outcome)
         }
-        Command::Chart { bin, out } => {
+        Command::Chart { kubeconfig, bin, out } => {
             namespace::enter_with_mounts()?;
             let binary = bin.map_or_else(heliograph_binary, Ok)?;
-            runtime()?.block_on(run_chart(&binary, out.as_deref()))
+            runtime()?.block_on(run_chart(&binary, kubeconfig.as_deref(), out.as_deref()))
         }
         Command::Mutants { bin, only, common } => {
             enter(&common);
@@ -232,16 +235,21 @@ async fn run_one(order: &Order, common: &Common, variant: &str) -> Result<(Outco
     Ok((outcome, finished.verdict))
 }
 
-async fn run_chart(binary: &Path, out: Option<&Path>) -> Result<Outcome> {
+async fn run_chart(
+    binary: &Path,
+    kubeconfig: Option<&Path>,
+    out: Option<&Path>,
+) -> Result<Outcome> {
     let folder = folder("chart", out)?;
     let mut display = Display::new();
     // What is given up so takes its pods with it.
     let finished = tokio::select! {
-        finished = run::chart(binary, &folder, &mut display) => finished,
+        finished = run::chart(binary, &folder, kubeconfig, &mut display) => finished,
         _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
     };
     display.bar.finish_and_clear();
     let finished = finished?;
+    let command = if kubeconfig.is_some() { ".ci/kubernetes chaos" } else { "chaos chart" };
     let about = About {
         profile: "chart".to_owned(),
         about: "The pods of the Helm chart, and what operators do with them.".to_owned(),
@@ -249,7 +257,7 @@ async fn run_chart(binary: &Path, out: Option<&Path>) -> Result<Outcome> {
         minutes: 0.0,
         nodes: 3,
         build: binary.display().to_string(),
-        command: format!("sudo chaos chart --bin {}", binary.display()),
+        command: format!("sudo {command} --bin {}", binary.display()),
         cut_short: finished.cut_short.clone(),
         refused: Vec::new(),
     };

@@ -1,5 +1,6 @@
 //! The Helm chart through what an operator does with it, under traffic: a cluster forms, gets other settings, loses a
-//! container, grows to five nodes and shrinks to three, by the commands of `docs/operations.md`.
+//! container, grows to five nodes and shrinks to three, by the commands of `docs/operations.md`. Then it is lost,
+//! and another one is made of its backup.
 
 use std::{
     fs,
@@ -10,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -35,31 +36,43 @@ const HOST: &str = "heliograph";
 const TLS: &str = "heliograph-tls";
 const ADMIN: &str = "heliograph-admin";
 const JOIN: &str = "heliograph-join";
+/// Where nodes stand, in turn. `.ci/kubernetes` has hosts and a storage class for each, and one for all.
+const ZONES: [&str; 3] = ["west", "east", "north"];
+const ANYWHERE: &str = "anywhere";
 /// How long traffic flows between two steps, and how long it may take to do so again.
 const QUIET: Duration = Duration::from_secs(2);
 const RECOVERY: Duration = Duration::from_secs(60);
 /// For how long no message may get through after a pod's end, of an unoptimised build on a busy machine.
 const PAUSE_MAX: Duration = Duration::from_secs(15);
 
-/// Runs the chart's pods of a build, and judges what clients saw. The nodes' logs go to `folder`.
+/// Runs the chart's pods of a build, and judges what clients saw. The nodes' logs go to `folder`. With `kubeconfig`
+/// a real control plane decides which pods there are.
 ///
 /// # Errors
 /// When there is no `helm`, or this program has no mounts of its own. What breaks later ends the run, and what was seen is
 /// judged.
-pub async fn chart(binary: &Path, folder: &Path, watcher: &mut impl Watcher) -> Result<Finished> {
+pub async fn chart(
+    binary: &Path,
+    folder: &Path,
+    kubeconfig: Option<&Path>,
+    watcher: &mut impl Watcher,
+) -> Result<Finished> {
     let dir = tempfile::Builder::new().prefix("chart").tempdir_in(run_directory()?)?;
     let recorder = Recorder::new(Instant::now());
     let operator = Operator::prepare(binary, dir.path())?;
-    let pods = Pods::new(binary, dir.path(), operator.release()?, &recorder)?;
+    let pods = Pods::new(binary, dir.path(), operator.release()?, kubeconfig, &recorder)?;
     let mut drive = Drive { pods, operator, workload: None, watcher };
     let mut error = drive.go_through(&recorder).await.err();
     let mut report = None;
-    if let Some(workload) = drive.workload {
+    if let Some(workload) = drive.workload.take() {
         drive.watcher.step("waiting for the last messages");
         match workload.finish().await {
             Ok(seen) => report = Some(seen),
             Err(failed) => error = error.or(Some(failed)),
         }
+    }
+    if error.is_none() {
+        error = drive.restore(&dir.path().join("restored")).await.err();
     }
     let logs = drive.pods.logs();
     error = error.or(drive.pods.stop().await.err());
@@ -99,6 +112,7 @@ impl<'a> Operator<'a> {
             "nodes": FOUNDERS.end(),
             "admin": { "secretName": ADMIN },
             "log": { "format": "text" },
+            "persistence": { "storageClass": ANYWHERE },
             "extraEnv": limits,
         });
         Ok(Self { binary, tls, values })
@@ -128,6 +142,17 @@ fn names(number: u16) -> String {
     format!("{number}={},heliograph.relay.svc.cluster.local,{HOST}", Pods::host(number))
 }
 
+fn zone(number: u16) -> &'static str {
+    ZONES[usize::from(number - 1) % ZONES.len()]
+}
+
+/// Holds that something was refused, and for this reason.
+fn refused(outcome: Result<()>, reason: &str) -> Result<()> {
+    let error = outcome.err().with_context(|| format!("not refused with `{reason}`"))?;
+    ensure!(format!("{error:#}").contains(reason), "not refused with `{reason}`, but: {error:#}");
+    Ok(())
+}
+
 /// A run that goes on.
 struct Drive<'a, W> {
     pods: Pods,
@@ -139,6 +164,8 @@ struct Drive<'a, W> {
 impl<W: Watcher> Drive<'_, W> {
     async fn go_through(&mut self, recorder: &Recorder) -> Result<()> {
         self.watcher.step("three pods form a cluster");
+        let zones = ZONES.map(|zone| json!({ "name": zone, "storageClass": zone }));
+        self.operator.values["zones"] = json!(zones);
         self.operator.hand_out(&self.pods, FOUNDERS)?;
         self.pods.put_secret(ADMIN, "token", &fs::read(self.operator.tls.join("admin-token"))?)?;
         self.upgrade().await?;
@@ -158,9 +185,27 @@ impl<W: Watcher> Drive<'_, W> {
         self.pods.kill(2).await?;
         self.flow().await?;
 
+        if self.pods.has_control_plane() {
+            self.watcher.step("a pod is evicted, and a second one is not");
+            self.pods.evict(3)?;
+            refused(self.pods.evict(1), "disruption budget")?;
+            self.pods.settle().await?;
+            self.flow().await?;
+        }
+
         self.watcher.step("two nodes more");
         self.grow().await?;
         self.flow().await?;
+
+        self.watcher.step("each node is in its zone, and `helm test` sends through it");
+        self.check_zones().await?;
+        self.pods.test().await?;
+
+        if self.pods.has_control_plane() {
+            self.watcher.step("upgrades that would end or move a node are refused");
+            self.refuse("nodes", json!(FOUNDERS.end()), "cluster remove 5").await?;
+            self.refuse("zones", json!(zones[1..]), "stays in the zone").await?;
+        }
 
         self.watcher.step("back to three nodes");
         for number in NEWCOMERS.rev() {
@@ -168,6 +213,7 @@ impl<W: Watcher> Drive<'_, W> {
             self.pods.heliograph(1, &["cluster", "remove", &number, "--wait"]).await?;
         }
         self.operator.values["nodes"] = json!(FOUNDERS.end());
+        self.operator.values["removedNodes"] = NEWCOMERS.collect();
         self.upgrade().await?;
         self.flow().await
     }
@@ -178,7 +224,15 @@ impl<W: Watcher> Drive<'_, W> {
             sign.args(["init-tls", "--dir"]).arg(&self.operator.tls);
             carry_out(sign.arg("--add-node").arg(names(number)))?;
             let address = format!("{}:7400", Pods::host(number));
-            let join = ["cluster", "join", &number.to_string(), "--address", &address];
+            let join = [
+                "cluster",
+                "join",
+                &number.to_string(),
+                "--address",
+                &address,
+                "--zone",
+                zone(number),
+            ];
             let said = self.pods.heliograph(1, &join).await?;
             let token = said.split_whitespace().find(|word| word.starts_with("hgj1_"));
             let token = token.with_context(|| format!("no token in {said}"))?;
@@ -187,6 +241,46 @@ impl<W: Watcher> Drive<'_, W> {
         self.operator.hand_out(&self.pods, NEWCOMERS)?;
         self.operator.values["nodes"] = json!(NEWCOMERS.end());
         self.upgrade().await
+    }
+
+    /// The cluster knows each node's zone, and a scheduler has put it there.
+    async fn check_zones(&mut self) -> Result<()> {
+        let status = self.pods.heliograph(1, &["cluster", "status", "--output=json"]).await?;
+        let status: Value = serde_json::from_str(&status)?;
+        for number in FOUNDERS.chain(NEWCOMERS) {
+            let (node, wanted) = (&status["nodes"][usize::from(number - 1)], zone(number));
+            ensure!(node["zone"] == wanted, "node {number} is not known to be in {wanted}: {node}");
+            if self.pods.has_control_plane() {
+                let found = self.pods.zone(number)?;
+                ensure!(found == wanted, "node {number} runs in {found}, not in {wanted}");
+            }
+        }
+        Ok(())
+    }
+
+    /// What was sent before a backup arrives from a new cluster, whose certificates are made below `dir`.
+    async fn restore(&mut self, dir: &Path) -> Result<()> {
+        self.watcher.step("the cluster is lost, and another one is made of its backup");
+        let sent = self.pods.test_send().await?;
+        let (claim, folder, keys) = ("backups", "monday", "backup-keys");
+        self.pods.back_up(claim, folder, keys).await?;
+        self.pods.uninstall().await?;
+        // Without zones: its claims are the StatefulSet's own.
+        self.operator = Operator::prepare(self.operator.binary, dir)?;
+        self.operator.hand_out(&self.pods, FOUNDERS)?;
+        self.operator.values["restore"] =
+            json!({ "from": folder, "claimName": claim, "keysSecretName": keys });
+        self.upgrade().await?;
+        self.operator.values["restore"]["from"] = json!("");
+        self.upgrade().await?;
+        self.pods.test_receive(&sent).await
+    }
+
+    /// An upgrade with this value has to be refused.
+    async fn refuse(&mut self, key: &str, value: Value, reason: &str) -> Result<()> {
+        let mut values = self.operator.values.clone();
+        values[key] = value;
+        refused(self.pods.apply(Release::render(&values)?).await, reason)
     }
 
     /// `helm upgrade`.

@@ -13,7 +13,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 
 use super::manifest::PodSecurity;
-use crate::cluster::{carry_out, process::Process};
+use crate::cluster::{READY_WITHIN, carry_out, process::Process};
 
 /// Mounts what the container sees on its root folder, `SOURCE PLACE ro|rw` each up to a `--`, and becomes its first process.
 const START: &str = r#"
@@ -88,6 +88,15 @@ impl Container {
         command.arg("/usr/sbin/chroot").arg(format!("--userspec={user}:{group}"));
         command.arg(format!("--groups={fs_group}")).arg(&self.root).arg(PROGRAM).args(&self.args);
         Process::start(command.stdout(log.try_clone()?).stderr(log))
+    }
+
+    /// Runs it to its end, which has to be a good one; answers what it prints.
+    pub(super) async fn complete(&self) -> Result<String> {
+        let mut process = self.start()?;
+        process.ended(READY_WITHIN).await?;
+        let said = fs::read_to_string(&self.log)?;
+        ensure!(process.exit_code() == Some(0), "{:?}: {said}", self.args);
+        Ok(said)
     }
 
     /// Runs a command of the image in the running container, as `kubectl exec` does; answers what it prints.

@@ -16,6 +16,8 @@ use super::{NAMESPACE, RELEASE};
 
 /// The workspace this program was built from.
 pub(super) const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+/// The chart in it.
+pub(super) const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../helm/heliograph");
 /// Where `.ci/run` installs `helm`, and what reads YAML.
 const PACKAGES: &str = "target/strangers/python";
 /// YAML documents to one JSON array.
@@ -27,6 +29,9 @@ const INDEX: &str = "metadata.labels['apps.kubernetes.io/pod-index']";
 #[derive(Clone, Debug)]
 pub struct Release {
     pub(super) set: StatefulSet,
+    pub(super) values: Value,
+    /// The pod of `helm test`.
+    pub(super) test: Option<PodSpec>,
     pub(super) config_maps: BTreeMap<String, BTreeMap<String, String>>,
 }
 
@@ -35,6 +40,9 @@ pub struct Release {
 enum Manifest {
     StatefulSet(StatefulSet),
     ConfigMap(ConfigMap),
+    Pod {
+        spec: PodSpec,
+    },
     #[serde(other)]
     Other,
 }
@@ -81,8 +89,11 @@ pub(super) struct Claim {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct PodSpec {
+    #[serde(default = "thirty")]
     pub(super) termination_grace_period_seconds: u64,
     pub(super) security_context: PodSecurity,
+    #[serde(default)]
+    pub(super) init_containers: Vec<Container>,
     pub(super) containers: Vec<Container>,
     #[serde(default)]
     pub(super) volumes: Vec<Volume>,
@@ -99,13 +110,15 @@ pub(super) struct PodSecurity {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Container {
+    pub(super) name: String,
     pub(super) args: Vec<String>,
     #[serde(default)]
     env: Vec<Variable>,
+    #[serde(default)]
     ports: Vec<Port>,
-    pub(super) startup_probe: Probe,
-    pub(super) liveness_probe: Probe,
-    pub(super) readiness_probe: Probe,
+    pub(super) startup_probe: Option<Probe>,
+    pub(super) liveness_probe: Option<Probe>,
+    pub(super) readiness_probe: Option<Probe>,
     #[serde(default)]
     pub(super) lifecycle: Lifecycle,
     pub(super) volume_mounts: Vec<Mount>,
@@ -164,8 +177,14 @@ pub(super) struct Probe {
     pub(super) period_seconds: u64,
     #[serde(default = "one")]
     pub(super) timeout_seconds: u64,
+    #[serde(default = "one")]
+    pub(super) success_threshold: u64,
     #[serde(default = "three")]
     pub(super) failure_threshold: u32,
+}
+
+const fn thirty() -> u64 {
+    30
 }
 
 const fn ten() -> u64 {
@@ -203,6 +222,20 @@ pub(super) struct Volume {
     pub(super) name: String,
     pub(super) config_map: Option<Named>,
     pub(super) secret: Option<SecretVolume>,
+    pub(super) empty_dir: Option<Value>,
+    pub(super) persistent_volume_claim: Option<ClaimVolume>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct ClaimVolume {
+    pub(super) claim_name: String,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub(super) struct Item {
+    pub(super) key: String,
+    pub(super) path: String,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -210,6 +243,8 @@ pub(super) struct Volume {
 pub(super) struct SecretVolume {
     pub(super) secret_name: String,
     pub(super) default_mode: u32,
+    /// These keys alone.
+    pub(super) items: Option<Vec<Item>>,
     #[serde(default)]
     pub(super) optional: bool,
 }
@@ -220,16 +255,16 @@ impl Release {
     /// # Errors
     /// When there is no `helm`, it refuses the values, or a pod wants something that is not known here.
     pub fn render(values: &Value) -> Result<Self> {
-        let chart = Path::new(SOURCE).join("helm/heliograph");
         let mut helm = program("helm")?;
-        helm.args(["template", RELEASE, "--namespace", NAMESPACE, "--values", "-"]).arg(chart);
+        helm.args(["template", RELEASE, "--namespace", NAMESPACE, "--values", "-"]).arg(CHART);
         // JSON is YAML.
         let yaml = filter(&mut helm, values.to_string().as_bytes())?;
         let json = filter(program("python3")?.args(["-c", CONVERT]), &yaml)?;
-        Self::read(&json)
+        Self::read(&json, values)
     }
 
-    fn read(json: &[u8]) -> Result<Self> {
+    fn read(json: &[u8], values: &Value) -> Result<Self> {
+        let mut test = None;
         let (mut sets, mut config_maps) = (Vec::new(), BTreeMap::new());
         for manifest in serde_json::from_slice::<Vec<Manifest>>(json)? {
             match manifest {
@@ -237,13 +272,14 @@ impl Release {
                 Manifest::ConfigMap(map) => {
                     config_maps.insert(map.metadata.name, map.data);
                 }
+                Manifest::Pod { spec } => test = Some(spec),
                 Manifest::Other => {}
             }
         }
         let set = sets.pop().context("the chart has no StatefulSet")?;
         ensure!(sets.is_empty(), "the chart has several StatefulSets");
         ensure!(set.spec.pod_management_policy == "Parallel", "only Parallel is known here");
-        Ok(Self { set, config_maps })
+        Ok(Self { set, values: values.clone(), test, config_maps })
     }
 
     /// How its pods run.
@@ -276,13 +312,22 @@ impl Container {
         Ok(port.with_context(|| format!("the container has no port {name}"))?.container_port)
     }
 
-    /// What the pod of this number finds in its environment.
-    pub(super) fn environment(&self, number: u16) -> Result<BTreeMap<String, String>> {
+    /// What the pod of this number and id finds in its environment.
+    pub(super) fn environment(
+        &self,
+        number: Option<u16>,
+        uid: &str,
+    ) -> Result<BTreeMap<String, String>> {
         let mut known = BTreeMap::new();
         for variable in &self.env {
             let value = match (&variable.value, &variable.value_from) {
                 (Some(value), None) => expand(value, &known),
-                (None, Some(source)) if source.field_ref.field_path == INDEX => number.to_string(),
+                (None, Some(source)) if source.field_ref.field_path == INDEX => {
+                    number.context("the pod has no number")?.to_string()
+                }
+                (None, Some(source)) if source.field_ref.field_path == "metadata.uid" => {
+                    uid.to_owned()
+                }
                 _ => bail!("{variable:?} is not known here"),
             };
             known.insert(variable.name.clone(), value);
@@ -307,7 +352,7 @@ pub(super) fn expand(text: &str, known: &BTreeMap<String, String>) -> String {
 }
 
 /// A program, also one of those that `.ci/run` installs.
-fn program(name: &str) -> Result<Command> {
+pub(super) fn program(name: &str) -> Result<Command> {
     let packages = Path::new(SOURCE).join(PACKAGES);
     let with = |variable: &str, first: PathBuf| {
         let more = env::var_os(variable).unwrap_or_default();
@@ -321,7 +366,7 @@ fn program(name: &str) -> Result<Command> {
 }
 
 /// What a program makes of this.
-fn filter(command: &mut Command, input: &[u8]) -> Result<Vec<u8>> {
+pub(super) fn filter(command: &mut Command, input: &[u8]) -> Result<Vec<u8>> {
     let name = command.get_program().to_string_lossy().into_owned();
     let mut child = command
         .stdin(Stdio::piped())
@@ -343,7 +388,7 @@ mod tests {
     #[test]
     fn variables_are_put_into_what_follows_them() {
         let container: Container = serde_json::from_value(serde_json::json!({
-            "args": [], "ports": [], "volumeMounts": [],
+            "name": "node", "args": [], "ports": [], "volumeMounts": [],
             "startupProbe": { "httpGet": { "path": "/", "port": "health" } },
             "livenessProbe": { "httpGet": { "path": "/", "port": "health" } },
             "readinessProbe": { "httpGet": { "path": "/", "port": "health" }, "periodSeconds": 2 },
@@ -353,9 +398,12 @@ mod tests {
             ],
         }))
         .unwrap();
-        assert_eq!(container.environment(3).unwrap()["TOKEN"], "/join/3 $(NOBODY)");
+        assert_eq!(container.environment(Some(3), "").unwrap()["TOKEN"], "/join/3 $(NOBODY)");
         assert_eq!(
-            (container.readiness_probe.period_seconds, container.liveness_probe.period_seconds),
+            (
+                container.readiness_probe.as_ref().unwrap().period_seconds,
+                container.liveness_probe.as_ref().unwrap().period_seconds
+            ),
             (2, 10)
         );
         assert!(container.port("health").is_err());

@@ -49,6 +49,11 @@ impl Network {
         &self.path
     }
 
+    /// An id for the next pod, in the shape of those that Kubernetes gives.
+    pub(super) fn next_uid(&self) -> String {
+        format!("00000000-0000-4000-8000-{:012x}", self.pods)
+    }
+
     /// Makes a namespace for a pod that has this name; answers what it is called and the pod's address.
     pub(super) fn attach(&mut self, name: &str) -> Result<(String, IpAddr)> {
         self.pods += 1;

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use rustix::process::Signal;
 use tokio::{
     sync::watch,
@@ -81,7 +81,11 @@ impl Pod {
         grace: Duration,
         endpoints: &Endpoints,
     ) -> Result<Self> {
-        let probe = |probe: &Probe| anyhow::Ok((probe.clone(), of.port(&probe.http_get.port)?));
+        let probe = |probe: &Option<Probe>| {
+            let probe = probe.as_ref().context("a node has all three probes")?;
+            ensure!(probe.success_threshold == 1, "one good answer is enough here");
+            Ok((probe.clone(), of.port(&probe.http_get.port)?))
+        };
         let probes = [&of.startup_probe, &of.liveness_probe, &of.readiness_probe].map(probe);
         let [startup, liveness, readiness] = probes;
         let (container, end) = (Arc::new(container), CancellationToken::new());
