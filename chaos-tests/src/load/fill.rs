@@ -1,4 +1,4 @@
-//! Messages that wait: many are sent to mailboxes whose devices never come.
+//! Messages that wait: many are sent to mailboxes whose devices never come again.
 
 use anyhow::{Context as _, Result, ensure};
 use tokio::{task::JoinSet, time::sleep};
@@ -6,7 +6,7 @@ use tokio::{task::JoinSet, time::sleep};
 use super::{
     closed::SENDERS,
     counts::{glance, message},
-    fleet::{DEADLINE, content, devices, sockets},
+    fleet::{DEADLINE, content, devices, devices_named, sockets},
     pacing::POLL,
 };
 use crate::wire::{Door, Socket};
@@ -32,6 +32,9 @@ pub(super) struct Fill {
 impl Fill {
     /// Sends messages number `from` and up to the last; answers when all are accepted.
     pub(super) async fn pour(&self, doors: &[Door], from: u64) -> Result<()> {
+        // For ids that nobody has registered little may wait.
+        let upto = |messages| u32::try_from(messages).unwrap_or(u32::MAX).min(self.mailboxes);
+        devices_named(doors, &recipients(), upto(from)..upto(self.messages)).await?;
         let senders = devices(doors, "fill-from", SENDERS).await?;
         let dial = |at: usize| doors[at % doors.len()].dial(DEADLINE);
         let dials =
@@ -49,14 +52,20 @@ impl Fill {
     }
 }
 
+/// The same in all stages of a run, and others in the next one on a cluster that stays.
+fn recipients() -> String {
+    format!("fill-to-{}", std::process::id())
+}
+
 async fn send(
     mut socket: Socket,
     mailboxes: u32,
     content: String,
     numbers: impl Iterator<Item = u64>,
 ) -> Result<()> {
+    let recipients = recipients();
     let frame = |number: u64| {
-        let mailbox = format!("fill-to-{}", number % u64::from(mailboxes));
+        let mailbox = format!("{recipients}-{}", number % u64::from(mailboxes));
         message(&mailbox, &format!("{MESSAGE}{number}"), &content)
     };
     let (mut in_flight, mut again) = (0, 0);

@@ -1,6 +1,7 @@
 //! Devices: senders to be used, recipients that read and acknowledge by themselves.
 
 use std::{
+    ops::Range,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -19,7 +20,7 @@ use super::{
     recipient,
     traffic::{Over, Traffic},
 };
-use crate::wire::{AckMode, Device, Dial, Door, Rest, Socket, WireError, register};
+use crate::wire::{AckMode, Device, Dial, Door, Rest, Socket, WireError, register_with};
 
 /// How many devices are registered, or connected, at once.
 pub(super) const AT_ONCE: usize = 64;
@@ -35,11 +36,15 @@ const POLL: Duration = Duration::from_millis(5);
 /// # Errors
 /// When one cannot be registered.
 pub(crate) async fn devices(doors: &[Door], role: &str, count: u32) -> Result<Vec<Device>> {
-    let run: u32 = rand::random();
-    stream::iter(0..count)
+    devices_named(doors, &format!("{role}-{:08x}", rand::random::<u32>()), 0..count).await
+}
+
+/// Registers the devices `{name}-{number}`.
+pub(super) async fn devices_named(doors: &[Door], name: &str, numbers: Range<u32>) -> Result<Vec<Device>> {
+    stream::iter(numbers)
         .map(|number| async move {
             let door = &doors[number as usize % doors.len()];
-            registered(door, &format!("{role}-{run:08x}-{number}")).await
+            registered(door, &format!("{name}-{number}")).await
         })
         .buffered(AT_ONCE)
         .try_collect()
@@ -48,8 +53,10 @@ pub(crate) async fn devices(doors: &[Door], role: &str, count: u32) -> Result<Ve
 
 async fn registered(door: &Door, id: &str) -> Result<Device> {
     let deadline = Instant::now() + DEADLINE;
+    // The same each time: what was not answered may have been done.
+    let secret = rand::random();
     loop {
-        match register(&mut door.rest(None), id, DEADLINE).await {
+        match register_with(&mut door.rest(None), id, &secret, DEADLINE).await {
             Ok(device) => return Ok(device),
             Err(WireError::Unexpected { status: 503 | 429, .. }) if Instant::now() < deadline => {
                 sleep(POLL).await;
