@@ -32,6 +32,9 @@ use crate::model::{CONTENT_BYTES_MAX, MailboxKey, Message, Priority};
 /// The most messages one `Expire` removes, whatever it asks for: keeps an apply below some 10 ms.
 const EXPIRE_MAX: u32 = 4096;
 
+/// Rows of entities that are due and done with for each of their commands: more than it leaves.
+const RUNG_BY_EACH: usize = 2;
+
 /// The most pending messages of other senders with one id, where a message is held back for them: more are an attack,
 /// and each takes room in its row.
 const HELD_FOR_MAX: usize = 8;
@@ -162,6 +165,13 @@ impl ShardMachine {
         self.dedup.expire(self.time_ms, rows);
         let mut target = Target { rows, mailboxes: std::mem::take(&mut self.mailboxes), effects };
         let mut outcomes = Vec::with_capacity(batch.commands.len());
+        // So forgetting keeps pace by itself. Once a batch: looking takes a page from the disk.
+        let changes =
+            batch.commands.iter().filter(|command| matches!(command, Command::Entities(_)));
+        let due_max = RUNG_BY_EACH * changes.count();
+        if due_max > 0 && entities::ring(target.rows, self.time_ms, due_max)?.is_posted {
+            target.tell(|| Effect::Posted);
+        }
         for command in &batch.commands {
             outcomes.push(self.apply_one(&mut target, command)?);
         }

@@ -60,7 +60,10 @@ enum Value {
 impl Page {
     /// Reads what [`encode`] wrote; `None` where it is something else.
     pub(super) fn decode(content: Bytes) -> Option<Self> {
-        let mut page = Self { keys: Vec::new(), rows: Vec::new(), content: content.clone() };
+        // As much as most pages take, so that neither grows ten times for each row that is read.
+        let (keys, rows) =
+            (Vec::with_capacity(2 * content.len()), Vec::with_capacity(content.len() / 32));
+        let mut page = Self { keys, rows, content: content.clone() };
         let mut rest = &content[..];
         let mut before = 0;
         while !rest.is_empty() {

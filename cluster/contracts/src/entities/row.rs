@@ -76,7 +76,11 @@ fn judge(error: &rmp_serde::decode::Error) -> Stop {
 }
 
 fn pack(value: &impl Serialize) -> Vec<u8> {
-    rmp_serde::to_vec(value).expect("rows are plain data and memory takes them")
+    /// What most rows fit into.
+    const USUAL_BYTES: usize = 512;
+    let mut body = Vec::with_capacity(USUAL_BYTES);
+    rmp_serde::encode::write(&mut body, value).expect("rows are plain data and memory takes them");
+    body
 }
 
 fn with_format(needed: usize, body: &[u8]) -> Bytes {

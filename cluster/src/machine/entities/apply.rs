@@ -20,9 +20,6 @@ use crate::{
 /// `Idempotency-Key` says.
 pub(super) const ONCE_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// Rows that each command does with that are due: more than it leaves.
-const RUNG_BY_EACH: usize = 2;
-
 /// What applying a command did beside the rows of entities.
 #[derive(Debug)]
 pub(in crate::machine) struct Applied {
@@ -46,8 +43,6 @@ pub(in crate::machine) fn apply(
 ) -> Result<Applied, storage::Error> {
     let counts = rows::counts(target)?;
     let mut letters = Letters::new(counts);
-    // Each change leaves a row that is due some day: forgetting keeps pace by itself.
-    letters.ring(target, time_ms, RUNG_BY_EACH)?;
     let outcome = match command {
         EntityCommand::Change(change) => {
             EntityOutcome::Change(self::change(target, (&mut letters, blobs), time_ms, change)?)

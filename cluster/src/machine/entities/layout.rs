@@ -40,17 +40,18 @@ fn shard_wide(kind: u8, rest: &[&[u8]]) -> Vec<u8> {
 
 /// What all keys of an entity begin with.
 fn prefix(entity: &EntityPlace) -> Vec<u8> {
-    let key = entity.id.key.as_str().as_bytes();
-    let length = u8::try_from(key.len()).expect("keys of entities are at most 128 bytes");
-    let (slot, kind) = (entity.slot.0.to_be_bytes(), entity.id.kind.0.to_be_bytes());
-    join(&[&slot, &[ENTITY], &kind, &[length], key])
+    prefixed(entity, &[], &[])
 }
 
 fn of_entity(entity: &EntityPlace, what: u8, rest: &[u8]) -> Vec<u8> {
-    let mut key = prefix(entity);
-    key.push(what);
-    key.extend_from_slice(rest);
-    key
+    prefixed(entity, &[what], rest)
+}
+
+fn prefixed(entity: &EntityPlace, what: &[u8], rest: &[u8]) -> Vec<u8> {
+    let key = entity.id.key.as_str().as_bytes();
+    let length = u8::try_from(key.len()).expect("keys of entities are at most 128 bytes");
+    let (slot, kind) = (entity.slot.0.to_be_bytes(), entity.id.kind.0.to_be_bytes());
+    join(&[&slot, &[ENTITY], &kind, &[length], key, what, rest])
 }
 
 /// Splits a key that begins as an entity's do.
