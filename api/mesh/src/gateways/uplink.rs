@@ -1,6 +1,6 @@
 //! What a gateway hears, and what follows for nodes and accounts.
 
-use std::{collections::HashMap, sync::atomic::Ordering, time::Duration};
+use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 
 use heliograph_contracts::entities::{Rows, Stop};
 use heliograph_mesh_wire::documents;
@@ -37,7 +37,7 @@ const NOTED_MAX: usize = 512;
 
 /// Nodes that were heard a short time ago, and what they are known by if they are radios.
 #[derive(Default)]
-pub(super) struct Noted(Mutex<HashMap<u32, (Instant, Option<Radio>)>>);
+pub(super) struct Noted(Mutex<BTreeMap<u32, (Instant, Option<Radio>)>>);
 
 impl Noted {
     fn get(&self, number: u32) -> Option<Option<Radio>> {
