@@ -40,7 +40,11 @@ pub(crate) async fn devices(doors: &[Door], role: &str, count: u32) -> Result<Ve
 }
 
 /// Registers the devices `{name}-{number}`.
-pub(super) async fn devices_named(doors: &[Door], name: &str, numbers: Range<u32>) -> Result<Vec<Device>> {
+pub(super) async fn devices_named(
+    doors: &[Door],
+    name: &str,
+    numbers: Range<u32>,
+) -> Result<Vec<Device>> {
     stream::iter(numbers)
         .map(|number| async move {
             let door = &doors[number as usize % doors.len()];
