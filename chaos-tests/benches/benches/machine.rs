@@ -53,6 +53,7 @@ impl Source {
         let index = self.made as usize * 7919 % self.mailboxes.len();
         let id = format!("{:032x}", u128::from_be_bytes(fingerprint));
         Enqueue {
+            receipt: None,
             mailbox: self.mailboxes[index],
             sender: DeviceId::new("device-0123456789").expect("a valid id"),
             message_id: MessageId::new(&id).expect("a valid id"),
@@ -77,8 +78,8 @@ fn apply(machine: &mut ShardMachine, rows: &GroupState, batch: &Bytes) -> Vec<Ef
 /// One acknowledgement for each message, as its device sends it.
 fn acknowledge(effects: &[Effect]) -> Bytes {
     let command = |effect: &Effect| match effect {
-        Effect::Arrived { mailbox, pending, .. } => {
-            Command::Acknowledge { mailbox: *mailbox, items: vec![pending.place()] }
+        Effect::Arrived { mailbox, message, .. } => {
+            Command::Acknowledge { mailbox: *mailbox, items: vec![(message.priority, message.seq)] }
         }
         other => panic!("not an arrival: {other:?}"),
     };
