@@ -94,7 +94,11 @@ const GROUP: GroupId = GroupId(2);
 pub fn snapshot_reader(dir: &Path, input: &[u8]) {
     let file = mended_snapshot(input);
     fs::write(dir.join(format!("{}-1.snapshot", GROUP.0)), &file).expect("a file");
-    let snapshots = FileSnapshots::open(dir).expect("the directory opens");
+    let snapshots = match FileSnapshots::open(dir) {
+        // What is sound and of a later release is not to be taken for damage.
+        Err(crate::Error::Version { .. }) => return,
+        opened => opened.expect("the directory opens"),
+    };
     let Some(info) = snapshots.current(GROUP) else { return };
     let verified = snapshots.verify(&info).is_ok();
     let store: Arc<dyn StateStore> = Arc::new(MemoryStore::open(&MemoryStateDisk::new()));
