@@ -5,16 +5,6 @@ use std::{collections::BTreeSet, fs, path::Path, process::Command};
 
 const REFERENCE: &str = include_str!("../../../docs/reference/metrics.md");
 const RUNBOOKS: &str = include_str!("../../../docs/runbooks.md");
-/// The runbooks whose remedy nothing goes through. The list is to get shorter.
-const UNDRILLED: &[&str] = &[
-    "HeliographReplicasMoveOn",
-    "HeliographKeysNotDestroyed",
-    "HeliographRequestsFail",
-    "HeliographClientMemoryFull",
-    "HeliographAcceptFails",
-    "HeliographMosaicSubmissionsFail",
-    "HeliographMeshAirFull",
-];
 
 /// The files of a folder of the chart, one after the other.
 fn files(folder: &str) -> String {
@@ -85,7 +75,6 @@ fn each_runbook_names_drills_that_exist() {
         find_drills(&root.join(folder), &mut drills);
     }
     assert!(!drills.contains("find_drills"), "a helper is no test");
-    let mut undrilled = Vec::new();
     for runbook in RUNBOOKS.split("\n## ").skip(1) {
         let alert = runbook.lines().next().unwrap();
         let line = runbook.lines().find_map(|line| line.strip_prefix("- **Drill:** "));
@@ -93,11 +82,8 @@ fn each_runbook_names_drills_that_exist() {
         for name in line.split('`').skip(1).step_by(2) {
             assert!(drills.contains(name), "{alert}: {name} is no test, and no profile's fault");
         }
-        if !line.contains('`') {
-            undrilled.push(alert);
-        }
+        assert!(line.contains('`'), "{alert} has no drill");
     }
-    assert_eq!(undrilled, UNDRILLED);
 }
 
 #[test]
