@@ -8,6 +8,7 @@ use heliograph_chaos_tests::{
     load::{
         closed, open,
         report::LoadReport,
+        stored,
         target::{Fresh, Target},
         traffic::{Over, Traffic},
     },
@@ -61,4 +62,21 @@ async fn both_loops_are_accounted_for() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn both_loops_are_accounted_for_with_tls() -> Result<()> {
     both_loops(ClientPort::Tls, Over::Rest, Over::Ws).await
+}
+
+/// More than may wait for an id that nobody has registered.
+#[tokio::test(flavor = "multi_thread")]
+async fn mailboxes_can_be_filled() -> Result<()> {
+    let fresh =
+        Fresh { nodes: 1, shards: 1, client: ClientPort::Plain, radios: false, apart_ms: 0 };
+    let load = closed::Plan { in_flight: IN_FLIGHT, senders: SENDERS, traffic: traffic(Over::Ws) };
+    let plan = stored::Plan {
+        baseline: 1,
+        messages: 400,
+        mailboxes: 2,
+        settle: Duration::ZERO,
+        runs: 0,
+        load,
+    };
+    stored::run(&Target::fresh(&fresh).await?, plan).await.map(drop)
 }
