@@ -223,18 +223,21 @@ fn damage_piece(cluster: &LocalCluster, damage: Damage) -> Result<(PathBuf, Vec<
     };
     // What was sent last may not have come here yet.
     let late = lacking()?;
+    let mut pieces = Vec::new();
     for group in fs::read_dir(cluster.node(NODE)?.data_dir.join("blobs"))? {
-        for piece in fs::read_dir(group?.path())? {
-            let path = piece?.path();
-            let sound = fs::read(&path)?;
-            let content = damaged(&sound, &[], damage, PARTS[0], usize::MAX);
-            fs::write(&path, content.context("a piece can be damaged in each manner")?)?;
-            // What nobody holds any more costs nothing.
-            if lacking()? > late {
-                return Ok((path, sound));
-            }
-            fs::write(&path, sound)?;
+        pieces.extend(fs::read_dir(group?.path())?.collect::<Result<Vec<_>, _>>()?);
+    }
+    // The oldest first, which wait all the time: one that is acknowledged meanwhile nobody fetches anew.
+    pieces.sort_by_key(fs::DirEntry::file_name);
+    for path in pieces.iter().map(fs::DirEntry::path) {
+        let sound = fs::read(&path)?;
+        let content = damaged(&sound, &[], damage, PARTS[0], usize::MAX);
+        fs::write(&path, content.context("a piece can be damaged in each manner")?)?;
+        // What nobody holds any more costs nothing.
+        if lacking()? > late {
+            return Ok((path, sound));
         }
+        fs::write(&path, sound)?;
     }
     bail!("the node has no blob")
 }
