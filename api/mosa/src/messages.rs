@@ -78,11 +78,15 @@ impl Gateway {
         if user != device {
             return Err(codes::FORBIDDEN.into());
         }
-        let (fetch, cursor) = parse_fetch(call.parts.uri.query().unwrap_or(""))?;
+        let (mut fetch, cursor) = parse_fetch(call.parts.uri.query().unwrap_or(""))?;
+        if self.departures.is_leaving() {
+            // Nobody waits here any more, but what is there they get: the leader's answer takes a moment.
+            fetch.wait = Duration::ZERO;
+        }
         let has_waited = !fetch.wait.is_zero();
         let deadline = Instant::now() + fetch.wait + self.config.request_timeout;
         let messages = tokio::select! {
-            // What is there goes out even while the node goes away.
+            // What has come goes out.
             biased;
             messages = self.fetch_new(&device, fetch, cursor, deadline) => messages?,
             () = self.departures.leaving(), if has_waited => Vec::new(),

@@ -170,6 +170,13 @@ fn an_upgrade_as_documented_needs_nothing_but_a_drain_and_a_restart() {
     assert!(said.contains("done: node 2 leads nothing and can be stopped"), "{said}");
     let status = node(dir.path(), 2);
     assert_eq!((&status["state"], &status["leads"]), (&"restarting".into(), &0.into()));
+    // Whoever goes on asking there gets what waits.
+    let door = support::HttpNode::new(&nodes[1].url);
+    let (alice, bob) = (door.register("alice"), door.register("bob"));
+    let message = r#"{"recipient_id": "bob", "message_id": "m", "content": "aGk="}"#;
+    assert_eq!(door.post("/api/v1/messages/send", &alice, message).unwrap().0, 202);
+    let (_, waiting) = door.get("/api/v1/messages/receive/bob?wait=30", &bob).unwrap();
+    assert_eq!(waiting[0]["message_id"], "m", "{waiting}");
 
     support::signal(nodes[1].pid, rustix::process::Signal::TERM);
     dev.wait_for_line("node 2 has ended");
