@@ -6,7 +6,7 @@
 //! - [`stuck`]: what waits for a person.
 //! - [`certificates`]: until when they are good.
 //! - [`audit`]: what was changed.
-//! - [`top`]: status again and again.
+//! - [`mod@top`]: status again and again.
 //! - [`goal`], [`wait`]: until a change is done.
 //! - [`recover`]: offline, after the loss of a quorum.
 
