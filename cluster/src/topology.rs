@@ -97,6 +97,11 @@ fn is_none(features: &u64) -> bool {
 }
 
 impl Topology {
+    /// Whether some group's replicas are on their way.
+    pub(crate) fn is_moving(&self) -> bool {
+        !self.shards.iter().chain([&self.meta]).all(Placement::is_settled)
+    }
+
     /// Whether the cluster has switched a feature on.
     pub(crate) fn has(&self, feature: Feature) -> bool {
         self.features & feature.bit() != 0

@@ -25,9 +25,11 @@ use crate::{
     topology::Topology,
 };
 
-/// How often the controller looks. Moves take seconds at least; this is what a finished one waits
-/// for the next.
+/// How often the controller looks.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often it looks while replicas move: this is what a finished move waits for the next. A plan for 4,096 groups
+/// takes a tenth of it.
+const MOVING_INTERVAL: Duration = Duration::from_millis(200);
 /// Evening out begins only when nodes have neither come nor gone for so long: a restart of several
 /// nodes, or several that join, are seen as one change.
 const STEADY: Duration = Duration::from_secs(10);
@@ -87,7 +89,9 @@ impl Actor for ControllerActor {
         state: &mut ControllerState,
     ) -> Result<(), ActorProcessingErr> {
         state.look().await;
-        myself.send_after(LOOK_INTERVAL, || ControllerMessage::Look);
+        let is_moving = state.context.topology().is_some_and(|topology| topology.is_moving());
+        let pause = if is_moving { MOVING_INTERVAL } else { LOOK_INTERVAL };
+        myself.send_after(pause, || ControllerMessage::Look);
         Ok(())
     }
 }

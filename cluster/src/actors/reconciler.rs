@@ -23,8 +23,10 @@ use crate::{
     shard_handle::Role,
 };
 
-/// How often the reconciler looks. A move takes seconds at least.
+/// How often the reconciler looks, and how long a step that is not seen to be done waits until it is repeated.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+/// How often it looks while replicas move. Each move has three steps, and a node that leaves has a hundred moves.
+const MOVING_INTERVAL: Duration = Duration::from_millis(50);
 /// How many groups led here let new replicas catch up at a time: each reads this node's disk and
 /// fills its network (design: a slow one must not stall the rest).
 const CATCH_UPS_MAX: usize = 2;
@@ -69,7 +71,9 @@ impl Actor for ReconcilerActor {
         state: &mut ReconcilerState,
     ) -> Result<(), ActorProcessingErr> {
         state.look();
-        myself.send_after(LOOK_INTERVAL, || ReconcilerMessage::Look);
+        let is_moving = state.context.topology().is_some_and(|topology| topology.is_moving());
+        let pause = if is_moving { MOVING_INTERVAL } else { LOOK_INTERVAL };
+        myself.send_after(pause, || ReconcilerMessage::Look);
         Ok(())
     }
 }
@@ -132,23 +136,33 @@ impl ReconcilerState {
         let (context, busy) = (Arc::clone(&self.context), Arc::clone(&self.busy));
         tokio::spawn(async move {
             let taken = take(&context, &group, &wanted, step);
-            if tokio::time::timeout(CHANGE_PATIENCE, taken).await.is_err() {
-                tracing::warn!(group = group.id.0, "a change of replicas waits for a majority");
+            match tokio::time::timeout(CHANGE_PATIENCE, taken).await {
+                Ok(true) => {}
+                Ok(false) => tokio::time::sleep(LOOK_INTERVAL).await,
+                Err(_) => {
+                    tracing::warn!(group = group.id.0, "a change of replicas waits for a majority");
+                }
             }
             busy.lock().remove(&group.id);
         });
     }
 }
 
-async fn take(context: &Arc<Context>, group: &Arc<RaftGroup>, wanted: &Placement, step: Step) {
+/// Answers whether the next look sees that it is done: of a report this node's registry hears later.
+async fn take(
+    context: &Arc<Context>,
+    group: &Arc<RaftGroup>,
+    wanted: &Placement,
+    step: Step,
+) -> bool {
     let nodes = |ids: BTreeSet<u64>| ids.into_iter().map(|id| (id, EmptyNode {})).collect();
     let change = match step {
-        Step::Wait | Step::CatchUp => return,
+        Step::Wait | Step::CatchUp => return true,
         Step::Report => {
             let settled = MetaCommand::Settled { group: group.id, changes: wanted.changes };
             let told = registry::tell(context, &settled, Instant::now() + CHANGE_PATIENCE).await;
             tracing::info!(group = group.id.0, ?told, "the replicas are where they should be");
-            return;
+            return false;
         }
         Step::AddLearners(ids) => ChangeMembers::AddNodes(nodes(ids)),
         Step::RemoveLearners(ids) => ChangeMembers::RemoveNodes(ids),
@@ -160,7 +174,7 @@ async fn take(context: &Arc<Context>, group: &Arc<RaftGroup>, wanted: &Placement
         ChangeMembers::ReplaceAllVoters(voters) if is_held_by_blobs => {
             let Some(pause) = blobs::ready_to_vote(context, group, voters).await else {
                 tracing::debug!(group = group.id.0, "voters-to-be lack blobs");
-                return;
+                return false;
             };
             Some(pause)
         }
@@ -168,9 +182,11 @@ async fn take(context: &Arc<Context>, group: &Arc<RaftGroup>, wanted: &Placement
     };
     // Whoever loses its vote in meta goes on learning from it; elsewhere it is let go.
     let keeps_learning = group.id == META;
-    if let Err(error) = group.raft.change_membership(change, keeps_learning).await {
+    let changed = group.raft.change_membership(change, keeps_learning).await;
+    if let Err(error) = &changed {
         tracing::info!(group = group.id.0, %error, "a change of replicas did not go through");
     }
+    changed.is_ok()
 }
 
 fn membership(group: &RaftGroup) -> Membership {

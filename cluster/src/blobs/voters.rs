@@ -30,8 +30,8 @@ pub(crate) async fn ready_to_vote(
     voters: &BTreeSet<u64>,
 ) -> Option<BlobPause> {
     let until = Instant::now() + PAUSE_MAX;
-    // Before anybody has to wait: a replica may have much to fetch.
-    if !are_whole(context, group, voters, 0, until).await {
+    // Before anybody has to wait: a replica may have much to fetch, or has not applied its log yet.
+    if !become_whole(context, group, voters, 0, until).await {
         return None;
     }
     let (until, pause) = (Instant::now() + PAUSE_MAX, group.pause_blobs());
@@ -39,13 +39,24 @@ pub(crate) async fn ready_to_vote(
     let shard = context.shards.get(shard_of(group.id)?)?;
     shard.propose(Command::Expire { limit: 0 }, until).await.ok()?;
     let index = group.core.applied().index();
+    become_whole(context, group, voters, index, until).await.then_some(pause)
+}
+
+/// Asks until [`are_whole`] says so, or it is `until`.
+async fn become_whole(
+    context: &Context,
+    group: &RaftGroup,
+    voters: &BTreeSet<u64>,
+    index: u64,
+    until: Instant,
+) -> bool {
     while Instant::now() < until {
         if are_whole(context, group, voters, index, until).await {
-            return Some(pause);
+            return true;
         }
         tokio::time::sleep(PAUSE).await;
     }
-    None
+    false
 }
 
 /// Whether all that are to get a vote have all blobs up to `index`, and a majority of all.

@@ -28,6 +28,26 @@ fn sim_a_fourth_node_joins_and_takes_the_place_of_one_that_leaves() {
     });
 }
 
+/// A zone's only other node takes all replicas, two at a time: of 256 shards, each second that a move waits for
+/// somebody's next look makes two minutes.
+#[test]
+fn sim_replicas_with_little_data_move_within_moments() {
+    for_each_seed(seeds_or(SEEDS), |seed| {
+        simulate(seed, |seed| async move {
+            let mut world = World::start(seed).await;
+            world.all_features().await;
+            world.grow().await;
+            world.send_away(0).await;
+            let began = tokio::time::Instant::now();
+            while world.holds_something(0) {
+                let took = began.elapsed();
+                assert!(took < Duration::from_secs(4), "seed {seed}: five moves take {took:?}");
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        });
+    });
+}
+
 /// The node loses its disk: empty, it is refused; replaced, it takes its place again.
 async fn is_refused_until_replaced(world: &mut World, index: usize, seed: u64) {
     world.crash(index);

@@ -63,6 +63,12 @@ impl World {
         self.operate(AdminCommand::Remove { node: node_id(index).0 }).await;
     }
 
+    /// Whether the node has a part in some group, or is to have one.
+    pub(crate) fn holds_something(&self, index: usize) -> bool {
+        let topology = self.topology();
+        topology.shards.iter().chain([&topology.meta]).any(|group| group.is_on(node_id(index)))
+    }
+
     /// Waits until the node holds nothing, and has the registry forget it; its process ends.
     pub(crate) async fn forget(&mut self, index: usize) {
         let deadline = Instant::now() + PATIENCE;
