@@ -13,9 +13,9 @@ use crate::wire::{Reply, Rest, WireError};
 
 /// How long a change may take: an election may be under way.
 const CHANGE: Duration = Duration::from_secs(20);
-/// How long replicas may be on their way. An unoptimised build on a busy machine moves a few groups
-/// a second.
-const MOVES: Duration = Duration::from_secs(240);
+/// How long it may take until one more replica has moved: a step that waits for a majority is given up after ten
+/// seconds. How long all take depends on how many there are.
+const MOVE: Duration = Duration::from_secs(60);
 /// Between two looks: admin ports answer twenty questions a second.
 const POLL: Duration = Duration::from_millis(250);
 
@@ -45,7 +45,7 @@ impl LocalCluster {
         self.ready(id).await?;
         // At once and in earnest, not slowly and later.
         self.change("rebalance", &Value::Null).await?;
-        self.until(MOVES, |standing| standing.held_by(id).is_some_and(|holds| holds > 0))
+        self.until(MOVE, |standing| standing.held_by(id).is_some_and(|holds| holds > 0))
             .await
             .with_context(|| format!("node {id} has joined and holds nothing"))
     }
@@ -54,12 +54,12 @@ impl LocalCluster {
     /// its disk emptied. Answers how many replicas it had.
     ///
     /// # Errors
-    /// When it cannot leave in time, or its process does not end with 0.
+    /// When none of its replicas moves for a minute, or its process does not end with 0.
     pub async fn leave(&mut self, id: u16) -> Result<u32> {
         let held = self.standing().await?.held_by(id);
         let held = held.with_context(|| format!("node {id} is no member"))?;
         let path = format!("nodes/{id}/remove");
-        let until = Instant::now() + MOVES;
+        let (mut left, mut until) = (held, Instant::now() + MOVE);
         loop {
             let last = match self.change(&path, &Value::Null).await {
                 Ok(reply) if reply.body["outcome"] == "done" => break,
@@ -69,9 +69,12 @@ impl LocalCluster {
                 Err(error) => error.to_string(),
             };
             ensure!(Instant::now() < until, "node {id} cannot leave: {last}");
-            self.until(until - Instant::now(), |standing| standing.held_by(id).unwrap_or(0) == 0)
-                .await
-                .with_context(|| format!("node {id} does not get rid of its replicas"))?;
+            while left > 0 {
+                let holds = |standing: &Standing| standing.held_by(id).unwrap_or(0);
+                let fewer = self.until(MOVE, |standing| holds(standing) < left).await;
+                let stuck = || format!("node {id} keeps {left} of its {held} replicas");
+                (left, until) = (holds(&fewer.with_context(stuck)?), Instant::now() + MOVE);
+            }
             sleep(POLL).await;
         }
         if self.is_running(id) {
