@@ -103,6 +103,12 @@ impl Page {
         (at < self.rows.len() && self.key(at) == key).then(|| self.entry(at))
     }
 
+    /// Whether `key` is that of a row, or between two: no other page can have it.
+    pub(super) fn spans(&self, key: &[u8]) -> bool {
+        let last = self.rows.len().checked_sub(1);
+        last.is_some_and(|last| self.key(0) <= key && key <= self.key(last))
+    }
+
     /// The rows from `key` on.
     pub(super) fn rows_from(&self, key: &[u8]) -> impl Iterator<Item = PageRow<'_>> {
         (self.first_from(key)..self.rows.len()).map(|at| (self.key(at), self.entry(at)))

@@ -133,6 +133,11 @@ fn rows_that_nobody_changes_are_seen_meanwhile() {
                 for number in (0..KEYS).step_by(100) {
                     assert_eq!(store.get(&key(number)).unwrap(), Some(value(number, 7)));
                 }
+                let all: Vec<_> = (0..KEYS).map(key).collect();
+                let all = store.get_all(&all.iter().map(|key| &key[..]).collect::<Vec<_>>());
+                for (number, found) in (0..).zip(all.unwrap()).step_by(100) {
+                    assert_eq!(found, Some(value(number, 7)));
+                }
                 reads += 1;
             }
         });

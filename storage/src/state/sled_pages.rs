@@ -62,7 +62,10 @@ impl<'a> PageReader<'a> {
     /// The value at `key`.
     pub(super) fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         for _ in 0..LOOKS_MAX {
-            self.page_at(key)?;
+            // sled copies a leaf for each answer, and a checkpoint asks for all of its rows.
+            if !self.last.as_ref().is_some_and(|found| found.page.spans(key)) {
+                self.page_at(key)?;
+            }
             let entry = self.last.as_ref().and_then(|found| found.page.find(key));
             let Some(entry) = entry else { return Ok(None) };
             if let Some(value) = self.value(key, entry)? {
