@@ -79,17 +79,15 @@ impl Gateway {
             return Err(codes::FORBIDDEN.into());
         }
         let (mut fetch, cursor) = parse_fetch(call.parts.uri.query().unwrap_or(""))?;
-        if self.departures.is_leaving() {
-            // Nobody waits here any more, but what is there they get: the leader's answer takes a moment.
-            fetch.wait = Duration::ZERO;
-        }
+        let poll = self.departures.long_poll(fetch.wait);
+        fetch.wait = poll.wait;
         let has_waited = !fetch.wait.is_zero();
         let deadline = Instant::now() + fetch.wait + self.config.request_timeout;
         let messages = tokio::select! {
             // What has come goes out.
             biased;
             messages = self.fetch_new(&device, fetch, cursor, deadline) => messages?,
-            () = self.departures.leaving(), if has_waited => Vec::new(),
+            () = poll.ended.cancelled(), if has_waited => Vec::new(),
             () = call.place_is_wanted(), if has_waited => {
                 call.answer.insert(header::CONNECTION, HeaderValue::from_static("close"));
                 Vec::new()

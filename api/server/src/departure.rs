@@ -18,6 +18,19 @@ use crate::{Budget, Source, watchers::Watchers};
 /// nothing to a node, and a few connections are gone at once.
 const PACE: Duration = Duration::from_millis(10);
 
+/// How long a long poll waits that comes to a node which is leaving. A removal takes minutes, and clients ask again as soon
+/// as they are answered, each time on a new connection.
+const LATE_POLL: Duration = Duration::from_secs(1);
+
+/// How long a request may wait for something to come.
+#[derive(Debug)]
+pub struct LongPoll {
+    /// At most.
+    pub wait: Duration,
+    /// Falls when it is to be answered before that, with nothing.
+    pub ended: CancellationToken,
+}
+
 /// When the next WebSocket goes.
 struct Turns {
     next: Instant,
@@ -137,6 +150,15 @@ impl Departures {
     /// Falls when HTTP clients are to go.
     pub fn leaving(&self) -> WaitForCancellationFutureOwned {
         self.current.read().leaving.clone().cancelled_owned()
+    }
+
+    /// For a request that would `wait` so long: until HTTP clients are to go, and who comes after that for a moment.
+    pub fn long_poll(&self, wait: Duration) -> LongPoll {
+        let leaving = self.current.read().leaving.clone();
+        match leaving.is_cancelled() {
+            true => LongPoll { wait: wait.min(LATE_POLL), ended: self.stop() },
+            false => LongPoll { wait, ended: leaving },
+        }
     }
 
     /// Falls when the server stops.

@@ -52,7 +52,7 @@ pub use code::Code;
 pub use code::Meaning;
 pub use config::{Config, Limits, MEMORY_BYTES_MIN, Pem, PortConfig, Security, TlsConfig};
 pub use content::{Broken, Content};
-pub use departure::{Departures, Visitor};
+pub use departure::{Departures, LongPoll, Visitor};
 pub use door::{Door, House};
 pub use handler::{Answer, answer_as, answer_events, answer_json};
 pub use health::Health;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::{FutureExt as _, Stream, stream};
 use heliograph_contracts::entities::{Rows, Watch};
 use heliograph_mesh_wire::NodeNumber;
-use heliograph_server::{Answer, Broken, Call, Problem, answer_events, answer_json};
+use heliograph_server::{Answer, Broken, Call, LongPoll, Problem, answer_events, answer_json};
 use http::StatusCode;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -57,13 +57,14 @@ fn describe_inbound((id, kept): &(String, Kept)) -> Option<Value> {
 }
 
 impl Desk {
-    /// Messages that changed after this number, as soon as there are some; none once it is `until`, or the node goes
-    /// away.
+    /// Messages that changed after this number, as soon as there are some; none once the poll is over that
+    /// `began` then.
     async fn changed(
         &self,
         name: &str,
         watch: &mut Watch,
-        (after, until): (u64, Instant),
+        after: u64,
+        (poll, began): (&LongPoll, Instant),
     ) -> Result<Messages, Problem> {
         loop {
             let read = |rows: &mut Rows<'_>| rules::changes(rows, after, MESSAGES_MAX);
@@ -71,9 +72,8 @@ impl Desk {
             let is_over = !messages.is_empty()
                 || tokio::select! {
                     () = watch.changed() => false,
-                    () = tokio::time::sleep_until(until) => true,
-                    // Nobody waits for a node that goes away.
-                    () = self.departures.leaving() => true,
+                    () = tokio::time::sleep_until(began + poll.wait) => true,
+                    () = poll.ended.cancelled() => true,
                 };
             if is_over {
                 return Ok(messages);
@@ -85,9 +85,10 @@ impl Desk {
     pub(crate) async fn changes(&self, call: &mut Call) -> Result<Answer, Problem> {
         let name = self.authorize(call).await?;
         let [after, wait] = numbers(call, ["after", "wait"])?;
-        let until = Instant::now() + Duration::from_secs(wait.min(WAIT_MAX));
+        let wait = Duration::from_secs(wait.min(WAIT_MAX));
+        let poll = (&self.departures.long_poll(wait), Instant::now());
         let mut watch = self.entities.watch(&account(&name))?;
-        let messages = self.changed(&name, &mut watch, (after, until)).await?;
+        let messages = self.changed(&name, &mut watch, after, poll).await?;
         let last = messages.last().map_or(after, |(_, kept)| kept.change);
         let messages: Vec<_> = messages.iter().map(|(id, kept)| describe(id, kept)).collect();
         Ok(answer_json(StatusCode::OK, &json!({ "messages": messages, "after": last })))
@@ -97,12 +98,13 @@ impl Desk {
     pub(crate) async fn inbox(&self, call: &mut Call) -> Result<Answer, Problem> {
         let name = self.authorize(call).await?;
         let [mut after, wait] = numbers(call, ["after", "wait"])?;
-        let until = Instant::now() + Duration::from_secs(wait.min(WAIT_MAX));
+        let wait = Duration::from_secs(wait.min(WAIT_MAX));
+        let poll = (&self.departures.long_poll(wait), Instant::now());
         let mut watch = self.entities.watch(&account(&name))?;
         let mut messages = Vec::new();
         // Each turn gets further through what the account keeps, which is bounded.
         while messages.is_empty() {
-            let changed = self.changed(&name, &mut watch, (after, until)).await?;
+            let changed = self.changed(&name, &mut watch, after, poll).await?;
             let Some((_, last)) = changed.last() else { break };
             after = last.change;
             messages.extend(changed.iter().filter_map(describe_inbound));
@@ -140,9 +142,9 @@ impl Desk {
                 if is_over {
                     return None;
                 }
-                let until = Instant::now() + PULSE;
+                let poll = (&desk.departures.long_poll(PULSE), Instant::now());
                 // Whoever asks again may find a node that has an answer.
-                let messages = desk.changed(&name, &mut watch, (after, until)).await.ok()?;
+                let messages = desk.changed(&name, &mut watch, after, poll).await.ok()?;
                 let last = messages.last().map_or(after, |(_, kept)| kept.change);
                 let event = |(id, kept): &(String, Kept)| {
                     format!("id: {}\ndata: {}\n\n", kept.change, describe(id, kept))

@@ -179,8 +179,14 @@ async fn http_clients_leave_with_their_next_answer_and_new_ones_are_served() {
     let polled = within(poll).await.unwrap();
     assert_eq!((polled.status, polled.json()), (200, json!([])));
     assert_eq!(polled.header("connection"), Some("close"));
+    // Who asks again at once does not spin: that poll waits for a moment, and gets what comes.
+    let poll = || get("/api/v1/messages/receive/bob?wait=60").key(&bob).send(rig.address);
+    let began = tokio::time::Instant::now();
+    assert_eq!(within(poll()).await.json(), json!([]));
+    assert!(began.elapsed() >= Duration::from_secs(1), "answered after {:?}", began.elapsed());
     let sent = post(SEND, &letter("bob", "m1")).key(&alice).send(rig.address).await;
     assert_eq!((sent.status, sent.header("connection")), (202, Some("close")));
+    assert_eq!(within(poll()).await.json()[0]["message_id"], "m1");
     let status = get("/api/v1/gateway/status").send(rig.address).await;
     assert_eq!(status.json()["status"], "draining");
     // A WebSocket is still taken, and what it sends.
