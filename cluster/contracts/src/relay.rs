@@ -1,5 +1,8 @@
 //! What a front door sees of the cluster.
 
+mod device;
+mod message;
+
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
@@ -7,69 +10,14 @@ use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+pub use self::{device::*, message::*};
 use crate::{
     Quota,
     link::Link,
-    model::{DeviceId, Message, MessageId, Priority},
+    model::{DeviceId, Message, Priority},
     recovery::{RecoveryCode, RecoveryRight},
     terms::Terms,
 };
-
-/// An API key as a client holds it: `hg1_` and 56 characters of unpadded base64url over
-/// slot (u16 BE) ‖ key id (u64 BE) ‖ secret (32 bytes). Never logged.
-#[derive(Clone, PartialEq, Eq)]
-pub struct ApiKey(String);
-
-impl ApiKey {
-    /// The text, to be shown once to its owner.
-    pub fn expose(&self) -> &str {
-        &self.0
-    }
-
-    /// Takes any text; what is not a key of this cluster fails to authenticate.
-    pub fn from_text(text: &str) -> Self {
-        Self(text.to_owned())
-    }
-}
-
-impl std::fmt::Debug for ApiKey {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("ApiKey(…)")
-    }
-}
-
-/// A one-use ticket: taken once, by the node it is for, in place of an API key. Never logged.
-#[derive(Clone, PartialEq, Eq)]
-pub struct ResumeTicket(String);
-
-impl ResumeTicket {
-    /// The text, to be sent to its bearer.
-    pub fn expose(&self) -> &str {
-        &self.0
-    }
-
-    /// Takes any text; what is no ticket is refused where it is used.
-    pub fn from_text(text: &str) -> Self {
-        Self(text.to_owned())
-    }
-}
-
-impl std::fmt::Debug for ResumeTicket {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("ResumeTicket(…)")
-    }
-}
-
-/// Where a connection may go on when its node goes away.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ResumeHint {
-    /// The WebSocket address of a node that serves.
-    pub url: String,
-    /// Takes the place of the API key there, once.
-    pub ticket: ResumeTicket,
-    /// How long the ticket may be used.
-    pub expires_in: Duration,
-}
 
 /// Why the cluster did not do what a front door asked.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -140,266 +88,6 @@ impl RelayError {
                 | Self::NoSpace
         )
     }
-}
-
-/// A device that proved its API key.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Principal {
-    /// The device.
-    pub device: DeviceId,
-    /// Which of its keys it used.
-    pub key_id: u64,
-    /// When it registered, milliseconds since the Unix epoch; 0 where that is not known.
-    pub registered_ms: u64,
-    /// Whether whom it writes to may write to it from then on: see [`Accepts::Known`].
-    pub notes_contacts: bool,
-}
-
-impl Principal {
-    /// Whether it registered within the last day, as of `now_ms`: newcomers together may fill half of a mailbox.
-    pub fn is_newcomer(&self, now_ms: u64) -> bool {
-        is_newcomer(self.registered_ms, now_ms)
-    }
-}
-
-/// See [`Principal::is_newcomer`].
-pub fn is_newcomer(registered_ms: u64, now_ms: u64) -> bool {
-    const DAY_MS: u64 = 24 * 60 * 60 * 1000;
-    now_ms.saturating_sub(registered_ms) < DAY_MS
-}
-
-/// From whom a device takes messages and calls, beside those it approved. Whom it blocked never gets through.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Accepts {
-    /// From everybody.
-    #[default]
-    Everybody,
-    /// From whom it has written to since it said so.
-    Known,
-    /// From nobody else.
-    Listed,
-}
-
-/// What a device says of another one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum ContactState {
-    /// Its messages and calls come through, and it may know whether somebody listens.
-    Approved,
-    /// Nothing of it comes through.
-    Blocked,
-}
-
-/// A change to whom a device takes messages from.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ContactChange {
-    /// From whom in general.
-    Accept(Accepts),
-    /// What it says of another device; nothing any more for `None`.
-    Set(DeviceId, Option<ContactState>),
-    /// It writes to another device: approved, unless it said something of it before.
-    Note(DeviceId),
-    /// Whether it wants to be woken when something waits for it: see [`Relay::next_asleep`].
-    Wake(bool),
-}
-
-/// What operators may know of a device.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DeviceFacts {
-    /// The device.
-    pub device: DeviceId,
-    /// A name for it that says nothing: the same for ever.
-    pub pseudonym: String,
-    /// When it registered, milliseconds since the Unix epoch.
-    pub registered_ms: u64,
-    /// How many API keys it has.
-    pub api_keys: u32,
-    /// Whether nobody used one of them yet.
-    pub is_unused: bool,
-    /// Whether it is banned.
-    pub is_banned: bool,
-    /// Whether a connection of it is open.
-    pub is_connected: bool,
-    /// Messages that wait for it.
-    pub messages: u32,
-    /// What they take, in bytes.
-    pub bytes: u64,
-}
-
-/// What a device has stored for others, in their mailboxes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct StoredFor {
-    /// Messages.
-    pub messages: u32,
-    /// What they take, in bytes.
-    pub bytes: u64,
-}
-
-/// Devices, in an order of their own.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DevicePage {
-    /// Some of them.
-    pub devices: Vec<DeviceFacts>,
-    /// Where the next page begins; `None` at the end.
-    pub next: Option<DeviceCursor>,
-}
-
-/// Where a page of devices begins. Opaque.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DeviceCursor(pub [u8; 16]);
-
-/// What became of a message, as its sender may know.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Fate {
-    /// It waits.
-    Queued,
-    /// It was written to a connection of the recipient, and waits to be acknowledged. Where that connection is lost it
-    /// waits as before.
-    Delivered,
-    /// The recipient has it.
-    Acknowledged,
-    /// Its time ran out.
-    Expired,
-    /// Its sender took it back.
-    Cancelled,
-}
-
-/// Names a message by who sent it to whom.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MessageRef {
-    /// Who sent it; authenticated.
-    pub sender: DeviceId,
-    /// To whom.
-    pub recipient: DeviceId,
-    /// The sender's id for it.
-    pub message_id: MessageId,
-}
-
-/// A request to register.
-#[derive(Clone, Debug)]
-pub struct Registration {
-    /// The device.
-    pub device: DeviceId,
-    /// What tells its public key from others: the key itself, or a hash.
-    pub public_key: [u8; 32],
-    /// What shows that the device itself asks.
-    pub proof: Proof,
-}
-
-/// What shows that a device itself asks to register.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Proof {
-    /// Nothing: public keys are public.
-    None,
-    /// An API key of the device.
-    ApiKey,
-    /// A signature by its public key.
-    Signature,
-}
-
-/// A message to be stored.
-#[derive(Clone, Debug)]
-pub struct Outgoing {
-    /// Who sends; authenticated.
-    pub sender: DeviceId,
-    /// See [`Principal::is_newcomer`].
-    pub is_newcomer: bool,
-    /// See [`Principal`].
-    pub notes_contacts: bool,
-    /// To whom.
-    pub recipient: DeviceId,
-    /// The sender's id for it.
-    pub message_id: MessageId,
-    /// The priority.
-    pub priority: Priority,
-    /// How long it may wait; the cluster's default for `None`.
-    pub ttl: Option<Duration>,
-    /// The ciphertext, at most [`crate::model::CONTENT_BYTES_MAX`].
-    pub content: Bytes,
-    /// So many bytes at its beginning say something beside it: a message that differs in them alone is the same.
-    pub annex_bytes: u32,
-    /// What the sender gets once it left the recipient's mailbox, if it wants to know.
-    pub receipt: Option<Box<Receipt>>,
-}
-
-/// What a device wants kept for another one beside that one's mailbox: a file.
-#[derive(Clone, Debug)]
-pub struct Deposit {
-    /// Who sends; authenticated.
-    pub sender: DeviceId,
-    /// See [`Principal::is_newcomer`].
-    pub is_newcomer: bool,
-    /// For whom, where that is known.
-    pub recipient: Option<DeviceId>,
-    /// What all of it takes.
-    pub bytes: u64,
-    /// Whether it stays for good: a part of each disk is for what leaves again.
-    pub lasts: bool,
-}
-
-/// Contents of a message from the recipient to the sender that tells what became of another one. For one that the sender
-/// took back there is none.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Receipt {
-    /// It was acknowledged.
-    pub acknowledged: Bytes,
-    /// Its time was over.
-    pub expired: Bytes,
-}
-
-/// The promise: on disk on a majority.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Accepted {
-    /// The message's number in (mailbox, priority).
-    pub seq: u64,
-    /// Shard time of acceptance, milliseconds since the Unix epoch.
-    pub accepted_ms: u64,
-    /// Whether it was accepted by an earlier request.
-    pub duplicate: bool,
-}
-
-/// What to read from a mailbox.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Fetch {
-    /// At most so many messages (1 to 1,000).
-    pub limit: usize,
-    /// How long to wait for a first message (at most 60 s); zero answers at once.
-    pub wait: Duration,
-    /// Only what comes after this (priority, seq) in the order of delivery.
-    pub after: Option<(Priority, u64)>,
-}
-
-/// Names a message in an acknowledgement.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum AckItem {
-    /// By its sender's id: the copy offered to this device.
-    Id(MessageId),
-    /// By its number.
-    Seq(Priority, u64),
-}
-
-/// A frame that is never stored: `audio_stream`, `video_signal`.
-#[derive(Clone, Debug)]
-pub struct LiveFrame {
-    /// Who sends; authenticated.
-    pub sender: DeviceId,
-    /// To whom.
-    pub recipient: DeviceId,
-    /// The front door's encoding of the frame, opaque here.
-    pub payload: Bytes,
-}
-
-/// Whether anybody listened to a live frame.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LiveOutcome {
-    /// It was handed to at least one connection's node.
-    Forwarded,
-    /// The recipient has no connection.
-    Unavailable,
-    /// It was not, and the sender is not to know why: the recipient has not approved it.
-    Untold,
 }
 
 /// What the cluster pushes to a connection.
@@ -758,15 +446,6 @@ pub trait Relay: Send + Sync + 'static {
 
     /// Whether operators let nobody in from this address.
     fn is_banned(&self, address: IpAddr) -> bool;
-}
-
-/// Which keys [`Relay::revoke`] takes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RevokeScope {
-    /// The one that was used.
-    ThisKey,
-    /// All of the device's.
-    EveryKey,
 }
 
 /// How much may be pushed to a connection and not yet be written by it.

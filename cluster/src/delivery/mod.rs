@@ -36,6 +36,7 @@ mod service_grants;
 mod service_rest;
 mod service_senders;
 mod service_sums;
+mod service_updates;
 mod session_core;
 mod session_entry;
 mod sessions;

@@ -10,7 +10,7 @@ use super::*;
 use crate::{
     Leadership, Placement, Settings, ShardObserver,
     actors::mailbox_handle::PUT_OFF_MAX,
-    delivery::wire::{Deliver, Parcel, SubscribeEntry, SubscribeResult},
+    delivery::wire::{Deliver, Parcel, SubscribeEntry, SubscribeResult, UpdateEntry, UpdateResult},
     machine::{
         CommandBatch, Effect, Enqueue, Limits, Origin, Register, Removal, Rules, ShardMachine,
         Tally, Turn,

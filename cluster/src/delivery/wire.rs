@@ -4,6 +4,8 @@
 //! revocations are facts, a subscription carries its generation. So a caller who does not know
 //! what became of a request sends it again.
 
+mod notice;
+
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -14,12 +16,11 @@ use heliograph_contracts::{
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use super::sums::ShardSums;
+pub(crate) use self::notice::{Deliver, Parcel, RelayNotice};
 use crate::{
-    Fence,
     machine::{
         Ban, Contacts, Deposit, Enqueue, EntityCommand, EntityPlace, LinkCommand, LinkRow, Outcome,
-        RecoveryCommand, Register, Release, Removal, Rotate, Tally,
+        RecoveryCommand, Register, Release, Rotate, Tally,
     },
     model::{DeviceId, MailboxKey, Message, Priority, ShardId, Slot},
     peer_client::PeerClient,
@@ -431,77 +432,6 @@ impl std::fmt::Debug for KeyRecord {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("KeyRecord")
     }
-}
-
-/// Something told without an answer; it may be lost.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) enum RelayNotice {
-    /// From a mailbox actor to a connection.
-    Deliver(Deliver),
-    /// Subscriptions ended at the leader: subscribe again.
-    Gone {
-        /// (number, generation)
-        subscriptions: Vec<(u64, u32)>,
-    },
-    /// The device has too many connections: this one is to be closed.
-    Dropped {
-        /// The connection.
-        number: u64,
-        /// Its subscription.
-        generation: u32,
-    },
-    /// A live frame for the connections of a device.
-    Live {
-        /// The device's mailbox.
-        mailbox: MailboxKey,
-        /// The frame.
-        payload: Bytes,
-    },
-    /// The answer to [`RelayNotice::Live`] where no connection is left.
-    LiveGone {
-        /// The device's mailbox.
-        mailbox: MailboxKey,
-    },
-    /// To the leader: there is no such connection.
-    Orphaned {
-        /// Its number.
-        number: u64,
-    },
-    /// From a leader to all nodes: of whom much waits in its shard.
-    Sums(ShardSums),
-}
-
-/// See [`RelayNotice::Deliver`].
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Deliver {
-    /// The connection's number on its node.
-    pub(crate) number: u64,
-    /// Which of its subscriptions.
-    pub(crate) generation: u32,
-    /// Counts deliveries of the subscription from 1: a gap shows a loss.
-    pub(crate) delivery_no: u64,
-    /// The leader's licence.
-    pub(crate) fence: Fence,
-    /// What is delivered.
-    pub(crate) parcel: Parcel,
-}
-
-/// What a delivery holds.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) enum Parcel {
-    /// Messages in the order of delivery.
-    Messages(Vec<Arc<Message>>),
-    /// Numbers that will never come.
-    Skipped {
-        /// The priority.
-        priority: Priority,
-        /// First number.
-        from: u64,
-        /// Last number.
-        to: u64,
-        /// Why.
-        reason: Removal,
-    },
 }
 
 /// Encodes a request or notice, envelope first.

@@ -7,9 +7,11 @@ use heliograph_contracts::{
 
 use super::*;
 use crate::{
+    Fence,
+    delivery::sums::ShardSums,
     machine::{
-        self, ContactsChange, EntityChange, EntityOutcome, Origin, RecoveryHash, Release, Rules,
-        SetRecovery, Tally, Turn,
+        self, ContactsChange, EntityChange, EntityOutcome, Origin, RecoveryHash, Release, Removal,
+        Rules, SetRecovery, Tally, Turn,
     },
     model::MessageId,
 };

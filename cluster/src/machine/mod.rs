@@ -21,6 +21,7 @@ mod layout;
 mod limits;
 mod linked;
 mod mailboxes;
+mod outcome;
 mod pending;
 pub mod queries;
 mod recovery;
@@ -48,6 +49,7 @@ pub use entities::{EntityChange, EntityCommand, EntityOutcome, EntityPlace, Epoc
 pub use layout::{RowKind, row_kind};
 pub use limits::{Limits, Shares};
 pub use linked::{Copied, LINKS_MAX, LinkCommand, LinkRow};
+pub use outcome::{Effect, Outcome, Removal};
 pub use pending::{Found, Gap, LaneCounts, LaneRead, MailboxCounts};
 pub use recovery::{RecoveryCommand, RecoveryHash, SetRecovery};
 pub use rooms::Rooms;

@@ -1,11 +1,12 @@
 //! An authenticated connection: frames in, pushes out, acknowledgements between.
 
+mod downlink;
 mod key;
 mod pace;
 mod uplink;
 
 use std::{
-    collections::{HashMap, VecDeque},
+    collections::HashMap,
     sync::Arc,
     task::{Context, Poll},
     time::Duration,
@@ -24,7 +25,7 @@ use heliograph_websocket::{
 };
 use tokio::time::Instant;
 
-use self::key::Confirming;
+use self::{downlink::Unacknowledged, key::Confirming};
 use super::{
     attached::{Attachment, Village},
     frames::{self, About, Entry},
@@ -36,7 +37,7 @@ use crate::{
     codes,
     fields::Object,
     gateway::Gateway,
-    metrics::{self, DEVICES},
+    metrics::DEVICES,
     wire::{MessageRequest, parse_acknowledgement, write_message},
 };
 
@@ -55,9 +56,6 @@ const UNAVAILABLE_PAUSE: Duration = Duration::from_secs(1);
 const UNAVAILABLE_MAX: usize = 256;
 /// Delivered and not acknowledged messages of one connection; then it must answer Pings first.
 const UNACKNOWLEDGED_MAX: usize = 4_096;
-/// Pings after messages that may be under way; a Pong answers all before it.
-const PINGS_MAX: usize = 16;
-
 /// How something under way ended.
 enum Outcome {
     /// Of which attached device, if any.
@@ -81,22 +79,6 @@ enum Leaving {
     UntilLanded(Instant),
     /// All is said.
     Over,
-}
-
-/// A Ping that covers the messages written before it.
-struct Cover {
-    nonce: u64,
-    /// How many of the unacknowledged messages it covers, counted from the connection's start.
-    upto: u64,
-}
-
-/// What waits for a Pong.
-#[derive(Default)]
-struct Unacknowledged {
-    items: VecDeque<(Priority, u64)>,
-    /// How many were acknowledged before `items`.
-    before: u64,
-    pings: VecDeque<Cover>,
 }
 
 /// An authenticated connection.
@@ -489,60 +471,6 @@ impl Open {
                 Poll::Pending => break,
             }
         }
-    }
-
-    fn deliver(&mut self, message: &Message, address: &Address, out: &mut Outbox) {
-        write(out, self.is_packed, message, &self.principal.device, address);
-        let item = message.place();
-        self.unwritten.push(item);
-        if self.acknowledgement == Acknowledgement::Pong {
-            self.unacknowledged.items.push_back(item);
-        }
-    }
-
-    /// Adds a Ping whose Pong acknowledges all messages before it.
-    fn cover(&mut self, out: &mut Outbox) {
-        let waiting = &mut self.unacknowledged;
-        let upto = waiting.before + waiting.items.len() as u64;
-        let covered = waiting.pings.back().map_or(waiting.before, |ping| ping.upto);
-        if upto == covered || waiting.pings.len() >= PINGS_MAX {
-            return;
-        }
-        waiting.pings.push_back(Cover { nonce: out.ping(), upto });
-    }
-
-    /// The socket has taken everything.
-    pub(super) fn flushed(&mut self) {
-        if let Some(village) = &mut self.village {
-            metrics::delivered(village.flushed());
-        }
-        if self.unwritten.is_empty() {
-            return;
-        }
-        let written = std::mem::take(&mut self.unwritten);
-        metrics::delivered(written.len());
-        self.session.written(&written);
-    }
-
-    /// A Pong to a Ping of ours came, which also answers those before it.
-    pub(super) fn pong(&mut self, nonce: u64) {
-        let waiting = &mut self.unacknowledged;
-        let is_answered = |ping: &&Cover| nonce.wrapping_sub(ping.nonce) <= u64::MAX / 2;
-        let answered = waiting.pings.iter().take_while(is_answered).count();
-        let Some(Cover { upto, .. }) = waiting.pings.drain(..answered).next_back() else { return };
-        let count = usize::try_from(upto - waiting.before).expect("bounded by what is waiting");
-        let items: Vec<_> = waiting
-            .items
-            .drain(..count)
-            .map(|(priority, seq)| AckItem::Seq(priority, seq))
-            .collect();
-        waiting.before = upto;
-        if waiting.items.is_empty() {
-            // An idle connection owns no queue.
-            waiting.items = VecDeque::new();
-            waiting.pings = VecDeque::new();
-        }
-        self.session.acknowledge(&items);
     }
 }
 

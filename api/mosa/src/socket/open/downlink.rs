@@ -1,0 +1,90 @@
+//! Messages on their way to the device: written, and acknowledged by its Pongs.
+
+use std::collections::VecDeque;
+
+use heliograph_contracts::{
+    AckItem, Acknowledgement,
+    model::{Message, Priority},
+};
+use heliograph_websocket::Outbox;
+
+use super::{Open, write};
+use crate::{
+    address::Address,
+    metrics::{self},
+};
+
+/// Pings after messages that may be under way; a Pong answers all before it.
+const PINGS_MAX: usize = 16;
+
+/// A Ping that covers the messages written before it.
+pub(super) struct Cover {
+    nonce: u64,
+    /// How many of the unacknowledged messages it covers, counted from the connection's start.
+    upto: u64,
+}
+
+/// What waits for a Pong.
+#[derive(Default)]
+pub(super) struct Unacknowledged {
+    pub(super) items: VecDeque<(Priority, u64)>,
+    /// How many were acknowledged before `items`.
+    before: u64,
+    pub(super) pings: VecDeque<Cover>,
+}
+
+impl Open {
+    pub(super) fn deliver(&mut self, message: &Message, address: &Address, out: &mut Outbox) {
+        write(out, self.is_packed, message, &self.principal.device, address);
+        let item = message.place();
+        self.unwritten.push(item);
+        if self.acknowledgement == Acknowledgement::Pong {
+            self.unacknowledged.items.push_back(item);
+        }
+    }
+
+    /// Adds a Ping whose Pong acknowledges all messages before it.
+    pub(super) fn cover(&mut self, out: &mut Outbox) {
+        let waiting = &mut self.unacknowledged;
+        let upto = waiting.before + waiting.items.len() as u64;
+        let covered = waiting.pings.back().map_or(waiting.before, |ping| ping.upto);
+        if upto == covered || waiting.pings.len() >= PINGS_MAX {
+            return;
+        }
+        waiting.pings.push_back(Cover { nonce: out.ping(), upto });
+    }
+
+    /// The socket has taken everything.
+    pub(in crate::socket) fn flushed(&mut self) {
+        if let Some(village) = &mut self.village {
+            metrics::delivered(village.flushed());
+        }
+        if self.unwritten.is_empty() {
+            return;
+        }
+        let written = std::mem::take(&mut self.unwritten);
+        metrics::delivered(written.len());
+        self.session.written(&written);
+    }
+
+    /// A Pong to a Ping of ours came, which also answers those before it.
+    pub(in crate::socket) fn pong(&mut self, nonce: u64) {
+        let waiting = &mut self.unacknowledged;
+        let is_answered = |ping: &&Cover| nonce.wrapping_sub(ping.nonce) <= u64::MAX / 2;
+        let answered = waiting.pings.iter().take_while(is_answered).count();
+        let Some(Cover { upto, .. }) = waiting.pings.drain(..answered).next_back() else { return };
+        let count = usize::try_from(upto - waiting.before).expect("bounded by what is waiting");
+        let items: Vec<_> = waiting
+            .items
+            .drain(..count)
+            .map(|(priority, seq)| AckItem::Seq(priority, seq))
+            .collect();
+        waiting.before = upto;
+        if waiting.items.is_empty() {
+            // An idle connection owns no queue.
+            waiting.items = VecDeque::new();
+            waiting.pings = VecDeque::new();
+        }
+        self.session.acknowledge(&items);
+    }
+}
