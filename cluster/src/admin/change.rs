@@ -15,6 +15,7 @@ use super::{
 use crate::{
     context::Context,
     features::Feature,
+    member::MemberState,
     meta::MetaOutcome,
     registry::{self, Told},
     shape::{self, is_former},
@@ -49,7 +50,12 @@ pub(super) async fn change(
         }
     }
     let mut learned = Learned::default();
+    let is_leaving = |node| {
+        topology.member(NodeId(node)).is_some_and(|member| member.state == MemberState::Leaving)
+    };
     match command {
+        // It leads nothing already, and an upgrade is not to call its removal off.
+        AdminCommand::Drain { node, .. } if is_leaving(node) => return Ok(AdminOutcome::Done),
         AdminCommand::Drain { node, until: DrainEnd::Restart } => {
             learned.boot = running(context, &topology, NodeId(node), deadline).await?;
         }

@@ -188,11 +188,11 @@ fn node(known: &Known<'_>, member: &Member, groups: &[GroupStatus]) -> NodeStatu
         address: member.address.clone(),
         zone: member.zone.clone(),
         state: match member.state {
+            MemberState::Leaving => NodeState::Leaving,
             _ if !member.admitted => NodeState::Invited,
             MemberState::Invited => NodeState::Invited,
             MemberState::Active => NodeState::Active,
             MemberState::Draining => NodeState::Draining,
-            MemberState::Leaving => NodeState::Leaving,
             MemberState::Restarting { .. } => NodeState::Restarting,
         },
         liveness,

@@ -26,6 +26,11 @@ pub(super) struct BoardNode {
 }
 
 impl BoardNode {
+    /// Whether it keeps what it has.
+    pub(super) fn is_usable(&self) -> bool {
+        matches!(self.standing, Standing::Open | Standing::Keeping)
+    }
+
     /// Whether it takes part in evening out.
     pub(super) fn is_ready(&self) -> bool {
         self.standing == Standing::Open && self.is_live
@@ -107,9 +112,7 @@ impl<'a> Board<'a> {
                 is_changed: false,
             });
         }
-        let usable =
-            nodes.iter().filter(|node| matches!(node.standing, Standing::Open | Standing::Keeping));
-        let usable = usable.count();
+        let usable = nodes.iter().filter(|node| node.is_usable()).count();
         let zones = zones.len() + 1;
         let mut board =
             Self { view, limits, nodes, groups, zones, usable, moving: 0, steps: Vec::new() };
@@ -161,7 +164,7 @@ impl<'a> Board<'a> {
     pub(super) fn is_at_rest(&self, group: &BoardGroup) -> bool {
         let keeps = |node: &NodeIndex| {
             let node = &self.nodes[*node];
-            node.is_live && matches!(node.standing, Standing::Open | Standing::Keeping)
+            node.is_live && node.is_usable()
         };
         group.is_settled
             && !group.is_changed

@@ -51,9 +51,11 @@ pub(crate) fn observe(
     let nodes: Vec<NodeView> = topology.members.iter().filter_map(node).collect();
     let usable =
         nodes.iter().filter(|node| matches!(node.standing, Standing::Open | Standing::Keeping));
+    let staying = nodes.iter().filter(|node| node.standing != Standing::Leaving).count();
     let voters = match usable.count() {
         META_REPLICAS.. => META_REPLICAS,
-        _ => META_REPLICAS_FEW,
+        // It keeps no node from leaving that the shards can do without.
+        _ => META_REPLICAS_FEW.min(staying.max(usize::from(replicas))),
     };
     let meta = group(META, &topology.meta, voters, 0);
     let shards = topology
@@ -145,6 +147,15 @@ mod tests {
         assert_eq!(standings(&topology, &[]), [Keeping, Leaving, Open, Keeping]);
         let silent = [(1, 600), (2, 600)];
         assert_eq!(standings(&topology, &silent), [Gone, Leaving, Open, Keeping]);
+    }
+
+    #[test]
+    fn meta_gives_up_its_third_voter_only_where_shards_need_no_three_nodes() {
+        let mut topology = topology();
+        topology.members[2].state = MemberState::Leaving;
+        topology.members[3].state = MemberState::Leaving;
+        let view = |replicas| observe(&topology, &heard(&[]), REPLACE_AFTER, replicas);
+        assert_eq!([1, 3].map(|replicas| view(replicas).groups[0].wanted), [2, 3]);
     }
 
     #[test]

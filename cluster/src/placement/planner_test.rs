@@ -120,11 +120,34 @@ fn a_silent_node_is_waited_for() {
 }
 
 #[test]
-fn a_leaving_node_is_let_go_even_when_nobody_takes_its_place() {
+fn a_leaving_node_keeps_its_replicas_until_another_takes_them() {
     let mut view = view(&["a", "b", "c"], &[&[3, 1, 2]]);
     view.stand(3, Standing::Leaving);
+    assert_eq!(plan(&view, Limits::NONE), []);
+    view.nodes.push(node(4, "c"));
     let steps = plan(&view, Limits::REPAIRS);
-    assert_eq!((ids(&steps[0]), steps[0].reason), (vec![1, 2], Reason::Evacuate));
+    assert_eq!((ids(&steps[0]), steps[0].reason), (vec![1, 2, 4], Reason::Evacuate));
+}
+
+#[test]
+fn a_replica_stays_where_it_is_when_the_node_it_moves_to_is_lost_or_removed() {
+    for standing in [Standing::Gone, Standing::Leaving] {
+        let mut view = view(&["a"; 4], &[&[1, 2, 3]]);
+        let target = [1, 2, 4].map(NodeId).to_vec();
+        view.take(&Step { group: GroupId(1), target, reason: Reason::Balance });
+        view.stand(4, standing);
+        view.nodes[3].is_live = false;
+        assert_eq!(ids(&plan(&view, Limits::REPAIRS)[0]), [1, 2, 3], "{standing:?}");
+    }
+}
+
+#[test]
+fn a_node_that_was_to_begin_anew_and_never_came_can_be_removed() {
+    let mut view = view(&["a"; 4], &[&[1, 2, 3]]);
+    (view.groups[0].arriving, view.groups[0].is_settled) = (vec![NodeId(3)], false);
+    view.stand(3, Standing::Leaving);
+    view.nodes[2].is_live = false;
+    assert_eq!(ids(&plan(&view, Limits::REPAIRS)[0]), [1, 2, 4]);
 }
 
 #[test]

@@ -9,24 +9,12 @@ use super::{
 /// A group's next target.
 pub(super) type Change = (Vec<NodeIndex>, Reason);
 
-/// Where a new replica may go.
-enum Place {
-    /// To this node.
-    At(NodeIndex),
-    /// To a node that takes no more at the moment.
-    Later,
-    /// There is no node for it.
-    Nowhere,
-}
-
 impl Board<'_> {
     /// The next change that gives a group the right replicas on usable nodes, if it needs one.
     pub(super) fn repair(&self, index: GroupIndex) -> Option<Change> {
         let group = &self.groups[index];
-        let is_stuck = || {
-            let gone = |node: &NodeIndex| self.nodes[*node].standing == Standing::Gone;
-            group.arriving.iter().any(gone)
-        };
+        // What is on its way to a node that is gone, or is to go, may never arrive.
+        let is_stuck = || group.arriving.iter().any(|node| !self.nodes[*node].is_usable());
         if group.is_changed || group.target.is_empty() || !(group.is_settled || is_stuck()) {
             return None;
         }
@@ -48,7 +36,7 @@ impl Board<'_> {
         }
         let count = group.target.len();
         if count < group.wanted.min(self.usable) {
-            let Place::At(node) = self.place(group, &group.target) else { return None };
+            let node = self.place(group, &group.target)?;
             return Some((self.exchanged(&group.target, None, Some(node)), Reason::Grow));
         }
         if count > group.wanted {
@@ -61,33 +49,26 @@ impl Board<'_> {
     /// Something else in place of the replica at `old`.
     fn replaced(&self, group: &BoardGroup, old: NodeIndex, reason: Reason) -> Option<Change> {
         let rest = self.exchanged(&group.target, Some(old), None);
-        let usable = rest.iter().filter(|node| {
-            matches!(self.nodes[**node].standing, Standing::Open | Standing::Keeping)
-        });
-        let usable = usable.count();
-        if usable >= group.wanted {
+        let is_usable = |node: &&NodeIndex| self.nodes[**node].is_usable();
+        if rest.iter().filter(is_usable).count() >= group.wanted {
             // There are enough without it.
             return Some((rest, reason));
         }
-        match self.place(group, &rest) {
-            Place::At(new) if group.held.len() > 2 => {
-                Some((self.exchanged(&group.target, Some(old), Some(new)), reason))
-            }
-            // One of two or one is no minority: the new one first, then the old one goes.
-            Place::At(new) => Some((self.exchanged(&group.target, None, Some(new)), reason)),
-            // A gone node keeps its seat, for it may come back to it; who is to leave is let go.
-            Place::Nowhere
-                if reason == Reason::Evacuate && usable >= group.wanted.min(self.usable) =>
-            {
-                Some((rest, reason))
-            }
-            Place::Later | Place::Nowhere => None,
+        let mut given_up = group.held.iter().filter(|node| !group.target.contains(node));
+        if let Some(former) = given_up.find(|node| is_usable(node) && self.nodes[**node].is_live) {
+            // The move is called off: that one has the data.
+            return Some((self.exchanged(&group.target, Some(old), Some(*former)), reason));
         }
+        // Without another node it keeps its seat: no group gets fewer replicas than it should have.
+        let new = self.place(group, &rest)?;
+        // One of two or one is no minority: the new one first, then the old one goes.
+        let old = (group.held.len() > 2 || group.arriving.contains(&old)).then_some(old);
+        Some((self.exchanged(&group.target, old, Some(new)), reason))
     }
 
     /// The best node for one more replica beside `rest`: of the zone with the fewest of them, and
-    /// there the one with the least load.
-    fn place(&self, group: &BoardGroup, rest: &[NodeIndex]) -> Place {
+    /// there the one with the least load. None where there is none, or those take no more at the moment.
+    fn place(&self, group: &BoardGroup, rest: &[NodeIndex]) -> Option<NodeIndex> {
         let counts = self.zone_counts(rest);
         let is_candidate = |node: &NodeIndex| {
             self.nodes[*node].is_ready()
@@ -96,15 +77,12 @@ impl Board<'_> {
         };
         let candidates = || (0..self.nodes.len()).filter(is_candidate);
         let in_zone = |node: &NodeIndex| counts[self.nodes[*node].zone];
-        let Some(best_zone) = candidates().map(|node| in_zone(&node)).min() else {
-            return Place::Nowhere;
-        };
+        let best_zone = candidates().map(|node| in_zone(&node)).min()?;
         let free = candidates().filter(|node| in_zone(node) == best_zone && self.may_arrive(*node));
-        let least = free.min_by_key(|node| {
+        free.min_by_key(|node| {
             let node = &self.nodes[*node];
             (node.load, node.incoming, node.id)
-        });
-        least.map_or(Place::Later, Place::At)
+        })
     }
 
     /// Which replica a group with too many can best do without.
@@ -133,7 +111,7 @@ impl Board<'_> {
             return None;
         }
         let rest = self.exchanged(&group.target, Some(old), None);
-        let Place::At(new) = self.place(group, &rest) else { return None };
+        let new = self.place(group, &rest)?;
         if counts[self.nodes[new].zone] + 1 >= counts[self.nodes[old].zone] {
             return None;
         }

@@ -76,6 +76,25 @@ fn sim_a_lost_disk_is_refused_until_the_node_is_replaced() {
     });
 }
 
+/// Its replicas were to begin anew there, and never will.
+#[test]
+fn sim_a_node_that_was_to_be_replaced_is_removed_instead() {
+    for_each_seed(seeds_or(SEEDS), |seed| {
+        simulate(seed, |seed| async move {
+            let mut world = World::start(seed).await;
+            world.grow().await;
+            world.run(Duration::from_secs(3)).await;
+            world.heal_and_settle().await;
+            world.crash(1);
+            world.replace(1).await;
+            world.send_away(1).await;
+            world.forget(1).await;
+            world.whole_again().await;
+            world.check().await;
+        });
+    });
+}
+
 /// Whoever lost its disk knows the first members alone, and not a leader that came later.
 #[test]
 fn sim_a_lost_disk_is_refused_where_a_later_node_may_lead_the_registry() {
