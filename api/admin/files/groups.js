@@ -33,7 +33,6 @@ export const restingOn = (node, groups) =>
 
 // Whether other nodes can take what this one holds.
 export function canMoveFrom(node, { nodes, groups }) {
-  const takes = ({ id, state, liveness }) =>
-    id !== node && liveness === "live" && !["invited", "leaving"].includes(state);
+  const takes = ({ id, state, liveness }) => id !== node && liveness === "live" && state === "active";
   return nodes.filter(takes).length >= Math.max(...groups.map(({ target }) => target.length));
 }

@@ -1,6 +1,8 @@
 //! When a change is done, as status tells it. Pure.
 
-use heliograph_contracts::admin::{ClusterStatus, GroupStatus, Liveness, NodeNumber, NodeStatus};
+use heliograph_contracts::admin::{
+    ClusterStatus, GroupStatus, Liveness, MoveStatus, NodeNumber, NodeState, NodeStatus,
+};
 
 /// What is waited for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,16 +79,51 @@ impl Goal {
         }
     }
 
+    /// The node that is to leave.
+    pub(super) fn leaver(self) -> Option<NodeNumber> {
+        if let Self::Forgotten(id) = self { Some(id) } else { None }
+    }
+
     /// The node that still waits to be forgotten although it holds nothing any more.
     pub(super) fn to_forget(self, status: &ClusterStatus) -> Option<NodeNumber> {
-        let Self::Forgotten(id) = self else { return None };
+        let id = self.leaver()?;
         let is_known = status.nodes.iter().any(|node| node.id == id);
         (is_known && !status.groups.iter().any(|group| is_on(group, id))).then_some(id)
     }
 }
 
+/// Why a node that is leaving gets rid of no replica, and what to do; none while it does.
+pub(super) fn obstacle(status: &ClusterStatus, id: NodeNumber) -> Option<String> {
+    let node = status.nodes.iter().find(|node| node.id == id)?;
+    let is_live = |id| status.nodes.iter().any(|n| n.id == id && n.liveness == Liveness::Live);
+    let goes_on = |moving: &MoveStatus| moving.adding.iter().all(|replica| is_live(replica.node));
+    // What is to do without being under way begins with the next look.
+    let begins = status.moves.is_empty() && status.progress.is_some_and(|left| left.to_do > 0);
+    let is_waiting = node.state == NodeState::Leaving && node.holds > 0;
+    if !is_waiting || begins || status.moves.iter().any(goes_on) {
+        return None;
+    }
+    let stays = |node: &&NodeStatus| !matches!(node.state, NodeState::Leaving | NodeState::Invited);
+    let staying: Vec<_> = status.nodes.iter().filter(stays).collect();
+    let own = status.groups.iter().filter(|group| is_on(group, id));
+    let needed = own.map(|group| group.target.len()).max()?;
+    let first = |is: fn(&NodeStatus) -> bool| staying.iter().find(|node| is(node)).map(|n| n.id);
+    let why = if staying.len() < needed {
+        "too few other nodes could take its replicas; add one with `heliograph cluster join`".into()
+    } else if let Some(away) = first(|node| node.liveness != Liveness::Live) {
+        format!("it waits for node {away}, which does not answer; start that, or add another")
+    } else if let Some(drained) = first(|node| !is_active(node)) {
+        format!("it waits for node {drained}, which is drained; restart or undrain that")
+    } else if status.moves.is_empty() && status.progress.is_some() {
+        "no other node takes its replicas; see whether their disks have room".into()
+    } else {
+        return None;
+    };
+    Some(format!("node {id} cannot leave: {why}"))
+}
+
 fn is_active(node: &NodeStatus) -> bool {
-    node.state == heliograph_contracts::admin::NodeState::Active
+    node.state == NodeState::Active
 }
 
 /// Whether a majority of the group's voters answers without `id`, and another node leads it.

@@ -32,6 +32,8 @@ pub(super) fn status(status: &ClusterStatus, now: u64) -> String {
         status.groups.len()
     );
     text += &nodes(&status.nodes);
+    let obstacles = status.nodes.iter().filter_map(|node| super::goal::obstacle(status, node.id));
+    text.extend(obstacles.map(|why| why + "\n"));
     text += &certificates(&status.nodes, now);
     text.extend(status.upgrade.as_ref().map(upgrade));
     text.push('\n');
@@ -135,7 +137,10 @@ fn upgrade(Upgrade { older, silent }: &Upgrade) -> String {
 }
 
 fn is_well(group: &GroupStatus) -> bool {
-    group.leader.is_some() && group.live.len() == group.held.len() && group.target == group.held
+    // In any order: the preferred leader changes without a move.
+    let is_in_place = group.target.len() == group.held.len()
+        && group.target.iter().all(|replica| group.held.contains(replica));
+    group.leader.is_some() && group.live.len() == group.held.len() && is_in_place
 }
 
 fn groups(groups: &[GroupStatus]) -> String {
@@ -302,6 +307,33 @@ shard 0  3   -     12
         assert!(says(vec![1], vec![2], "under way: node 1 runs an older release"));
         assert!(says(vec![], vec![2], "under way: node 2 does not answer"));
         assert!(says(vec![], vec![], "can be finished: `heliograph cluster finish-upgrade`"));
+    }
+
+    #[test]
+    fn a_node_that_cannot_leave_says_why() {
+        use heliograph_contracts::admin::{Liveness, NodeState};
+        let mut example = example();
+        example.nodes[0].state = NodeState::Leaving;
+        let says = |example: &ClusterStatus, line: &str| status(example, 0).contains(line);
+        assert!(says(&example, "node 1 cannot leave: too few other nodes"));
+        let third = NodeStatus { id: 3, ..example.nodes[1].clone() };
+        example.nodes.push(third);
+        example.nodes[1].liveness = Liveness::Live;
+        assert!(says(&example, "it waits for node 3, which does not answer"));
+        example.nodes[2].liveness = Liveness::Live;
+        example.nodes[2].state = NodeState::Draining;
+        assert!(!says(&example, "cannot leave"), "a replica is on its way");
+        example.moves.clear();
+        assert!(says(&example, "it waits for node 3, which is drained"));
+    }
+
+    #[test]
+    fn a_group_is_well_whichever_of_its_voters_is_to_lead() {
+        let mut group = GroupStatus { live: vec![1, 2], ..example().groups.remove(0) };
+        group.target.reverse();
+        assert!(is_well(&group));
+        group.target.pop();
+        assert!(!is_well(&group));
     }
 
     #[test]

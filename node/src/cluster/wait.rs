@@ -3,11 +3,14 @@
 use std::time::Duration;
 
 use heliograph_client::NodeChange;
-use heliograph_contracts::admin::ClusterStatus;
+use heliograph_contracts::admin::{ClusterStatus, NodeNumber, NodeState};
 use indicatif::ProgressBar;
 use tokio::time::Instant;
 
-use super::{goal::Goal, target::Target};
+use super::{
+    goal::{Goal, obstacle},
+    target::Target,
+};
 use crate::{
     console,
     exit::{Failure, Reason},
@@ -28,6 +31,9 @@ enum WaitError {
         "stopped waiting; the cluster goes on with it: `heliograph cluster status` shows how far it is"
     )]
     Interrupted,
+    /// Somebody ran `undrain`.
+    #[error("the removal of node {0} was called off: `heliograph cluster audit` shows when")]
+    CalledOff(NodeNumber),
 }
 
 /// Waits until `goal` is reached; answers the status that shows it.
@@ -51,7 +57,7 @@ async fn interrupted(signals: &mut Signals) {
 
 async fn reach(target: &Target, goal: Goal) -> Result<ClusterStatus, Failure> {
     let bar = console::progress_bar("{spinner} {bar:30} {pos} of {len} {msg} ({elapsed})", 0);
-    let mut heard = Instant::now();
+    let (mut heard, mut removal) = (Instant::now(), Removal::default());
     loop {
         match target.status().await {
             Ok(status) => {
@@ -62,6 +68,9 @@ async fn reach(target: &Target, goal: Goal) -> Result<ClusterStatus, Failure> {
                     return Ok(status);
                 }
                 show(&bar, distance.left, distance.what);
+                if let Some(node) = goal.leaver() {
+                    removal.follow(&status, node, &bar)?;
+                }
                 if let Some(node) = goal.to_forget(&status) {
                     // What is in its way is gone; a refusal is asked again.
                     let _ = target.change(node, &NodeChange::Remove).await;
@@ -71,6 +80,40 @@ async fn reach(target: &Target, goal: Goal) -> Result<ClusterStatus, Failure> {
             Err(_) => bar.set_message("no node answers"),
         }
         tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// What was seen of a node that is to leave.
+#[derive(Default)]
+struct Removal {
+    /// The version of the registry in which it was first: another node may answer from an older one.
+    since: Option<u64>,
+    /// What stood in its way at the last look, and what was last said to.
+    seen: Option<String>,
+    said: Option<String>,
+}
+
+impl Removal {
+    /// Says what stands in its way once two looks in a row have found it.
+    fn follow(
+        &mut self,
+        status: &ClusterStatus,
+        id: NodeNumber,
+        bar: &ProgressBar,
+    ) -> Result<(), Failure> {
+        if status.nodes.iter().any(|node| node.id == id && node.state == NodeState::Leaving) {
+            self.since.get_or_insert(status.topology_version);
+        } else if self.since.is_some_and(|since| status.topology_version > since) {
+            return Err(Failure::new(Reason::Remote, WaitError::CalledOff(id)));
+        }
+        let before = std::mem::replace(&mut self.seen, obstacle(status, id));
+        if let Some(why) = before.filter(|why| self.seen.as_ref() == Some(why))
+            && self.said.as_ref() != Some(&why)
+        {
+            bar.suspend(|| console::aside(format_args!("{why}")));
+            self.said = Some(why);
+        }
+        Ok(())
     }
 }
 

@@ -1,6 +1,12 @@
 //! `heliograph cluster` against real nodes.
 
-use std::{fs, path::Path, process::Output};
+use std::{
+    fs,
+    io::{BufRead as _, BufReader},
+    path::Path,
+    process::Output,
+    time::Duration,
+};
 
 use crate::support::{self, Dev, GROUPS, HttpNode, text};
 use serde_json::{Value, json};
@@ -93,6 +99,38 @@ fn node(dir: &Path, id: u64) -> Value {
     nodes.iter().find(|node| node["id"] == id).cloned().unwrap_or(Value::Null)
 }
 
+/// Node 3 of three is to leave, and stays.
+fn cannot_leave(dir: &Path) {
+    let run = |args: &[&str]| cluster(dir, args);
+    // Who waits for what cannot be is interrupted without harm: with three nodes for three
+    // replicas nothing can move away.
+    let waiting = support::start(&["cluster", "remove", "3", "--wait"], dir);
+    support::within(60, || match node(dir, 3)["state"].as_str() {
+        Some("leaving") => Ok(()),
+        other => Err(other.map(str::to_owned)),
+    });
+    let why = "node 3 cannot leave: too few other nodes could take its replicas; add one";
+    assert!(text(&run(&["status"]).stdout).contains(why));
+    // The drain of an upgrade calls no removal off, and gives a move the time that it would take.
+    assert!(run(&["drain", "3", "--wait"]).status.success());
+    assert!(run(&["rebalance", "--wait"]).status.success());
+    let status = node(dir, 3);
+    assert_eq!((&status["state"], &status["holds"]), (&"leaving".into(), &GROUPS.into()));
+    let (code, stderr) = support::interrupt(waiting);
+    assert_eq!(code, Some(130), "{stderr}");
+    assert!(stderr.contains("stopped waiting; the cluster goes on with it"), "{stderr}");
+    // Who waits is told why, and hears of it when somebody calls it off.
+    let mut waiting = support::start(&["cluster", "remove", "3", "--wait"], dir);
+    let mut lines = BufReader::new(waiting.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let (tell, told) = std::sync::mpsc::channel();
+    std::thread::spawn(move || lines.try_for_each(|line| tell.send(line)));
+    let mut said = std::iter::from_fn(|| told.recv_timeout(Duration::from_secs(60)).ok());
+    assert!(said.any(|line| line.contains(why)));
+    assert!(run(&["undrain", "3"]).status.success());
+    assert!(said.any(|line| line.contains("the removal of node 3 was called off")));
+    assert_eq!(waiting.wait().unwrap().code(), Some(8));
+}
+
 #[test]
 fn operators_change_what_becomes_of_nodes() {
     let dir = tempfile::tempdir().unwrap();
@@ -137,17 +175,7 @@ fn operators_change_what_becomes_of_nodes() {
     assert!(text(&undrained.stdout).ends_with("done: node 2 serves and may lead\n"));
     assert_eq!(node(dir.path(), 2)["state"], "active");
 
-    // Who waits for what cannot be is interrupted without harm: with three nodes for three
-    // replicas nothing can move away.
-    let waiting = support::start(&["cluster", "remove", "3", "--wait"], dir.path());
-    support::within(60, || match node(dir.path(), 3)["state"].as_str() {
-        Some("leaving") => Ok(()),
-        other => Err(other.map(str::to_owned)),
-    });
-    let (code, stderr) = support::interrupt(waiting);
-    assert_eq!(code, Some(130), "{stderr}");
-    assert!(stderr.contains("stopped waiting; the cluster goes on with it"), "{stderr}");
-    assert!(run(&["undrain", "3"]).status.success());
+    cannot_leave(dir.path());
 
     // Each change left a line in a log, no token did.
     dev.interrupt();
