@@ -87,7 +87,7 @@ impl Gateway {
             // What has come goes out.
             biased;
             messages = self.fetch_new(&device, fetch, cursor, deadline) => messages?,
-            () = poll.ended.cancelled(), if has_waited => Vec::new(),
+            () = poll.ended(), if has_waited => Vec::new(),
             () = call.place_is_wanted(), if has_waited => {
                 call.answer.insert(header::CONNECTION, HeaderValue::from_static("close"));
                 Vec::new()

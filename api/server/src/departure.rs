@@ -6,7 +6,7 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 use heliograph_websocket::Entropy;
 use parking_lot::{Mutex, RwLock};
 use rustls_pki_types::CertificateDer;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::{
     sync::{CancellationToken, WaitForCancellationFutureOwned},
     task::{TaskTracker, task_tracker::TaskTrackerToken},
@@ -22,13 +22,31 @@ const PACE: Duration = Duration::from_millis(10);
 /// as they are answered, each time on a new connection.
 const LATE_POLL: Duration = Duration::from_secs(1);
 
-/// How long a request may wait for something to come.
+/// How long a request may wait for something to come: a long poll, or a stream of events.
 #[derive(Debug)]
 pub struct LongPoll {
     /// At most.
     pub wait: Duration,
-    /// Falls when it is to be answered before that, with nothing.
-    pub ended: CancellationToken,
+    began: Instant,
+    /// Falls when it is to be answered before that.
+    ended: CancellationToken,
+}
+
+impl LongPoll {
+    /// Waits until it is to be answered, with nothing, though its time is not over.
+    pub async fn ended(&self) {
+        self.ended.cancelled().await;
+    }
+
+    /// Waits until it has ended, or its time is over.
+    pub async fn over(&self) {
+        let _ = timeout(self.wait.saturating_sub(self.began.elapsed()), self.ended()).await;
+    }
+
+    /// Whether [`Self::over`] would not wait.
+    pub fn is_over(&self) -> bool {
+        self.ended.is_cancelled() || self.began.elapsed() >= self.wait
+    }
 }
 
 /// When the next WebSocket goes.
@@ -147,18 +165,14 @@ impl Departures {
         self.current.read().leaving.is_cancelled()
     }
 
-    /// Falls when HTTP clients are to go.
-    pub fn leaving(&self) -> WaitForCancellationFutureOwned {
-        self.current.read().leaving.clone().cancelled_owned()
-    }
-
     /// For a request that would `wait` so long: until HTTP clients are to go, and who comes after that for a moment.
     pub fn long_poll(&self, wait: Duration) -> LongPoll {
         let leaving = self.current.read().leaving.clone();
-        match leaving.is_cancelled() {
-            true => LongPoll { wait: wait.min(LATE_POLL), ended: self.stop() },
-            false => LongPoll { wait, ended: leaving },
-        }
+        let (wait, ended) = match leaving.is_cancelled() {
+            true => (wait.min(LATE_POLL), self.stop()),
+            false => (wait, leaving),
+        };
+        LongPoll { wait, began: Instant::now(), ended }
     }
 
     /// Falls when the server stops.

@@ -3,13 +3,12 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
-use futures_util::{FutureExt as _, Stream, stream};
+use futures_util::{Stream, stream};
 use heliograph_contracts::entities::{Rows, Watch};
 use heliograph_mesh_wire::NodeNumber;
 use heliograph_server::{Answer, Broken, Call, LongPoll, Problem, answer_events, answer_json};
 use http::StatusCode;
 use serde_json::{Value, json};
-use tokio::time::Instant;
 
 use super::{forget, routes::describe, rows::Kept, rules, talks};
 use crate::{
@@ -57,14 +56,13 @@ fn describe_inbound((id, kept): &(String, Kept)) -> Option<Value> {
 }
 
 impl Desk {
-    /// Messages that changed after this number, as soon as there are some; none once the poll is over that
-    /// `began` then.
+    /// Messages that changed after this number, as soon as there are some; none once the poll is over.
     async fn changed(
         &self,
         name: &str,
         watch: &mut Watch,
         after: u64,
-        (poll, began): (&LongPoll, Instant),
+        poll: &LongPoll,
     ) -> Result<Messages, Problem> {
         loop {
             let read = |rows: &mut Rows<'_>| rules::changes(rows, after, MESSAGES_MAX);
@@ -72,8 +70,7 @@ impl Desk {
             let is_over = !messages.is_empty()
                 || tokio::select! {
                     () = watch.changed() => false,
-                    () = tokio::time::sleep_until(began + poll.wait) => true,
-                    () = poll.ended.cancelled() => true,
+                    () = poll.over() => true,
                 };
             if is_over {
                 return Ok(messages);
@@ -85,8 +82,7 @@ impl Desk {
     pub(crate) async fn changes(&self, call: &mut Call) -> Result<Answer, Problem> {
         let name = self.authorize(call).await?;
         let [after, wait] = numbers(call, ["after", "wait"])?;
-        let wait = Duration::from_secs(wait.min(WAIT_MAX));
-        let poll = (&self.departures.long_poll(wait), Instant::now());
+        let poll = &self.departures.long_poll(Duration::from_secs(wait.min(WAIT_MAX)));
         let mut watch = self.entities.watch(&account(&name))?;
         let messages = self.changed(&name, &mut watch, after, poll).await?;
         let last = messages.last().map_or(after, |(_, kept)| kept.change);
@@ -98,8 +94,7 @@ impl Desk {
     pub(crate) async fn inbox(&self, call: &mut Call) -> Result<Answer, Problem> {
         let name = self.authorize(call).await?;
         let [mut after, wait] = numbers(call, ["after", "wait"])?;
-        let wait = Duration::from_secs(wait.min(WAIT_MAX));
-        let poll = (&self.departures.long_poll(wait), Instant::now());
+        let poll = &self.departures.long_poll(Duration::from_secs(wait.min(WAIT_MAX)));
         let mut watch = self.entities.watch(&account(&name))?;
         let mut messages = Vec::new();
         // Each turn gets further through what the account keeps, which is bounded.
@@ -133,16 +128,14 @@ impl Desk {
         watch: Watch,
         after: u64,
     ) -> impl Stream<Item = Result<Bytes, Broken>> + Send + 'static {
-        let (desk, end) = (self.shared(), Instant::now() + STREAM);
-        stream::unfold((watch, after), move |(mut watch, after)| {
+        let (desk, whole) = (self.shared(), self.departures.long_poll(STREAM));
+        stream::unfold((watch, after, whole), move |(mut watch, after, whole)| {
             let (desk, name) = (desk.clone(), name.clone());
             async move {
-                let is_over =
-                    Instant::now() >= end || desk.departures.leaving().now_or_never().is_some();
-                if is_over {
+                if whole.is_over() {
                     return None;
                 }
-                let poll = (&desk.departures.long_poll(PULSE), Instant::now());
+                let poll = &desk.departures.long_poll(PULSE);
                 // Whoever asks again may find a node that has an answer.
                 let messages = desk.changed(&name, &mut watch, after, poll).await.ok()?;
                 let last = messages.last().map_or(after, |(_, kept)| kept.change);
@@ -151,7 +144,7 @@ impl Desk {
                 };
                 let events: String = messages.iter().map(event).collect();
                 let events = if events.is_empty() { ":\n\n".to_owned() } else { events };
-                Some((Ok(events.into()), (watch, last)))
+                Some((Ok(events.into()), (watch, last, whole)))
             }
         })
     }

@@ -10,13 +10,13 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::Stream;
+use futures_util::future::BoxFuture;
 use heliograph_contracts::{
     Principal, Session, Window,
     model::{Message, Priority},
 };
 use heliograph_server::{Answer, Broken, Budget, Call, Problem, answer_events, metrics::Held};
 use tokio::time::{Interval, interval};
-use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use super::{
     frames,
@@ -52,7 +52,7 @@ struct Events {
     /// Handed out last: the connection has taken it when the next one is asked for.
     handed: Option<(Priority, u64)>,
     pulse: Interval,
-    leaving: Pin<Box<WaitForCancellationFutureOwned>>,
+    leaving: BoxFuture<'static, ()>,
     _held: Held,
 }
 
@@ -69,6 +69,7 @@ impl Events {
         let window = Window { messages: socket.window_messages, bytes: socket.window_bytes };
         let session =
             gateway.relay.connect(&principal, &[], window, Arc::clone(&mailbox) as Arc<_>);
+        let poll = gateway.departures.long_poll(Duration::MAX);
         Self {
             principal,
             address,
@@ -77,7 +78,7 @@ impl Events {
             cursor,
             handed: None,
             pulse: interval(PULSE),
-            leaving: Box::pin(gateway.departures.leaving()),
+            leaving: Box::pin(async move { poll.over().await }),
             _held: Held::new(DEVICES),
         }
     }

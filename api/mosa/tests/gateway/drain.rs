@@ -187,6 +187,8 @@ async fn http_clients_leave_with_their_next_answer_and_new_ones_are_served() {
     let sent = post(SEND, &letter("bob", "m1")).key(&alice).send(rig.address).await;
     assert_eq!((sent.status, sent.header("connection")), (202, Some("close")));
     assert_eq!(within(poll()).await.json()[0]["message_id"], "m1");
+    let events = within(get("/api/v1/messages/stream").key(&bob).text(rig.address)).await;
+    assert!(events.contains(r#""m1""#), "a stream brings what waits before it ends");
     let status = get("/api/v1/gateway/status").send(rig.address).await;
     assert_eq!(status.json()["status"], "draining");
     // A WebSocket is still taken, and what it sends.
