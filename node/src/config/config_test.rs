@@ -204,6 +204,7 @@ fn values_that_cannot_work_are_refused_with_the_fix() {
             "`acme.directory` must begin with",
         ),
         (minimal() + "[log]\nlevel = \"loud=very\"\n", "`log.level` is not a filter"),
+        (minimal() + "[log]\nlevel = \"warning\"\n", "`log.level` is not a filter"),
         (minimal() + "[log]\nlevel = \"\"\n", "`log.level` is not a filter"),
     ];
     for (text, expected) in cases {

@@ -45,12 +45,12 @@ pub(crate) enum ConfigError {
         problem: String,
     },
     /// A value is well formed and still cannot work.
-    #[error("{place}: {source}")]
+    #[error("{place}: {problem}")]
     Check {
         /// The file, with line and column where the key is in it.
         place: String,
         /// Which key, and the fix.
-        source: CheckError,
+        problem: CheckError,
     },
 }
 
@@ -79,10 +79,10 @@ pub(crate) fn load(
     let mut config: Config = figment.extract().map_err(|error| explain(path, &text, error))?;
     let base = path.parent().unwrap_or(Path::new("")).to_owned();
     config.paths_mut().for_each(|path| *path = base.join(&*path));
-    check::check(&config).map_err(|source| {
+    check::check(&config).map_err(|problem| {
         // Each names the key in question first.
-        let key = source.to_string().split('`').nth(1).unwrap_or_default().to_owned();
-        ConfigError::Check { place: place::of(path, &text, key.split('.')), source }
+        let key = problem.to_string().split('`').nth(1).unwrap_or_default().to_owned();
+        ConfigError::Check { place: place::of(path, &text, key.split('.')), problem }
     })?;
     Ok(config)
 }

@@ -24,22 +24,24 @@ const UDP_BYTES_MIN: u64 = 2 << 20;
 const FREE_TIMES: u64 = 3;
 
 pub(super) fn look(config: &Config) -> Vec<Finding> {
-    let findings = [clock(), Some(disk(config)), Some(descriptors(config)), udp()];
+    let findings = [Some(clock()), Some(disk(config)), Some(descriptors(config)), udp()];
     findings.into_iter().flatten().collect()
 }
 
-/// Whether something sets it, if that can be told.
-fn clock() -> Option<Finding> {
+/// Whether something sets it.
+fn clock() -> Finding {
     let mut ask = Command::new("timedatectl");
-    let told = ask.args(["show", "--property=NTPSynchronized", "--value"]).output().ok()?;
-    match String::from_utf8_lossy(&told.stdout).trim() {
-        "yes" => Some(Finding::ok("clock", "is set by a time server")),
-        "no" => Some(Finding::warning(
+    let told = ask.args(["show", "--property=NTPSynchronized", "--value"]).output();
+    match String::from_utf8_lossy(&told.map(|told| told.stdout).unwrap_or_default()).trim() {
+        "yes" => Finding::ok("clock", "is set by a time server"),
+        "no" => Finding::warning(
             "clock",
             "is set by nobody",
             "install chrony or systemd-timesyncd: clients whose clocks differ by minutes are refused",
-        )),
-        _ => None,
+        ),
+        _ => {
+            Finding::ok("clock", "was not looked at: there is no `timedatectl` to ask who sets it")
+        }
     }
 }
 

@@ -6,6 +6,7 @@ use std::{io::IsTerminal as _, time::Duration};
 
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 use tokio_util::sync::CancellationToken;
+use tracing::level_filters::LevelFilter;
 use tracing_subscriber::{
     Layer as _, Registry, filter::Targets, layer::SubscriberExt as _, reload,
     util::SubscriberInitExt as _,
@@ -45,7 +46,11 @@ const COUNTS: [f64; 11] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 5
 
 /// Reads a log filter.
 pub(crate) fn filter(level: &str) -> Option<Targets> {
-    if level.trim().is_empty() {
+    // Any other word would be taken for a module, and nothing else be logged.
+    let is_known = |part: &str| {
+        part.contains('=') || part.starts_with("heliograph") || part.parse::<LevelFilter>().is_ok()
+    };
+    if level.trim().is_empty() || !level.split(',').all(is_known) {
         return None;
     }
     level.parse().ok()
