@@ -6,12 +6,13 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use heliograph_contracts::admin::{
     AdminCommand, AdminError, AdminOutcome, BlobPiece, ClusterAdmin, ClusterStatus, GroupCopy,
-    GroupCut, MessageNumber, Resolution, Stuck,
+    GroupCut, GroupStatus, MessageNumber, Resolution, Stuck,
 };
 use heliograph_transport::{BoxFuture, Lane, NodeId};
 use tokio::time::Instant;
 
 use super::{
+    LEADER_PAUSE,
     ask::ask,
     change::change,
     compose::{Heard, Known, compose},
@@ -25,6 +26,9 @@ use crate::{context::Context, topology::Topology};
 /// How long a node may take to tell how it does. A busy one answers in milliseconds; one that
 /// takes longer is shown as not answering.
 pub(super) const REPORT_DEADLINE: Duration = Duration::from_secs(2);
+/// How long status waits for a group's next leader. Each drain and each node that comes back has leaderships handed
+/// over, in milliseconds: that is no outage.
+const HAND_OVER: Duration = Duration::from_secs(1);
 
 /// The node's [`ClusterAdmin`].
 pub(crate) struct Admin {
@@ -38,15 +42,28 @@ impl Admin {
 
     async fn compose_status(&self, deadline: Instant) -> Result<ClusterStatus, AdminError> {
         let context = &self.context;
-        let topology = context.topology().ok_or(AdminError::NotFormed)?;
-        let heard = hear_all(context, &topology, deadline).await;
-        Ok(compose(&Known {
-            cluster_id: context.config.cluster_id,
-            asked: context.local(),
-            topology: &topology,
-            heard,
-        }))
+        let until = deadline.min(Instant::now() + HAND_OVER);
+        loop {
+            let topology = context.topology().ok_or(AdminError::NotFormed)?;
+            let status = compose(&Known {
+                cluster_id: context.config.cluster_id,
+                asked: context.local(),
+                topology: &topology,
+                heard: hear_all(context, &topology, deadline).await,
+            });
+            if !status.groups.iter().any(is_between_leaders)
+                || Instant::now() + LEADER_PAUSE >= until
+            {
+                return Ok(status);
+            }
+            tokio::time::sleep(LEADER_PAUSE).await;
+        }
     }
+}
+
+/// Whether it has no leader, and voters enough to have one in a moment.
+fn is_between_leaders(group: &GroupStatus) -> bool {
+    group.leader.is_none() && group.live.len() > group.held.len() / 2
 }
 
 impl ClusterAdmin for Admin {

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use heliograph_contracts::{
     CloseReason, Condition, Principal, PushSink, RelayError, ResumeHint, RevokeScope,
-    model::Priority,
+    admin::ClusterHealth, model::Priority,
 };
 use heliograph_transport::NodeId;
 
@@ -49,6 +49,23 @@ fn sim_leaderships_leave_a_draining_node_and_do_not_come_back() {
             tokio::time::sleep(ROUNDS).await;
         }
         assert_eq!(ids(&bob.receive(&cluster, 0, Duration::ZERO).await), ["m0", "m1"]);
+    });
+}
+
+#[test]
+fn sim_a_leadership_that_is_handed_over_is_no_outage_in_status() {
+    simulate(31, |seed| async move {
+        let cluster = Cluster::start(seed).await;
+        let admin = cluster.node(1).admin();
+        let looks = async {
+            for _ in 0..100 {
+                let health = admin.status(deadline()).await.unwrap().health;
+                assert_ne!(health, ClusterHealth::Unavailable);
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        assert!(cluster.led_by(NodeId(1)) > 0);
+        tokio::join!(cluster.node(0).drain(Duration::from_secs(5)), looks);
     });
 }
 
