@@ -35,6 +35,8 @@ const READY_OF_BROKEN: Duration = Duration::from_secs(45);
 const RECOVERY: Duration = Duration::from_secs(120);
 /// Between two looks.
 const POLL: Duration = Duration::from_millis(250);
+/// How long replicas that were found damaged may take to be made anew.
+const MENDED: Duration = Duration::from_secs(120);
 /// How long traffic flows before resources are read for the first time.
 const WARM_UP: Duration = Duration::from_secs(3);
 
@@ -291,7 +293,22 @@ impl<W: Watcher> Drive<'_, W> {
         for remedy in plan::in_order(remedies) {
             self.inflict(remedy).await;
         }
+        if step.faults.iter().any(|spec| matches!(spec, Spec::Damage { .. })) {
+            self.outlast_damage().await?;
+        }
         Ok(())
+    }
+
+    /// A node is ready before its scrub has found what is damaged. Until that is mended the next step's fault would
+    /// take a second replica of three, and nothing is promised of that.
+    async fn outlast_damage(&mut self) -> Result<()> {
+        self.watcher.step("waiting until the damage is found and mended");
+        if self.cluster.read_all().await.is_err() {
+            // A node that finds its rows damaged begins anew, and does not answer meanwhile.
+            self.cluster.whole(MENDED).await?;
+            self.cluster.read_all().await?;
+        }
+        self.cluster.whole(MENDED).await
     }
 
     /// A node is looked at, goes on, and is killed: then it can be damaged with what it was.
