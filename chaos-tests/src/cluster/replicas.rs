@@ -107,13 +107,13 @@ impl LocalCluster {
         Ok(since.duration_since(began))
     }
 
-    /// Waits until each node has read everything on its disk once from now on, and so has found what is damaged.
+    /// Waits until each of these nodes has read everything on its disk once from now on, and so has found what is damaged.
     ///
     /// # Errors
     /// When that takes too long.
-    pub async fn read_all(&self) -> Result<()> {
+    pub async fn read_all(&self, nodes: &[u16]) -> Result<()> {
         let until = Instant::now() + READ_ALL;
-        for node in self.nodes() {
+        for node in self.nodes().iter().filter(|node| nodes.contains(&node.id)) {
             let mut rest = self.door(node).rest(None);
             let (mut ends, mut age) = (0, 0.0);
             // One that is under way now has read a part before.

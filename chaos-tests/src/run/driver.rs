@@ -205,7 +205,7 @@ async fn after(
         let mut read = Ok(());
         if order.profile.damages_files() {
             watcher.step("waiting until the nodes have read their disks");
-            read = cluster.read_all().await;
+            read = cluster.read_all(&cluster.ids()).await;
         }
         watcher.step("comparing the replicas");
         compared = read.and(observe::replicas(&mut cluster, recorder).await);
@@ -268,7 +268,7 @@ impl<W: Watcher> Drive<'_, W> {
         let nodes = self.order.profile.nodes;
         let mut field = Field { nodes, leader, taken: Vec::new(), newcomer: None };
         let hold = step.hold.unwrap_or(self.order.profile.hold);
-        let mut remedies: Vec<Fault> = Vec::new();
+        let (mut remedies, mut damaged) = (Vec::<Fault>::new(), Vec::new());
         for spec in &step.faults {
             let faults = plan::faults(spec, &mut field, rng);
             let count = faults.len();
@@ -278,6 +278,7 @@ impl<W: Watcher> Drive<'_, W> {
                 }
                 if let (Spec::Damage { .. }, Fault::Damage { node, .. }) = (spec, &fault) {
                     self.prepare_damage(*node, hold).await?;
+                    damaged.push(*node);
                 }
                 let remedy = plan::remedy(&fault);
                 let inflicted = self.inflict(fault).await;
@@ -293,20 +294,20 @@ impl<W: Watcher> Drive<'_, W> {
         for remedy in plan::in_order(remedies) {
             self.inflict(remedy).await;
         }
-        if step.faults.iter().any(|spec| matches!(spec, Spec::Damage { .. })) {
-            self.outlast_damage().await?;
+        if !damaged.is_empty() {
+            self.outlast_damage(&damaged).await?;
         }
         Ok(())
     }
 
     /// A node is ready before its scrub has found what is damaged. Until that is mended the next step's fault would
     /// take a second replica of three, and nothing is promised of that.
-    async fn outlast_damage(&mut self) -> Result<()> {
+    async fn outlast_damage(&mut self, nodes: &[u16]) -> Result<()> {
         self.watcher.step("waiting until the damage is found and mended");
-        if self.cluster.read_all().await.is_err() {
+        if self.cluster.read_all(nodes).await.is_err() {
             // A node that finds its rows damaged begins anew, and does not answer meanwhile.
             self.cluster.whole(MENDED).await?;
-            self.cluster.read_all().await?;
+            self.cluster.read_all(nodes).await?;
         }
         self.cluster.whole(MENDED).await
     }
