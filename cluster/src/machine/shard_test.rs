@@ -9,7 +9,7 @@ use super::{
         ShardMachine, Shares, Turn, queries,
         test_support::{Bench, mailbox, message, register},
     },
-    HELD_FOR_MAX,
+    arrival::HELD_FOR_MAX,
 };
 use crate::{
     machine::{Gap, Origin},
