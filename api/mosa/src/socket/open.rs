@@ -16,16 +16,19 @@ use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use heliograph_contracts::{
     Accepted, AckItem, Acknowledgement, CloseReason, LiveFrame, LiveOutcome, Principal, RelayError,
     Session, Window,
-    model::{DeviceId, Message, MessageId, Priority},
+    model::{DeviceId, MessageId, Priority},
 };
 use heliograph_server::{Budget, Claim, Problem, Spent, metrics::Held};
 use heliograph_websocket::{
-    self as websocket, Outbox,
+    Outbox,
     codec::{CloseCode, Flow},
 };
 use tokio::time::Instant;
 
-use self::{downlink::Unacknowledged, key::Confirming};
+use self::{
+    downlink::{Unacknowledged, write},
+    key::Confirming,
+};
 use super::{
     attached::{Attachment, Village},
     frames::{self, About, Entry},
@@ -38,7 +41,7 @@ use crate::{
     fields::Object,
     gateway::Gateway,
     metrics::DEVICES,
-    wire::{MessageRequest, parse_acknowledgement, write_message},
+    wire::{MessageRequest, parse_acknowledgement},
 };
 
 /// How long a live frame may take: later it is worth nothing.
@@ -472,20 +475,6 @@ impl Open {
             }
         }
     }
-}
-
-/// Adds a message as its recipient gets it.
-fn write(
-    out: &mut Outbox,
-    is_packed: bool,
-    message: &Message,
-    recipient: &DeviceId,
-    address: &Address,
-) {
-    let mut frame = websocket::take_write_buffer();
-    write_message(&mut frame, message, recipient, address);
-    say(out, is_packed, &frame);
-    websocket::return_write_buffer(frame);
 }
 
 fn close_code(reason: CloseReason) -> CloseCode {

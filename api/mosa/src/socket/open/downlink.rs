@@ -4,14 +4,16 @@ use std::collections::VecDeque;
 
 use heliograph_contracts::{
     AckItem, Acknowledgement,
-    model::{Message, Priority},
+    model::{DeviceId, Message, Priority},
 };
-use heliograph_websocket::Outbox;
+use heliograph_websocket::{self as websocket, Outbox};
 
-use super::{Open, write};
+use super::Open;
 use crate::{
     address::Address,
     metrics::{self},
+    socket::packed::say,
+    wire::write_message,
 };
 
 /// Pings after messages that may be under way; a Pong answers all before it.
@@ -87,4 +89,18 @@ impl Open {
         }
         self.session.acknowledge(&items);
     }
+}
+
+/// Adds a message as its recipient gets it.
+pub(super) fn write(
+    out: &mut Outbox,
+    is_packed: bool,
+    message: &Message,
+    recipient: &DeviceId,
+    address: &Address,
+) {
+    let mut frame = websocket::take_write_buffer();
+    write_message(&mut frame, message, recipient, address);
+    say(out, is_packed, &frame);
+    websocket::return_write_buffer(frame);
 }
