@@ -28,7 +28,7 @@ pub(super) struct BoardNode {
 impl BoardNode {
     /// Whether it keeps what it has.
     pub(super) fn is_usable(&self) -> bool {
-        matches!(self.standing, Standing::Open | Standing::Keeping)
+        self.standing.is_usable()
     }
 
     /// Whether it takes part in evening out.

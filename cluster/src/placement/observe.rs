@@ -49,8 +49,7 @@ pub(crate) fn observe(
         })
     };
     let nodes: Vec<NodeView> = topology.members.iter().filter_map(node).collect();
-    let usable =
-        nodes.iter().filter(|node| matches!(node.standing, Standing::Open | Standing::Keeping));
+    let usable = nodes.iter().filter(|node| node.standing.is_usable());
     let staying = nodes.iter().filter(|node| node.standing != Standing::Leaving).count();
     let voters = match usable.count() {
         META_REPLICAS.. => META_REPLICAS,

@@ -28,6 +28,13 @@ pub(crate) enum Standing {
     Gone,
 }
 
+impl Standing {
+    /// Whether it keeps what it has.
+    pub(super) fn is_usable(self) -> bool {
+        matches!(self, Self::Open | Self::Keeping)
+    }
+}
+
 /// A node as the planner sees it.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeView {
