@@ -58,12 +58,11 @@ impl Digest {
 }
 
 fn hash(key: &[u8], value: &[u8]) -> u128 {
-    let mut hasher = blake3::Hasher::new_keyed(KEY);
     // The key's length comes first, so that no two rows are the same bytes.
-    hasher.update(&(key.len() as u32).to_be_bytes()).update(key).update(value);
-    let mut sum = [0; 16];
-    hasher.finalize_xof().fill(&mut sum);
-    u128::from_be_bytes(sum)
+    let row = [&(key.len() as u32).to_be_bytes(), key, value].concat();
+    // In one go: a hasher is two kilobytes of tables to be set up.
+    let hash = blake3::keyed_hash(KEY, &row);
+    u128::from_be_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"))
 }
 
 #[cfg(test)]
@@ -111,6 +110,9 @@ mod tests {
         digest.encode(&mut out);
         assert_eq!(out[..8], 2_u64.to_be_bytes());
         assert_eq!(Digest::decode(out[..].try_into().unwrap()), digest);
+        let mut written = [0; 16];
+        blake3::Hasher::new_keyed(KEY).update(b"\0\0\0\x01a1").finalize_xof().fill(&mut written);
+        assert_eq!(hash(b"a", b"1").to_be_bytes(), written, "as release 0.2.0 has it");
         let sum = hash(b"a", b"1").wrapping_add(hash(b"b", b"2"));
         assert_eq!(out[8..], sum.to_be_bytes());
     }
