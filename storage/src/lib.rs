@@ -46,9 +46,9 @@ pub use snapshot::{
     SnapshotInfo, SnapshotReceiver, SnapshotStore, inspect_snapshots,
 };
 pub use state::{
-    BATCH_BYTES_MAX, Frozen, GroupRead, GroupState, GroupWrite, KEY_BYTES_MAX, MemoryStateDisk,
-    MemoryStore, Outcome, SledConfig, SledStore, StateFinding, StateInspection, StateOpen,
-    StateStore, VALUE_BYTES_MAX, inspect_state, log_expectations,
+    BATCH_BYTES_MAX, Frozen, GroupRead, GroupState, GroupWrite, KEY_BYTES_MAX, KeyRange, Lookup,
+    MemoryStateDisk, MemoryStore, Outcome, SledConfig, SledStore, StateFinding, StateInspection,
+    StateOpen, StateStore, VALUE_BYTES_MAX, inspect_state, log_expectations,
 };
 
 use serde::{Deserialize, Serialize};

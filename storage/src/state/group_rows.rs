@@ -1,16 +1,17 @@
 //! The guards through which a group's rows are read and written.
 
-use std::{collections::btree_map::Range, iter::Peekable, ops::Bound};
+use std::{collections::btree_map::Range, iter::Peekable};
 
 use bytes::Bytes;
 use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
 
 use super::{
     frozen::Frozen,
-    keys::{PREFIX_BYTES, successor},
+    gaps::Gaps,
+    keys::{KeyRange, PREFIX_BYTES, successor},
     layer::{Change, Layer, RowKey},
     layers::Layers,
-    store::{KEY_BYTES_MAX, StateStore, VALUE_BYTES_MAX},
+    store::{KEY_BYTES_MAX, Lookup, StateStore, VALUE_BYTES_MAX},
 };
 use crate::{Error, RowsRead, RowsWrite};
 
@@ -93,7 +94,10 @@ impl RowsWrite for GroupWrite<'_> {
     /// If key or value exceed their bounds: every replica would fail to checkpoint the row.
     fn put(&mut self, key: &[u8], value: Bytes) {
         assert_bounds(key, &value);
-        self.change(key, |active, below| active.put(key, value, below));
+        let layers = &mut *self.layers;
+        // Only a deletion below makes a difference.
+        let below = layers.frozen.as_ref().filter(|frozen| frozen.layer.may_delete());
+        layers.active.put(key, value, below.and_then(|frozen| frozen.layer.get(key)));
     }
 
     /// # Panics
@@ -142,7 +146,17 @@ fn get_below(store: &dyn StateStore, layers: &Layers, key: &[u8]) -> Result<Opti
     if let Some(change) = layers.frozen.as_ref().and_then(|frozen| frozen.layer.get(key)) {
         return Ok(change.value().cloned());
     }
-    store.get(&layers.generation.key(key))
+    let key = layers.generation.key(key);
+    if layers.gaps.contain(&key) {
+        return Ok(None);
+    }
+    Ok(match store.look_up(&key)? {
+        Lookup::Found(value) => Some(value),
+        Lookup::Gap(gap) => {
+            layers.gaps.note(gap);
+            None
+        }
+    })
 }
 
 fn scan(
@@ -186,8 +200,7 @@ struct Overlay<'a> {
 
 impl<'a> Overlay<'a> {
     fn new(layers: &'a Layers, from: &[u8], to: &[u8]) -> Self {
-        let bounds = (Bound::Included(from), Bound::Excluded(to));
-        let range = |layer: &'a Layer| layer.changes().range::<[u8], _>(bounds).peekable();
+        let range = |layer: &'a Layer| layer.range(from, to).peekable();
         let frozen = layers.frozen.as_ref().map(|frozen| range(&frozen.layer));
         Self { active: range(&layers.active), frozen }
     }
@@ -215,6 +228,7 @@ impl<'a> Iterator for Overlay<'a> {
 /// The store's rows in a range, fetched page by page.
 struct Stored<'a> {
     store: &'a dyn StateStore,
+    gaps: &'a Gaps,
     from: Bytes,
     to: Bytes,
     page_rows: usize,
@@ -226,13 +240,14 @@ struct Stored<'a> {
 impl<'a> Stored<'a> {
     fn new(
         store: &'a dyn StateStore,
-        layers: &Layers,
+        layers: &'a Layers,
         from: &[u8],
         to: &[u8],
         limit: usize,
     ) -> Self {
         Self {
             store,
+            gaps: &layers.gaps,
             from: layers.generation.key(from),
             to: layers.generation.key(to),
             page_rows: limit.clamp(PAGE_ROWS_MIN, PAGE_ROWS_MAX),
@@ -260,10 +275,15 @@ impl<'a> Stored<'a> {
     }
 
     fn fetch(&mut self) -> Result<(), Error> {
+        if self.gaps.cover(&self.from, &self.to) {
+            self.is_exhausted = true;
+            return Ok(());
+        }
         let rows = self.store.scan(&self.from, &self.to, self.page_rows)?;
         self.is_exhausted = rows.len() < self.page_rows;
-        if let Some((last, _)) = rows.last() {
-            self.from = successor(last);
+        match rows.last() {
+            Some((last, _)) => self.from = successor(last),
+            None => self.gaps.note(KeyRange { from: self.from.clone(), to: self.to.clone() }),
         }
         self.page = rows.into_iter();
         Ok(())

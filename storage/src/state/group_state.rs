@@ -15,6 +15,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use super::{
     digest::Digest,
     frozen::Frozen,
+    gaps::Gaps,
     group_rows::{GroupRead, GroupWrite},
     keys::{Generation, GroupRow, KeyRange, PREFIX_BYTES, successor},
     layer::Layer,
@@ -85,6 +86,7 @@ impl GroupState {
         let layers = Layers {
             active: Layer::default(),
             frozen: None,
+            gaps: Gaps::default(),
             generation: row.generation,
             applied: row.applied.clone(),
             durable_applied: row.applied,
@@ -236,7 +238,7 @@ impl GroupState {
             committed.stale.pop();
         }
         let mut layers = self.inner.layers.write();
-        layers.frozen = None;
+        layers.drop_frozen();
         layers.durable_applied = applied;
         Ok(())
     }
@@ -342,7 +344,7 @@ impl GroupState {
         let mut layers = self.inner.layers.write();
         layers.generation = row.generation;
         layers.active = Layer::default();
-        layers.frozen = None;
+        layers.drop_frozen();
         layers.applied = row.applied.clone();
         layers.durable_applied = row.applied;
         Ok(())

@@ -157,3 +157,22 @@ fn crash_in_the_middle_of_an_erase_leaves_all_rows_or_none() {
         }
     }
 }
+
+#[test]
+fn the_store_is_asked_once_for_a_gap_and_again_after_a_checkpoint() {
+    let (store, state) = open(&MemoryStateDisk::new());
+    for key in ["a", "m", "z"] {
+        state.write().put(key.as_bytes(), bytes("v"));
+    }
+    checkpoint(&state);
+    assert_eq!(state.read().get(b"c").unwrap(), None);
+    state.write().put(b"c", bytes("new"));
+    checkpoint(&state);
+    assert_eq!(state.read().get(b"c").unwrap(), Some(bytes("new")));
+    assert_eq!(state.read().get(b"p").unwrap(), None);
+    // From here on it answers nothing.
+    store.crash();
+    assert_eq!(state.read().get(b"n").unwrap(), None);
+    assert_eq!(state.read().scan(b"n", b"z", 9).unwrap(), []);
+    assert_eq!(state.read().get(b"z"), Err(Error::Closed));
+}

@@ -82,9 +82,11 @@ impl Generation {
 
 /// Keys `from <= key < to` of the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct KeyRange {
-    pub(crate) from: Bytes,
-    pub(crate) to: Bytes,
+pub struct KeyRange {
+    /// The first key.
+    pub from: Bytes,
+    /// The first one behind it.
+    pub to: Bytes,
 }
 
 /// The smallest key after `key`.

@@ -1,11 +1,10 @@
 //! One in-memory layer of changed rows over the store.
 
 use std::{
-    borrow::Borrow,
     cmp::Ordering,
     collections::{
         BTreeMap,
-        btree_map::{Entry, OccupiedEntry},
+        btree_map::{Entry, OccupiedEntry, Range},
     },
     ops::Deref,
 };
@@ -14,27 +13,30 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 /// A row's key as a layer keeps it: in the tree's own nodes, where a search finds it without following
-/// a pointer for each comparison. 40 bytes: what a shard's longest keys take, and whole words.
+/// a pointer for each comparison.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct RowKey(SmallVec<[u8; 40]>);
+pub(super) struct RowKey {
+    /// The first eight bytes as a number, filled up with zeros: they mostly decide, also of keys that are on the heap.
+    head: u64,
+    /// 40 bytes: what the longest keys of messages take, and whole words. Those of entities are mostly longer.
+    bytes: SmallVec<[u8; 40]>,
+}
 
 impl RowKey {
     fn new(key: &[u8]) -> Self {
-        Self(SmallVec::from_slice(key))
+        let head = key.first_chunk().copied().unwrap_or_else(|| {
+            let mut head = [0; 8];
+            head[..key.len()].copy_from_slice(key);
+            head
+        });
+        Self { head: u64::from_be_bytes(head), bytes: SmallVec::from_slice(key) }
     }
 }
 
-/// As bytes are ordered. The first sixteen, which nearly always decide, are compared as numbers: a call
-/// of `memcmp` takes longer.
+/// As bytes are ordered.
 impl Ord for RowKey {
     fn cmp(&self, other: &Self) -> Ordering {
-        if let (Some(mine), Some(others)) = (self.0.first_chunk(), other.0.first_chunk()) {
-            let heads = (u128::from_be_bytes(*mine), u128::from_be_bytes(*others));
-            if heads.0 != heads.1 {
-                return heads.0.cmp(&heads.1);
-            }
-        }
-        self.0.cmp(&other.0)
+        self.head.cmp(&other.head).then_with(|| self.bytes[..].cmp(&other.bytes))
     }
 }
 
@@ -48,13 +50,7 @@ impl Deref for RowKey {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        &self.0
-    }
-}
-
-impl Borrow<[u8]> for RowKey {
-    fn borrow(&self) -> &[u8] {
-        &self.0
+        &self.bytes
     }
 }
 
@@ -95,6 +91,7 @@ impl Change {
 pub(super) struct Layer {
     changes: BTreeMap<RowKey, Change>,
     bytes: usize,
+    may_delete: bool,
 }
 
 impl Layer {
@@ -109,6 +106,16 @@ impl Layer {
 
     pub(super) fn get(&self, key: &[u8]) -> Option<&Change> {
         self.changes.get(&RowKey::new(key))
+    }
+
+    /// The changes at `from <= key < to`.
+    pub(super) fn range(&self, from: &[u8], to: &[u8]) -> Range<'_, RowKey, Change> {
+        self.changes.range(RowKey::new(from)..RowKey::new(to))
+    }
+
+    /// `false` where none of its changes is a [`Change::Delete`].
+    pub(super) fn may_delete(&self) -> bool {
+        self.may_delete
     }
 
     /// Sets `key`; `below` is what the next layer down says of it.
@@ -152,6 +159,7 @@ impl Layer {
 
     /// Removes `key`; `below` is what the next layer down says of it.
     pub(super) fn delete(&mut self, key: &[u8], below: Option<&Change>) {
+        self.may_delete = true;
         match self.changes.entry(RowKey::new(key)) {
             Entry::Occupied(row) => {
                 let (_, freed) = hide(row);
@@ -169,6 +177,7 @@ impl Layer {
     /// Removes `key` and answers its value; `None` where this layer says nothing of it.
     pub(super) fn take(&mut self, key: &[u8]) -> Option<Option<Bytes>> {
         let Entry::Occupied(row) = self.changes.entry(RowKey::new(key)) else { return None };
+        self.may_delete = true;
         let (value, freed) = hide(row);
         self.bytes -= freed;
         Some(value)
@@ -204,7 +213,7 @@ mod tests {
     #[test]
     fn keys_are_ordered_as_their_bytes_are() {
         let mut keys = vec![Vec::new()];
-        for length in [1, 15, 16, 17, 40, 41] {
+        for length in [1, 7, 8, 9, 40, 41] {
             for at in [0, length / 2, length - 1] {
                 for byte in [0, 1, 0x80, 0xff] {
                     let mut key = vec![7; length];
@@ -213,6 +222,7 @@ mod tests {
                 }
             }
         }
+        keys.extend((1..10).map(|length| vec![0; length]));
         for one in &keys {
             for other in &keys {
                 assert_eq!(RowKey::new(one).cmp(&RowKey::new(other)), one.cmp(other));

@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::{
     frozen::{Frozen, FrozenLayer},
+    gaps::Gaps,
     keys::Generation,
     layer::Layer,
 };
@@ -14,6 +15,8 @@ use super::{
 pub(super) struct Layers {
     pub(super) active: Layer,
     pub(super) frozen: Option<Arc<FrozenLayer>>,
+    /// Of the store.
+    pub(super) gaps: Gaps,
     pub(super) generation: Generation,
     pub(super) applied: Option<Bytes>,
     /// The applied position of the rows in the store.
@@ -23,6 +26,11 @@ pub(super) struct Layers {
 }
 
 impl Layers {
+    /// Lets go of the frozen layer: the store has its rows, or others in their place.
+    pub(super) fn drop_frozen(&mut self) {
+        (self.frozen, self.gaps) = (None, Gaps::default());
+    }
+
     /// Moves the active layer to the frozen one, or hands out a frozen layer whose commit was
     /// given up. `None` while one is being committed, or a snapshot is under way.
     pub(super) fn freeze(&mut self) -> Option<Frozen> {

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::store::{StateStore, check_batch};
+use super::store::{Lookup, StateStore, check_batch};
 use crate::{Error, Health};
 
 /// The disk of a [`MemoryStore`]: survives it, can be inspected and opened again.
@@ -98,6 +98,17 @@ impl StateStore for MemoryStore {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         self.readable()?;
         Ok(self.disk.rows.lock().get(key).cloned())
+    }
+
+    fn look_up(&self, key: &[u8]) -> Result<Lookup, Error> {
+        self.readable()?;
+        let rows = self.disk.rows.lock();
+        let before = rows.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(key))).next_back();
+        let before = before.map(|(before, _)| &before[..]);
+        Ok(match rows.range::<[u8], _>((Bound::Included(key), Bound::Unbounded)).next() {
+            Some((found, value)) if found == key => Lookup::Found(value.clone()),
+            behind => Lookup::between(before, key, behind.map(|(behind, _)| &behind[..])),
+        })
     }
 
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, Error> {

@@ -16,6 +16,7 @@
 mod digest;
 mod disk_file;
 mod frozen;
+mod gaps;
 mod group_rows;
 mod group_state;
 mod inspect;
@@ -61,10 +62,11 @@ pub(crate) use group_state::RowSource;
 pub use inspect::{StateFinding, StateInspection, inspect_state};
 #[cfg(any(test, fuzzing))]
 pub(crate) use journal::fuzz as fuzz_journal;
+pub use keys::KeyRange;
 pub use memory_store::{MemoryStateDisk, MemoryStore, Outcome};
 #[cfg(any(test, fuzzing))]
 pub(crate) use page::fuzz as fuzz_page;
 pub use sled_config::{SledConfig, StateOpen};
 pub use sled_store::SledStore;
-pub use store::{BATCH_BYTES_MAX, KEY_BYTES_MAX, StateStore, VALUE_BYTES_MAX};
+pub use store::{BATCH_BYTES_MAX, KEY_BYTES_MAX, Lookup, StateStore, VALUE_BYTES_MAX};
 pub use verify::log_expectations;

@@ -109,6 +109,12 @@ impl Page {
         last.is_some_and(|last| self.key(0) <= key && key <= self.key(last))
     }
 
+    /// The last key before `key`, and the first one from it on.
+    pub(super) fn neighbours(&self, key: &[u8]) -> (Option<&[u8]>, Option<&[u8]>) {
+        let at = self.first_from(key);
+        (at.checked_sub(1).map(|at| self.key(at)), (at < self.rows.len()).then(|| self.key(at)))
+    }
+
     /// The rows from `key` on.
     pub(super) fn rows_from(&self, key: &[u8]) -> impl Iterator<Item = PageRow<'_>> {
         (self.first_from(key)..self.rows.len()).map(|at| (self.key(at), self.entry(at)))

@@ -6,6 +6,7 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::*;
+use crate::state::keys::{KeyRange, successor};
 
 const KEYS: u32 = 3_000;
 
@@ -88,6 +89,13 @@ proptest! {
             let found = store.get_all(&keys.iter().map(|key| &key[..]).collect::<Vec<_>>()).unwrap();
             for (at, key) in keys.iter().enumerate() {
                 prop_assert_eq!(&found[at], &model.get(key).cloned());
+                match store.look_up(key).unwrap() {
+                    Lookup::Found(value) => prop_assert_eq!(Some(&value), model.get(key)),
+                    Lookup::Gap(gap) => {
+                        prop_assert!((&gap.from..&gap.to).contains(&key));
+                        prop_assert_eq!(model.range(gap.from..gap.to).next(), None);
+                    }
+                }
                 let behind: Vec<_> = model.range(key.clone()..).take(3).collect();
                 let scanned = store.scan(key, b"z", 3).unwrap();
                 prop_assert_eq!(scanned.iter().map(|(key, value)| (key, value)).collect::<Vec<_>>(), behind);
@@ -111,6 +119,15 @@ fn hundreds_of_small_rows_take_few_pages_and_none_when_they_are_gone() {
     assert_eq!(pages(&store), count);
     store.commit(all(None).changes()).unwrap();
     assert_eq!(pages(&store), 0);
+}
+
+#[test]
+fn a_gap_reaches_from_one_neighbour_to_the_other() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(&dir);
+    store.commit(Stroke { from: 0, rows: 30, step: 10, fill: Some(1) }.changes()).unwrap();
+    let gap = KeyRange { from: successor(&key(10)), to: key(20) };
+    assert_eq!(store.look_up(&key(15)).unwrap(), Lookup::Gap(gap));
 }
 
 /// Commits cut the pages that they stand in, and take the ones between them away.

@@ -10,6 +10,7 @@ use super::{
     page::{Entry, Page},
     sled_database::PageEntry,
     sled_store::SledStore,
+    store::Lookup,
     values::Reference,
 };
 use crate::{Error, error::io_error, seal::KeyView};
@@ -74,6 +75,16 @@ impl<'a> PageReader<'a> {
             self.last = None;
         }
         Err(self.store.damage(VALUE_MISSING))
+    }
+
+    /// The value at `key`, or the gap between its neighbours in its page.
+    pub(super) fn look_up(&mut self, key: &[u8]) -> Result<Lookup, Error> {
+        if let Some(value) = self.get(key)? {
+            return Ok(Lookup::Found(value));
+        }
+        let neighbours = self.last.as_ref().map(|found| found.page.neighbours(key));
+        let (before, behind) = neighbours.unwrap_or_default();
+        Ok(Lookup::between(before, key, behind))
     }
 
     /// At most `limit` rows with `from <= key < to`, ascending.

@@ -33,7 +33,7 @@ use super::{
     sled_record::RecordFile,
     sled_reseal::Pass,
     sled_trust::Found,
-    store::{StateStore, check_batch},
+    store::{Lookup, StateStore, check_batch},
     values::ValueFiles,
     verify,
 };
@@ -258,6 +258,10 @@ impl StateStore for SledStore {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let value = PageReader::new(self).get(key);
         value.inspect_err(|error| self.give_up(error))
+    }
+
+    fn look_up(&self, key: &[u8]) -> Result<Lookup, Error> {
+        PageReader::new(self).look_up(key).inspect_err(|error| self.give_up(error))
     }
 
     fn get_all(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, Error> {

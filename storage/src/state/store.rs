@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::keys::{KeyRange, successor};
 use crate::{Error, Health};
 
 /// The longest key, generation included. Keys are a slot, a row kind, a 16-byte hash and numbers:
@@ -15,11 +16,32 @@ pub const VALUE_BYTES_MAX: usize = 64 * 1024;
 /// tens of MiB by their owner, so that this is reached only by a broken bound.
 pub const BATCH_BYTES_MAX: usize = 256 * 1024 * 1024;
 
+/// What is at a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Lookup {
+    /// A row with this value.
+    Found(Bytes),
+    /// No row, in all of this range around the key.
+    Gap(KeyRange),
+}
+
+impl Lookup {
+    /// No row at `key`, nor between it and those of its neighbours that are known.
+    pub(super) fn between(before: Option<&[u8]>, key: &[u8], behind: Option<&[u8]>) -> Self {
+        let from = before.map_or_else(|| Bytes::copy_from_slice(key), successor);
+        let to = behind.map_or_else(|| successor(key), Bytes::copy_from_slice);
+        Self::Gap(KeyRange { from, to })
+    }
+}
+
 /// Durable ordered rows. All calls block; call them off the async threads where they may touch
 /// the disk.
 pub trait StateStore: Send + Sync + 'static {
     /// The value at `key`.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error>;
+
+    /// The same, and where there is none, what the store has seen of the keys around it on its way.
+    fn look_up(&self, key: &[u8]) -> Result<Lookup, Error>;
 
     /// The values at `keys`, in their order. Neighbours are read together where they follow each other.
     fn get_all(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, Error> {

@@ -338,6 +338,10 @@ impl Letters {
         time_ms: u64,
         limit: usize,
     ) -> Result<bool, storage::Error> {
+        // Mostly nothing is; and this range, which is always the same, is mostly known to be empty.
+        if next_due(target)?.is_none_or(|due_ms| due_ms > time_ms) {
+            return Ok(false);
+        }
         let end = layout::due_from(time_ms.saturating_add(1));
         let due = target.scan(&layout::due_from(0), &end, limit + 1)?;
         for (entry, _) in due.iter().take(limit) {
