@@ -1,6 +1,6 @@
 //! The JSON of messages and acknowledgements, the same over REST and WebSocket.
 
-use std::time::Duration;
+use std::{io::Write as _, time::Duration};
 
 use bytes::Bytes;
 use heliograph_contracts::{
@@ -238,14 +238,15 @@ pub(crate) fn write_message(
     write_text(out, recipient.as_str());
     out.extend_from_slice(b",\"content\":\"");
     base64::encode_into(content, out);
-    let rest = format!(
+    let written = write!(
+        out,
         "\",\"priority\":\"{}\",\"timestamp\":{},\"timestamp_ms\":{},\"seq\":{}",
         message.priority.name(),
         message.accepted_ms / 1000,
         message.accepted_ms,
         message.seq
     );
-    out.extend_from_slice(rest.as_bytes());
+    written.expect("a vector takes it");
     if let Some(id) = &annex.file {
         out.extend_from_slice(b",\"file_id\":");
         write_text(out, id);

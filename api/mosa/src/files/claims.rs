@@ -45,8 +45,8 @@ pub(super) fn chunked(entities: &Entities, sender: &DeviceId, upload_id: &Messag
 /// Messages of one sender: the files that they could be about, and for whom they are.
 pub(super) type Messages = VecDeque<(Id, DeviceId)>;
 
-/// Such a message, its sender, and when it came.
-type Recent = (DeviceId, (Id, DeviceId), Instant);
+/// The sender of a message, its id and recipient, and when it came.
+type Recent = (DeviceId, (MessageId, DeviceId), Instant);
 
 /// What a node knows of them.
 #[derive(Default)]
@@ -64,7 +64,14 @@ pub(crate) struct Claims {
 struct Untold(Mutex<BTreeMap<DeviceId, (Messages, Arc<Notify>)>>);
 
 impl Untold {
-    fn add(self: &Arc<Self>, store: &Store, sender: &DeviceId, message: (Id, DeviceId)) {
+    fn add(
+        self: &Arc<Self>,
+        store: &Store,
+        sender: &DeviceId,
+        (message_id, recipient): (&MessageId, &DeviceId),
+    ) {
+        let Some(file) = chunked(&store.entities, sender, message_id) else { return };
+        let message = (file, recipient.clone());
         let mut untold = self.0.lock();
         if let Some((others, news)) = untold.get_mut(sender) {
             if others.len() == KNOWN_MAX {
@@ -141,18 +148,16 @@ impl Claims {
         sender: &DeviceId,
         (message_id, recipient): (&MessageId, &DeviceId),
     ) {
-        let Some(file) = chunked(&store.entities, sender, message_id) else { return };
-        let message = (file, recipient.clone());
         // Whoever is listed meanwhile is found among the recent ones.
         let listed = self.listed.lock();
         if !listed.is_empty() && listed.contains(&name(sender.as_str())) {
-            return self.untold.add(store, sender, message);
+            return self.untold.add(store, sender, (message_id, recipient));
         }
         let mut recent = self.recent.lock();
         if recent.len() == RECENT_MAX {
             recent.pop_front();
         }
-        recent.push_back((sender.clone(), message, Instant::now()));
+        recent.push_back((sender.clone(), (message_id.clone(), recipient.clone()), Instant::now()));
     }
 
     /// Looks at the list again.
@@ -170,8 +175,8 @@ impl Claims {
             let recent = self.recent.lock();
             let last = recent.iter().filter(|(.., at)| at.elapsed() < RECENT_TIME);
             let is_new = |sender: &DeviceId| new.contains(&name(sender.as_str()));
-            for (sender, message, _) in last.filter(|(sender, ..)| is_new(sender)) {
-                self.untold.add(store, sender, message.clone());
+            for (sender, (message_id, recipient), _) in last.filter(|(sender, ..)| is_new(sender)) {
+                self.untold.add(store, sender, (message_id, recipient));
             }
         }
         *listed = now;

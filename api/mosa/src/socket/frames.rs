@@ -5,6 +5,7 @@ use heliograph_contracts::{
     model::{DeviceId, Priority},
 };
 use heliograph_server::Problem;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::{fields::Object, wire::write_text};
@@ -92,18 +93,18 @@ pub(super) fn accepted(
     duplicate: bool,
     device: Option<&DeviceId>,
 ) -> Vec<u8> {
-    let mut frame = json!({
-        "type": "accepted",
-        "message_id": message_id,
-        "timestamp": accepted_ms / 1000,
-    });
-    if duplicate {
-        frame["duplicate"] = Value::Bool(true);
+    // One for each message: not by way of a map.
+    #[derive(Serialize)]
+    #[serde(tag = "type", rename = "accepted")]
+    struct Accepted<'a> {
+        message_id: &'a str,
+        timestamp: u64,
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        duplicate: bool,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        device_id: Option<&'a DeviceId>,
     }
-    if let Some(device) = device {
-        frame["device_id"] = Value::from(device.as_str());
-    }
-    encode(&frame)
+    encode(&Accepted { message_id, timestamp: accepted_ms / 1000, duplicate, device_id: device })
 }
 
 /// `{"type":"unavailable",…}`: nobody listens to live frames. `device` is the attached device that sent them.
@@ -171,6 +172,6 @@ fn of_problem(kind: &str, problem: &Problem) -> Value {
     frame
 }
 
-fn encode(frame: &Value) -> Vec<u8> {
+fn encode(frame: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(frame).expect("frames are plain JSON")
 }

@@ -158,7 +158,7 @@ fn each_frame_and_close_code_says_whether_to_reconnect() {
     };
     let frames = include_str!("../../src/socket/frames.rs").split("\"type\": \"").skip(1);
     let frames = frames.map(|rest| rest.split('"').next().unwrap());
-    let frames: Vec<&str> = frames.chain(["auth_error", "error", "message"]).collect();
+    let frames: Vec<&str> = frames.chain(["accepted", "auth_error", "error", "message"]).collect();
     assert!(frames.len() > 9, "{frames:?}");
     frames.iter().for_each(|frame| says(&format!("{{\"type\":\"{frame}\"")));
     let codes = include_str!("../../../websocket/src/codec/close.rs").split(" => ");
