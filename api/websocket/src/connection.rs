@@ -114,8 +114,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: Host> Connection<S, H> {
     }
 
     fn poll_all(&mut self, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        // Once a poll: asking takes two locks that all connections share, and a call meanwhile wakes this one again.
+        if let Departing::No = self.departing
+            && let Poll::Ready(turn) = self.host.poll_called(&mut self.entropy, cx)
+        {
+            self.departing = Departing::At(turn);
+        }
         loop {
-            self.poll_departure(cx);
+            self.depart_if_due();
             if let State::Open(protocol) = &mut self.state {
                 protocol.poll(&mut self.out, cx);
             }
@@ -159,12 +165,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: Host> Connection<S, H> {
         is_refused
     }
 
-    fn poll_departure(&mut self, cx: &mut Context<'_>) {
-        if let Departing::No = self.departing
-            && let Poll::Ready(turn) = self.host.poll_called(&mut self.entropy, cx)
-        {
-            self.departing = Departing::At(turn);
-        }
+    fn depart_if_due(&mut self) {
         if let Departing::At(turn) = self.departing
             && turn <= Instant::now()
         {
