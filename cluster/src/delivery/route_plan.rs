@@ -48,8 +48,8 @@ pub(crate) struct RoutePlan {
 
 impl RoutePlan {
     /// A plan over `replicas` (the preferred leader first), beginning with `leader`.
-    pub(crate) fn new(replicas: &[NodeId], leader: Option<NodeId>) -> Self {
-        Self { replicas: replicas.to_vec(), hint: leader, hints: 0, asked: 0, at: 0, pauses: 0 }
+    pub(crate) fn new(replicas: Vec<NodeId>, leader: Option<NodeId>) -> Self {
+        Self { replicas, hint: leader, hints: 0, asked: 0, at: 0, pauses: 0 }
     }
 
     /// What to do next. `leader` is who is known to lead by now.
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn the_known_leader_is_asked_first() {
-        let mut plan = RoutePlan::new(&[A, B, C], Some(C));
+        let mut plan = RoutePlan::new(vec![A, B, C], Some(C));
         assert_eq!(plan.step(None), Step::Ask(C));
         plan.missed(C, Missed::Lost, Some(C));
         assert_eq!(plan.step(None), Step::Ask(A));
@@ -114,7 +114,7 @@ mod tests {
 
     #[test]
     fn hints_are_followed_but_not_in_circles() {
-        let mut plan = RoutePlan::new(&[A, B, C], None);
+        let mut plan = RoutePlan::new(vec![A, B, C], None);
         assert_eq!(plan.step(None), Step::Ask(A));
         plan.missed(A, Missed::NotLeader(Some(B)), None);
         assert_eq!(plan.step(None), Step::Ask(B));
@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn who_was_left_for_a_new_leader_is_not_asked_again_before_it() {
-        let mut plan = RoutePlan::new(&[A, B, C], Some(A));
+        let mut plan = RoutePlan::new(vec![A, B, C], Some(A));
         assert_eq!(plan.step(Some(A)), Step::Ask(A));
         plan.missed(A, Missed::Lost, Some(C));
         assert_eq!(plan.step(Some(C)), Step::Ask(C));
@@ -141,7 +141,7 @@ mod tests {
 
     #[test]
     fn a_node_that_names_itself_is_not_asked_at_once() {
-        let mut plan = RoutePlan::new(&[A, B], None);
+        let mut plan = RoutePlan::new(vec![A, B], None);
         assert_eq!(plan.step(None), Step::Ask(A));
         plan.missed(A, Missed::NotLeader(Some(A)), None);
         assert_eq!(plan.step(None), Step::Ask(B));
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn pauses_grow_to_the_limit_and_begin_with_the_leader_known_then() {
-        let mut plan = RoutePlan::new(&[A], None);
+        let mut plan = RoutePlan::new(vec![A], None);
         let mut pauses = Vec::new();
         for _ in 0..7 {
             assert_eq!(plan.step(None), Step::Ask(A));
@@ -166,7 +166,7 @@ mod tests {
 
     #[test]
     fn a_leader_that_may_not_act_yet_is_waited_for() {
-        let mut plan = RoutePlan::new(&[A, B, C], Some(B));
+        let mut plan = RoutePlan::new(vec![A, B, C], Some(B));
         assert_eq!(plan.step(None), Step::Ask(B));
         plan.missed(B, Missed::NotActing, None);
         assert_eq!(plan.step(Some(B)), Step::Pause(PAUSE_FIRST));
@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn a_shard_without_replicas_pauses() {
-        let mut plan = RoutePlan::new(&[], None);
+        let mut plan = RoutePlan::new(vec![], None);
         assert_eq!(plan.step(None), Step::Pause(PAUSE_FIRST));
     }
 }

@@ -200,7 +200,7 @@ impl Router {
         deadline: Instant,
     ) -> Result<Routed, RelayError> {
         let topology = self.topology()?;
-        let mut plan = RoutePlan::new(&topology.replicas(shard), self.leader(shard));
+        let mut plan = RoutePlan::new(topology.replicas(shard), self.leader(shard));
         let mut payload = None;
         // An earlier attempt whose end nobody knows.
         let mut may_be_done = false;
