@@ -20,6 +20,8 @@ pub enum Feature {
     Senders,
     /// Operators shape what clients may do while the cluster runs, down to single devices.
     Shaping,
+    /// A change of an entity tells those who follow its index several things.
+    SeveralNews,
 }
 
 impl Feature {
@@ -34,6 +36,7 @@ impl Feature {
             Self::FirstUse => 32,
             Self::Senders => 64,
             Self::Shaping => 1024,
+            Self::SeveralNews => 2048,
         }
     }
 }
@@ -46,4 +49,5 @@ pub const FEATURES_KNOWN: u64 = Feature::BeatsTellRegistry.bit()
     | Feature::Annexes.bit()
     | Feature::FirstUse.bit()
     | Feature::Senders.bit()
-    | Feature::Shaping.bit();
+    | Feature::Shaping.bit()
+    | Feature::SeveralNews.bit();

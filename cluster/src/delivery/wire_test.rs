@@ -98,7 +98,11 @@ pub(crate) fn entity() -> EntityPlace {
 /// A change with one of everything.
 pub(crate) fn entity_command() -> EntityCommand {
     let (to, from, body) = (entity(), entity().id, Bytes::from_static(b"body"));
-    let indexing = index::Indexing { keys: vec![("key".into(), true)], news: Some("news".into()) };
+    let indexing = index::Indexing {
+        keys: vec![("key".into(), true)],
+        news: Some("news".into()),
+        more_news: Vec::new(),
+    };
     EntityCommand::Change(EntityChange {
         entity: entity(),
         cause: Cause::Message(3),

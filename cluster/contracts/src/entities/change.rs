@@ -95,7 +95,7 @@ impl Change {
 
     fn parts(&self) -> usize {
         let Self { rows, blobs, sums, timers, posts, index, read: _ } = self;
-        let indexed = index.keys.len() + usize::from(index.news.is_some());
+        let indexed = index.keys.len() + index.said().count();
         rows.len() + blobs.len() + sums.len() + timers.len() + posts.len() + indexed
     }
 
@@ -111,7 +111,7 @@ impl Change {
             Post::Entity(_, message) => (0, Some(message)),
             Post::Mailbox(notice) => (0, Some(&notice.content)),
         });
-        let indexed = self.index.keys.iter().map(|(key, _)| key).chain(&self.index.news);
+        let indexed = self.index.keys.iter().map(|(key, _)| key).chain(self.index.said());
         // Behind a letter of the index.
         let indexed = indexed.map(|key| (1 + key.len(), None));
         let mut bytes = 0;

@@ -31,12 +31,15 @@ pub struct Indexing {
     pub keys: Vec<(Bytes, bool)>,
     /// What those are told who follow the index.
     pub news: Option<Bytes>,
+    /// What they are told behind that: [`Feature::SeveralNews`](crate::Feature::SeveralNews).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub more_news: Vec<Bytes>,
 }
 
 /// What is found under a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The number of the news that came with it, or next after it.
+    /// The number of the first news that came with it, or next after it.
     pub number: u64,
     /// The entity.
     pub of: EntityKey,
@@ -58,7 +61,12 @@ impl Row for News {}
 impl Indexing {
     /// Whether it does nothing.
     pub fn is_empty(&self) -> bool {
-        self.keys.is_empty() && self.news.is_none()
+        self.keys.is_empty() && self.said().next().is_none()
+    }
+
+    /// All its news, in their order.
+    pub fn said(&self) -> impl Iterator<Item = &Bytes> {
+        self.news.iter().chain(&self.more_news)
     }
 
     /// The rows that it puts and deletes in an index whose row [`NEXT`] says `number`. Replicas run this: what it
@@ -68,10 +76,14 @@ impl Indexing {
         let keys = self.keys.iter();
         let mut rows: Vec<_> =
             keys.map(|(key, is_there)| (entry_key(key), is_there.then(|| entry.clone()))).collect();
-        if let Some(said) = self.news.clone() {
+        let mut next = number;
+        for (number, said) in (number..).zip(self.said().cloned()) {
             rows.push((news_key(number), Some(encode(&News { number, of: of.clone(), said }))));
-            rows.push((Bytes::from_static(NEXT), Some(encode(&(number + 1).cast_signed()))));
             rows.extend(number.checked_sub(NEWS_MAX).map(|oldest| (news_key(oldest), None)));
+            next = number + 1;
+        }
+        if next > number {
+            rows.push((Bytes::from_static(NEXT), Some(encode(&next.cast_signed()))));
         }
         rows
     }
@@ -133,7 +145,7 @@ mod tests {
     #[test]
     fn who_is_too_far_behind_is_told_so_and_misses_nothing_in_silence() {
         let mut index = OnMap::new(of(EntityKind(7), 3));
-        let told = Indexing { keys: Vec::new(), news: Some("said".into()) };
+        let told = Indexing { news: Some("said".into()), ..Indexing::default() };
         let mut first_after = |number| {
             let rows = told.rows(&EntityKey::new("x").unwrap(), number);
             assert!(index.apply(&Change { rows, ..Change::default() }));
@@ -142,6 +154,26 @@ mod tests {
         assert_eq!(first_after(0), Some(0));
         assert_eq!(first_after(NEWS_MAX - 1), Some(0));
         assert_eq!(first_after(NEWS_MAX), None);
+    }
+
+    #[test]
+    fn several_news_of_one_change_get_a_number_each_once_all_nodes_read_them() {
+        let mut entity = OnMap::new(EntityId::new(EntityKind(7), "x").unwrap());
+        let announce = |rows: &mut Rows<'_>| -> Result<(), Stop> {
+            ["one", "two", "three"].into_iter().for_each(|news| rows.announce(news));
+            Ok(())
+        };
+        let ((), change) = entity.change(announce).unwrap();
+        let mut index = OnMap::new(of(EntityKind(7), 3));
+        let rows = change.index.rows(&EntityKey::new("x").unwrap(), 5);
+        assert!(index.apply(&Change { rows, ..Change::default() }));
+        let found = index.change(|rows| news(rows, 5, 9)).unwrap().0.unwrap();
+        assert!(found.iter().map(|news| &news.said).eq(["one", "two", "three"].iter()));
+        assert_eq!(index.change(next).unwrap().0, 8);
+
+        entity.features = !crate::Feature::SeveralNews.bit();
+        let too_early = std::panic::AssertUnwindSafe(|| entity.change(announce));
+        assert!(std::panic::catch_unwind(too_early).is_err());
     }
 
     #[test]

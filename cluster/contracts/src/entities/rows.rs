@@ -18,7 +18,10 @@ use super::{
     known::{Known, Want},
     row,
 };
-use crate::model::{Blob, Uploaded};
+use crate::{
+    Feature,
+    model::{Blob, Uploaded},
+};
 
 /// Why a run of code cannot go on. Domains pass it on by `?`: their own errors have a variant for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -122,9 +125,15 @@ impl Rows<'_> {
         self.index.keys.push((key.into(), false));
     }
 
-    /// Tells those who follow the index: one thing a change, of 254 bytes at most.
+    /// Tells those who follow the index: 254 bytes at most. Several things in one change need [`Feature::SeveralNews`].
     pub fn announce(&mut self, news: impl Into<Bytes>) {
-        self.index.news = Some(news.into());
+        if self.index.news.is_none() {
+            self.index.news = Some(news.into());
+        } else if self.features & Feature::SeveralNews.bit() != 0 {
+            self.index.more_news.push(news.into());
+        } else {
+            self.stop(Stop::TooEarly);
+        }
     }
 
     /// Sets the row at `key`.

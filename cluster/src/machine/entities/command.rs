@@ -171,7 +171,7 @@ impl EntityChange {
     /// Its keys and news for the index.
     pub(super) fn indexed(&self) -> impl Iterator<Item = &Bytes> {
         let indexing = self.index.iter().map(|index| &index.1);
-        indexing.flat_map(|index| index.keys.iter().map(|(key, _)| key).chain(&index.news))
+        indexing.flat_map(|index| index.keys.iter().map(|(key, _)| key).chain(index.said()))
     }
 
     fn content_bytes(&self) -> usize {

@@ -442,7 +442,11 @@ fn several_ranges_are_told_at_once_and_of_each_what_will_do() {
 fn what_is_ensured_is_indexed_once_and_not_remembered() {
     let mut bench = Bench::new(Limits::default());
     for key in ["x", "y"] {
-        let indexing = index::Indexing { keys: vec![(key.into(), true)], news: Some("new".into()) };
+        let indexing = index::Indexing {
+            keys: vec![(key.into(), true)],
+            news: Some("new".into()),
+            more_news: Vec::new(),
+        };
         let ensured = EntityChange {
             cause: Cause::Ensured(Once([1; 16])),
             read: Some(0),
