@@ -151,6 +151,20 @@ impl Desk {
         self.disown(&holder(hash), None).await
     }
 
+    /// Removes a blob unless another one brought it too. Answers whether this user had.
+    pub(crate) async fn take_blob_away(
+        &self,
+        hash: &[u8; 32],
+        user: &PublicKey,
+    ) -> Result<bool, Failed> {
+        let holder = holder(hash);
+        let is_theirs = self.entities.read(&holder, self.deadline(), owners).await?.contains(user);
+        if is_theirs {
+            self.disown(&holder, Some(user)).await?;
+        }
+        Ok(is_theirs)
+    }
+
     /// Removes the blobs that nobody but this user brought. Answers whether they had brought any.
     pub(crate) async fn erase_blobs(&self, user: &PublicKey) -> Result<bool, Failed> {
         let mut had_some = false;

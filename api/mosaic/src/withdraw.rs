@@ -14,11 +14,11 @@ use crate::{
     },
 };
 
-/// Records and addresses that are named at once.
+/// Records, addresses and blobs that are named at once.
 const NAMED_MAX: usize = 100;
 
 impl Desk {
-    /// Removes the records that this one names, or all that its author made until then. It was verified.
+    /// Removes the records and blobs that this one names, or all that its author made until then. It was verified.
     pub(crate) async fn withdraw(
         &self,
         client: &Client,
@@ -57,7 +57,12 @@ impl Desk {
         for name in named {
             self.charge(&client.source, 1)?;
             // What is somebody else's is not theirs to take back.
-            if self.take_away(&Reference(*name), Some(&holder), rules::withdraw).await? {
+            let name = Reference(*name);
+            let was_theirs = match name.blob().filter(|hash| *hash != user.0) {
+                Some(hash) => self.take_blob_away(&hash, &user).await?,
+                None => self.take_away(&name, Some(&holder), rules::withdraw).await?,
+            };
+            if was_theirs {
                 outcome = Outcome::ACCEPTED;
             }
         }

@@ -96,10 +96,13 @@ pub(super) enum MosaicCommand {
         #[arg(long, value_name = "FILE")]
         key_file: PathBuf,
         /// All that you published and that is dated until now
-        #[arg(long, conflicts_with = "records")]
+        #[arg(long, conflicts_with_all = ["records", "blobs"])]
         everything: bool,
+        /// A blob that you brought, by its hash (64 hexadecimal digits); may be repeated
+        #[arg(long = "blob", value_name = "HASH", value_parser = blob)]
+        blobs: Vec<Reference>,
         /// Records or addresses (moref0…), up to 100
-        #[arg(value_name = "ID", required_unless_present = "everything")]
+        #[arg(value_name = "ID", required_unless_present_any = ["everything", "blobs"])]
         records: Vec<Reference>,
     },
     /// Publish again what `read --output json` printed, such as at another server
@@ -206,6 +209,11 @@ pub(super) enum UserCommand {
         #[command(flatten)]
         admin: AdminArgs,
     },
+}
+
+fn blob(hash: &str) -> Result<Reference, &'static str> {
+    let hash = hex::FromHex::from_hex(hash).map_err(|_| "a hash is 64 hexadecimal digits")?;
+    Ok(Reference::of_blob(&hash))
 }
 
 /// Which server, and who asks.

@@ -89,8 +89,8 @@ pub(crate) fn run(args: &MosaicArgs) -> Result<(), Failure> {
                     (None, None) => unreachable!("clap wants one of them"),
                 }
             }
-            MosaicCommand::Remove { server, key_file, everything: _, records } => {
-                own::remove(server, &secret(key_file)?, records).await
+            MosaicCommand::Remove { server, key_file, everything: _, blobs, records } => {
+                own::remove(server, &secret(key_file)?, &[&records[..], blobs].concat()).await
             }
             MosaicCommand::Import { server, file } => own::import(server, file).await,
         }

@@ -5,7 +5,11 @@ use heliograph_mosaic_wire::{
     Draft, Element, Kind, Outcome, PublicKey, Reference, SecretKey, Tag, Timestamp,
 };
 
-use crate::{Node, draft, get, now, publish, query, submit, user};
+use crate::{
+    Node,
+    blobs::{PICTURE, bring, gets},
+    draft, get, now, publish, query, submit, user,
+};
 
 async fn withdraw(connection: &Connection, of: &SecretKey, what: &[Reference]) -> Outcome {
     withdraw_at(connection.server(), connection, of, what).await
@@ -82,4 +86,24 @@ async fn a_key_signs_for_nobody_once_they_took_back_what_vouched_for_it() {
     let forged = draft(&author, 3, b"not by them").sign(&stolen).unwrap();
     assert_eq!(submit(&connection, &forged).await, Outcome::UNAUTHORIZED);
     assert_eq!(submit(&connection, &schedule).await, Outcome::UNAUTHORIZED);
+}
+
+#[tokio::test]
+async fn a_blob_goes_with_the_last_who_brought_it_and_their_records_stay() {
+    let (node, author) = (Node::start().await, user(1));
+    let connection = node.connect(None).await;
+    let post = publish(&connection, &draft(&author, 1, b"a post"), &author).await;
+    assert_eq!(bring(&node, Some(1), PICTURE).await, Outcome::ACCEPTED);
+    assert_eq!(bring(&node, Some(2), PICTURE).await, Outcome::DUPLICATE);
+    let picture = [Reference::of_blob(blake3::hash(PICTURE).as_bytes())];
+    for (who, outcome, stays) in [
+        (3, Outcome::NOT_FOUND, true),
+        (1, Outcome::ACCEPTED, true),
+        (1, Outcome::NOT_FOUND, true),
+        (2, Outcome::ACCEPTED, false),
+    ] {
+        assert_eq!(withdraw(&connection, &user(who), &picture).await, outcome);
+        assert_eq!(gets(&node, None).await, stays);
+    }
+    assert_eq!(get(&connection, &[post.id()]).await.0, [post]);
 }

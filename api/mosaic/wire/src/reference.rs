@@ -32,6 +32,18 @@ impl Reference {
         })
     }
 
+    /// What names a blob in a [`Kind::WITHDRAWAL`], and nowhere else: 16 bytes `ff`, and its hash.
+    pub fn of_blob(hash: &[u8; 32]) -> Self {
+        let mut bytes = [0xff; 48];
+        bytes[16..].copy_from_slice(hash);
+        Self(bytes)
+    }
+
+    /// The hash, where it is such a name.
+    pub fn blob(&self) -> Option<[u8; 32]> {
+        (self.0[..16] == [0xff; 16]).then(|| part(&self.0, 16))
+    }
+
     /// When the record was made that this id names.
     pub fn timestamp(&self) -> Timestamp {
         Timestamp(u64::from_be_bytes(part(&self.0, 0)))
