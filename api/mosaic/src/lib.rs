@@ -27,6 +27,7 @@ mod door;
 mod get;
 mod hidden;
 mod identity;
+mod input;
 mod metrics;
 mod page;
 mod piped;

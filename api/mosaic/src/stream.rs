@@ -1,6 +1,6 @@
 //! A stream of messages: requests come in, answers go back on the same stream.
 
-use std::{collections::HashMap, io, pin::pin, sync::Arc, time::Duration};
+use std::{collections::HashMap, io, pin::pin, slice, sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use heliograph_contracts::{
@@ -14,7 +14,7 @@ use heliograph_server::{Claim, Io};
 use metrics::counter;
 use parking_lot::Mutex;
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf},
+    io::{AsyncReadExt as _, AsyncWriteExt as _, WriteHalf},
     sync::Mutex as AsyncMutex,
     task::JoinSet,
     time::{sleep, timeout},
@@ -22,7 +22,8 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    connection::Client, desk::Desk, metrics::SENT, records::store::Failed, subscribe::Listener,
+    connection::Client, desk::Desk, input::Input, metrics::SENT, records::store::Failed,
+    submit::goes_with_others, subscribe::Listener,
 };
 
 /// What names a blob.
@@ -61,14 +62,23 @@ impl Out {
         self.say_unless(&CancellationToken::new(), message).await
     }
 
+    /// The same of several, in one go.
+    async fn say_all(&self, messages: &[Message]) -> io::Result<()> {
+        self.write(&CancellationToken::new(), messages).await
+    }
+
     /// The same for a subscription that may end meanwhile: behind the word about that nothing more of it comes.
     pub(crate) async fn say_unless(
         &self,
         ended: &CancellationToken,
         message: &Message,
     ) -> io::Result<()> {
+        self.write(ended, slice::from_ref(message)).await
+    }
+
+    async fn write(&self, ended: &CancellationToken, messages: &[Message]) -> io::Result<()> {
         let mut bytes = BytesMut::new();
-        message.write(&mut bytes);
+        messages.iter().for_each(|message| message.write(&mut bytes));
         let mut stream = self.stream.lock().await;
         if ended.is_cancelled() {
             return Ok(());
@@ -167,7 +177,7 @@ pub(crate) async fn serve(
     let out = Arc::new(Out { stream, is_broken, patience });
     let mut talk = Talk {
         claim: client.budget.claim(),
-        input,
+        input: Input::new(input, client.budget.claim()),
         out: Arc::clone(&out),
         client,
         desk,
@@ -183,7 +193,7 @@ pub(crate) async fn serve(
 struct Talk {
     client: Arc<Client>,
     desk: Arc<Desk>,
-    input: ReadHalf<Box<dyn Io>>,
+    input: Input,
     out: Arc<Out>,
     /// What comes in and is not done with.
     claim: Claim,
@@ -384,8 +394,10 @@ impl Talk {
                 out.say(&Message::QueryClosed(query, outcome)).await?;
             }
             Message::Submission(record) => {
-                let (outcome, id) = desk.submit(client, record).await;
-                out.say(&Message::SubmissionResult(outcome, id)).await?;
+                let more = if goes_with_others(&record) { desk.together_max() - 1 } else { 0 };
+                let mut records = self.input.submissions(more, goes_with_others).await;
+                records.insert(0, record);
+                out.say_all(&desk.submit(client, records).await).await?;
             }
             // What servers say.
             _ => return Ok(false),

@@ -1,6 +1,6 @@
 //! Signatures are checked off the threads that serve others: one by one, and by one job as many as come meanwhile.
 //!
-//! What waits is bounded by streams: each brings one record at a time, whose bytes count as its own.
+//! What waits is bounded by streams: each brings a record at a time, with a dozen right behind it at most, whose bytes count as its own.
 
 use std::{collections::VecDeque, panic::catch_unwind, sync::Arc};
 

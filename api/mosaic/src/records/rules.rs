@@ -26,6 +26,8 @@ pub(crate) const PASSING: Duration = Duration::from_secs(5 * 60);
 pub(crate) const TAGS_MAX: usize = 8;
 /// Records that are found by one tag. Of more the last that came: nobody fills an inbox so that nothing gets in any more.
 const LISTED_MAX: u64 = 100_000;
+/// Records of an author that one change keeps: each is up to 35 rows and messages, and as many where it replaces one.
+pub(crate) const TOGETHER_MAX: usize = 14;
 /// Records that are taken away at once: each is up to 40 rows and messages, of the thousand that a change may have.
 const ERASED_MAX: usize = 19;
 
@@ -46,16 +48,47 @@ pub(crate) enum Taken {
     Withdrawn,
 }
 
-/// Why a record is not kept; `None` where it is to be.
+/// The keys of the rows by which a record is judged.
+struct Grounds {
+    /// Of itself.
+    there: Vec<u8>,
+    /// Of what says that it was taken back: with all others, or alone.
+    taken_back: [Vec<u8>; 2],
+    /// Of what vouches for its signer, where that is not its author.
+    other: Option<Vec<u8>>,
+}
+
+impl Grounds {
+    fn of(record: &Record) -> Self {
+        let (id, signer) = (record.id(), record.signer());
+        let is_passing = record.kind().duty() == Duty::Ephemeral;
+        Self {
+            there: if is_passing { passing(&id) } else { key(&Place::of(&id)) },
+            taken_back: [withdrawn(&[]), withdrawn(withdrawn_as(&id, &record.address()))],
+            other: (signer != record.author()).then(|| subkey(&signer)),
+        }
+    }
+}
+
+/// Has all fetched at once that judging and keeping these records read for sure.
+pub(crate) fn prefetch<'a>(
+    rows: &mut Rows<'_>,
+    records: impl IntoIterator<Item = &'a Record>,
+) -> Result<(), Stop> {
+    let mut wants = vec![Want::one(""), Want::one(withdrawn(&[]))];
+    for record in records {
+        let Grounds { there, taken_back: [_, alone], other } = Grounds::of(record);
+        wants.extend([there, alone].into_iter().chain(other).map(Want::one));
+        let is_replaceable = record.kind().duty() == Duty::Replaceable;
+        wants.extend(is_replaceable.then(|| Want::prefixed(&at(&record.address()), 1)));
+    }
+    rows.prefetch(wants)
+}
+
+/// Why a record is not kept; `None` where it is to be. See [`prefetch`].
 pub(crate) fn judge(rows: &mut Rows<'_>, record: &Record) -> Result<Option<Taken>, Stop> {
-    let (kind, signer, place) = (record.kind(), record.signer(), Place::of(&record.id()));
-    let there = if kind.duty() == Duty::Ephemeral { passing(&record.id()) } else { key(&place) };
-    let taken_back = [withdrawn(&[]), withdrawn(withdrawn_as(&place.id(), &record.address()))];
-    let other = (signer != record.author()).then(|| subkey(&signer));
-    let older =
-        (kind.duty() == Duty::Replaceable).then(|| Want::prefixed(&at(&record.address()), 1));
-    let read = taken_back.iter().chain(&other).chain([&there]).map(Want::one);
-    rows.prefetch(read.chain(older).chain([Want::one("")]))?;
+    let (kind, place) = (record.kind(), Place::of(&record.id()));
+    let Grounds { there, taken_back, other } = Grounds::of(record);
     if let Some(other) = other {
         let now = rows.now()?;
         let signs =

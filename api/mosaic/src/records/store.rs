@@ -5,6 +5,7 @@ use std::io;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream::FuturesUnordered};
 use heliograph_contracts::{
+    Feature,
     blobs::{BlobError, Upload},
     entities::{ChangeError, EntityError, EntityId, EntityKind, Rows, Stop, Want, index},
     model::Uploaded,
@@ -15,7 +16,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
     rows::{AUTHOR, Audience, Author, Content, Kept, Place, author, passing, record as key},
-    rules::{self, Filing, Taken},
+    rules::{self, Filing, TOGETHER_MAX, Taken},
     schedule::ATTESTED_MAX,
 };
 use crate::desk::Desk;
@@ -75,26 +76,40 @@ pub(crate) struct Found {
 /// Keys of an index, and the entities that they name.
 pub(crate) type Indexed = Vec<(Bytes, EntityId)>;
 
+/// How a record is to be kept that is for this audience.
+pub(crate) async fn filing(record: &Record, audience: Audience) -> Filing {
+    let mut filing = Filing { audience, attested: Vec::new() };
+    if record.kind() == Kind::KEY_SCHEDULE {
+        let schedule = record.clone();
+        let checked = tokio::task::spawn_blocking(move || attested(&schedule, ATTESTED_MAX));
+        filing.attested = checked.await.expect("it reads bytes and nothing else");
+    }
+    filing
+}
+
 impl Desk {
-    /// Keeps a record that was verified. Once this answers it is on disk on a majority, and every node finds it. What is
-    /// not kept costs no entry of a log, however often it comes.
-    pub(crate) async fn keep(&self, record: &Record, audience: Audience) -> Result<Taken, Failed> {
-        let holder = author(&record.author());
-        let mut filing = Filing { audience, attested: Vec::new() };
-        if record.kind() == Kind::KEY_SCHEDULE {
-            let schedule = record.clone();
-            let checked = tokio::task::spawn_blocking(move || attested(&schedule, ATTESTED_MAX));
-            filing.attested = checked.await.expect("it reads bytes and nothing else");
-        }
-        let taken = match record.bytes().len() {
-            ..=ROW_BYTES_MAX => self.keep_row(&holder, record, &filing).await?,
-            _ => Box::pin(self.keep_blob(&holder, record, &filing)).await?,
+    /// Keeps records of one author that were verified, in one change: at most [`Desk::together_max`], a blob or a key
+    /// schedule alone. Once this answers they are on disk on a majority, and every node finds them. What is not
+    /// kept costs no entry of a log, however often it comes.
+    pub(crate) async fn keep(&self, records: &[(Record, Filing)]) -> Result<Vec<Taken>, Failed> {
+        let Some((first, filing)) = records.first() else { return Ok(Vec::new()) };
+        let holder = author(&first.author());
+        let taken = match first.bytes().len() {
+            ..=ROW_BYTES_MAX => self.keep_rows(&holder, records).await?,
+            _ => vec![Box::pin(self.keep_blob(&holder, first, filing)).await?],
         };
-        // It came as a stranger's, and the server is its author's by now.
-        if taken == Taken::Withheld && audience == Audience::OfKind {
-            Box::pin(self.give_to(record, audience)).await?;
+        for ((record, Filing { audience, .. }), taken) in records.iter().zip(&taken) {
+            // It came as a stranger's, and the server is its author's by now.
+            if *taken == Taken::Withheld && *audience == Audience::OfKind {
+                Box::pin(self.give_to(record, *audience)).await?;
+            }
         }
         Ok(taken)
+    }
+
+    /// How many records one change keeps: each has its news.
+    pub(crate) fn together_max(&self) -> usize {
+        if self.entities.has(Feature::SeveralNews) { TOGETHER_MAX } else { 1 }
     }
 
     /// Says who gets a record that was withheld.
@@ -103,21 +118,27 @@ impl Desk {
         Ok(self.entities.ensure(&author(&record.author()), self.deadline(), moderate).await?)
     }
 
-    async fn keep_row(
+    async fn keep_rows(
         &self,
         holder: &EntityId,
-        record: &Record,
-        filing: &Filing,
-    ) -> Result<Taken, Failed> {
-        let mut was_new = false;
-        let keep = |rows: &mut Rows<'_>| {
-            rules::keep(rows, record, filing, None).inspect(|taken| was_new |= *taken == Taken::New)
+        records: &[(Record, Filing)],
+    ) -> Result<Vec<Taken>, Failed> {
+        let mut were_new = vec![false; records.len()];
+        let keep = |rows: &mut Rows<'_>| -> Result<Vec<Taken>, Stop> {
+            rules::prefetch(rows, records.iter().map(|(record, _)| record))?;
+            let each =
+                records.iter().map(|(record, filing)| rules::keep(rows, record, filing, None));
+            let taken = each.collect::<Result<Vec<_>, _>>()?;
+            were_new.iter_mut().zip(&taken).for_each(|(was, taken)| *was |= *taken == Taken::New);
+            Ok(taken)
         };
-        Ok(match self.entities.ensure(holder, self.deadline(), keep).await? {
+        let taken = self.entities.ensure(holder, self.deadline(), keep).await?;
+        let as_at_first = |(taken, was_new)| match taken {
             // An answer was lost on the way.
             Taken::Known | Taken::Withheld if was_new => Taken::New,
             taken => taken,
-        })
+        };
+        Ok(taken.into_iter().zip(were_new).map(as_at_first).collect())
     }
 
     /// What each shard's index of a kind has in these ranges, as the shards answer.
@@ -154,7 +175,10 @@ impl Desk {
         record: &Record,
         filing: &Filing,
     ) -> Result<Taken, Failed> {
-        let judge = |rows: &mut Rows<'_>| rules::judge(rows, record);
+        let judge = |rows: &mut Rows<'_>| {
+            rules::prefetch(rows, [record])?;
+            rules::judge(rows, record)
+        };
         if let Some(taken) = self.entities.read(holder, self.deadline(), judge).await? {
             return Ok(taken);
         }
@@ -162,8 +186,10 @@ impl Desk {
         let upload = self.blobs.begin(holder)?;
         let piece = record.bytes().clone();
         self.blobs.write(holder, &upload, 0, piece, self.deadline()).await?;
-        let keep =
-            |rows: &mut Rows<'_>, blob: &Uploaded| rules::keep(rows, record, filing, Some(blob));
+        let keep = |rows: &mut Rows<'_>, blob: &Uploaded| {
+            rules::prefetch(rows, [record])?;
+            rules::keep(rows, record, filing, Some(blob))
+        };
         let taken = self.hold(holder, &upload, bytes, keep).await?;
         if taken != Taken::New {
             self.blobs.abandon(holder, &upload, bytes, self.deadline()).await;

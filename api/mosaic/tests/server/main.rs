@@ -11,6 +11,7 @@ mod listen;
 mod subkeys;
 mod submit;
 mod tcp;
+mod together;
 mod users;
 mod web;
 mod withdraw;

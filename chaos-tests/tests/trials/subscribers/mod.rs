@@ -11,6 +11,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures_util::future::try_join_all;
+use heliograph_mosaic_client::Stream;
 use heliograph_mosaic_wire::{
     Draft, Element, Filter, Kind, Message, Outcome, Record, Reference, SecretKey, Tag, Timestamp,
 };
@@ -103,10 +104,11 @@ fn tags() -> Vec<u8> {
     Tag::notify(&key(AUTHORS).public())
 }
 
-/// Submits some records, each at one node after the other until it is accepted.
+/// Submits some records, at one node after the other until they are accepted: the first author each by itself, the others
+/// several without waiting.
 async fn write(ports: &[Port], author: u8, round: u8) -> Result<Vec<Reference>> {
-    let (mut accepted, mut ports) = (Vec::new(), ports.iter().cycle().skip(author.into()));
-    for number in 0..8 {
+    let at_once = 1 + usize::from(author);
+    let sign = |number| {
         let draft = Draft {
             kind: Kind::MICROBLOG_ROOT,
             nonce: [round; 8],
@@ -116,24 +118,38 @@ async fn write(ports: &[Port], author: u8, round: u8) -> Result<Vec<Reference>> 
             tags: &tags(),
             payload: b"x",
         };
-        let record = draft.sign(&key(author))?;
+        draft.sign(&key(author))
+    };
+    let records = (0..8).map(sign).collect::<Result<Vec<_>, _>>()?;
+    let mut ports = ports.iter().cycle().skip(author.into());
+    for some in records.chunks(at_once) {
         for port in ports.by_ref() {
-            let Ok(mut stream) = timeout(Duration::from_millis(10), port.connect(author)).await
-            else {
-                continue;
-            };
-            stream.say(&Message::Submission(record.bytes().clone())).await?;
-            match stream.next().await {
-                Ok(Message::SubmissionResult(Outcome::ACCEPTED | Outcome::DUPLICATE, _)) => break,
-                Ok(Message::SubmissionResult(Outcome::TEMPORARY_ERROR, _)) | Err(_) => {
-                    sleep(Duration::from_millis(10)).await
+            let connected = timeout(Duration::from_millis(10), port.connect(author)).await;
+            if let Ok(stream) = connected {
+                if are_accepted(stream, some).await? {
+                    break;
                 }
-                Ok(other) => bail!("{other:?}"),
+                sleep(Duration::from_millis(10)).await;
             }
         }
-        accepted.push(record.id());
     }
-    Ok(accepted)
+    Ok(records.iter().map(Record::id).collect())
+}
+
+async fn are_accepted(mut stream: Stream, records: &[Record]) -> Result<bool> {
+    for record in records {
+        stream.say(&Message::Submission(record.bytes().clone())).await?;
+    }
+    for _ in records {
+        match stream.next().await {
+            Ok(Message::SubmissionResult(Outcome::ACCEPTED | Outcome::DUPLICATE, _)) => {}
+            Ok(Message::SubmissionResult(Outcome::TEMPORARY_ERROR, _)) | Err(_) => {
+                return Ok(false);
+            }
+            Ok(other) => bail!("{other:?}"),
+        }
+    }
+    Ok(true)
 }
 
 /// Follows a filter for ever, and anew only when its own node has died.
