@@ -4,7 +4,7 @@
 use std::{net::Ipv4Addr, ops::Range, time::Duration};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use futures_util::future::try_join_all;
+use futures_util::{FutureExt as _, future::try_join_all};
 use heliograph_mosaic_wire::{
     Draft, Element, Filter, Kind, Message, Outcome, SecretKey, Timestamp,
 };
@@ -13,7 +13,6 @@ use tokio::time::{Instant, timeout};
 
 use super::{
     closed,
-    fill::Fill,
     fleet::DEADLINE,
     target::{Fresh, Target},
     times::{Latency, Times},
@@ -35,7 +34,7 @@ const LATEST: u16 = 50;
 /// What to measure.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// Submissions at once, each of another author and from another address; and as many messages.
+    /// Submissions at once; and as many messages.
     pub in_flight: u32,
     /// How many records there are in the end.
     pub records: u64,
@@ -45,17 +44,26 @@ pub struct Plan {
     pub settle: Duration,
 }
 
+/// Messages and records from the same number of clients with as many in flight, on a fresh cluster each.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+pub struct Rates {
+    /// Accepted a second; they are read and acknowledged at once.
+    pub messages_per_second: f64,
+    /// Accepted a second, of 100,000. Each client is an author.
+    pub records_per_second: f64,
+    /// The one against the other.
+    pub rate_ratio: f64,
+}
+
 /// What came of it.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct RecordsReport {
-    /// Messages accepted a second, which are read and acknowledged at once.
-    pub messages_per_second: f64,
-    /// Messages accepted a second that wait, and so become rows as records do: as many as a round has.
-    pub waiting_messages_per_second: f64,
-    /// Records accepted a second, in each round of 100,000.
+    /// From twelve clients who share what is in flight, as in `load closed`.
+    pub pipelined: Rates,
+    /// From as many clients as are in flight, of whom each waits for its answer.
+    pub one_by_one: Rates,
+    /// Records accepted a second in each round of 100,000, one by one, while they become many.
     pub records_per_second: Vec<f64>,
-    /// The first of these against `messages_per_second`.
-    pub rate_ratio: f64,
     /// Until one author's latest 50 had come, among 1,000 records …
     pub among_few: Latency,
     /// … and among all.
@@ -71,18 +79,17 @@ pub struct RecordsReport {
 pub async fn run(fresh: &Fresh, plan: Plan) -> Result<RecordsReport> {
     let Plan { in_flight, records, time, settle } = plan;
     ensure!(records >= u64::from(in_flight) * u64::from(LATEST), "too few for {LATEST} an author");
-    let (messages_per_second, waiting_messages_per_second) = messages(fresh, plan).await?;
-    let mut options = fresh.options("records");
-    options.settings.push(("HELIOGRAPH_MOSAIC__LISTEN".to_owned(), "127.0.0.1:0".to_owned()));
-    let many = Target::start(options.clone()).await?;
+    let pipelined = rates(fresh, plan, closed::SENDERS.min(in_flight)).await?;
+    let one_by_one = rates(fresh, plan, in_flight).await?;
+    let many = with_mosaic(fresh).await?;
     let mut records_per_second = Vec::new();
     for first in (0..records).step_by(ROUND as usize) {
         let end = records.min(first + ROUND);
-        records_per_second.push(publish(many.doors(), in_flight, first..end).await?);
+        records_per_second.push(publish(many.doors(), (in_flight, in_flight), first..end).await?);
         eprintln!("{end} of {records} records");
     }
-    let few = Target::start(options).await?;
-    publish(few.doors(), in_flight.min(10), 0..FEW.min(records)).await?;
+    let few = with_mosaic(fresh).await?;
+    publish(few.doors(), (in_flight.min(10), in_flight), 0..FEW.min(records)).await?;
     tokio::time::sleep(settle).await;
     let (times, until) = ([Times::default(), Times::default()], Instant::now() + time);
     while Instant::now() < until {
@@ -94,9 +101,8 @@ pub async fn run(fresh: &Fresh, plan: Plan) -> Result<RecordsReport> {
     }
     let [among_few, among_many] = times.map(|times| times.summary());
     Ok(RecordsReport {
-        messages_per_second,
-        waiting_messages_per_second,
-        rate_ratio: records_per_second[0] / messages_per_second,
+        pipelined,
+        one_by_one,
         records_per_second,
         among_few,
         among_many,
@@ -104,18 +110,26 @@ pub async fn run(fresh: &Fresh, plan: Plan) -> Result<RecordsReport> {
     })
 }
 
-/// Messages a second: that pass, and that wait.
-async fn messages(
-    fresh: &Fresh,
-    Plan { in_flight, records, time, .. }: Plan,
-) -> Result<(f64, f64)> {
-    let (target, mailboxes, content_bytes) = (Target::fresh(fresh).await?, in_flight, BYTES);
+async fn with_mosaic(fresh: &Fresh) -> Result<Target> {
+    let mut options = fresh.options("records");
+    options.settings.push(("HELIOGRAPH_MOSAIC__LISTEN".to_owned(), "127.0.0.1:0".to_owned()));
+    Target::start(options).await
+}
+
+async fn rates(fresh: &Fresh, plan: Plan, senders: u32) -> Result<Rates> {
+    let Plan { in_flight, records, time, .. } = plan;
+    let (mailboxes, content_bytes) = (in_flight, BYTES);
     let traffic = Traffic { over: Over::Ws, mailboxes, content_bytes, warm_up: time / 4, time };
-    let passing =
-        closed::run(&target, closed::Plan { in_flight, senders: closed::SENDERS, traffic }).await?;
-    let (messages, began) = (records.min(ROUND), Instant::now());
-    Fill { messages, mailboxes, content_bytes }.pour(target.doors(), 0).await?;
-    Ok((passing.accepted_per_second, messages as f64 / began.elapsed().as_secs_f64()))
+    let messages = closed::Plan { in_flight, senders, traffic };
+    let messages = closed::run(&Target::fresh(fresh).await?, messages).await?;
+    let target = with_mosaic(fresh).await?;
+    let records_per_second =
+        publish(target.doors(), (senders, in_flight), 0..records.min(ROUND)).await?;
+    Ok(Rates {
+        messages_per_second: messages.accepted_per_second,
+        records_per_second,
+        rate_ratio: records_per_second / messages.accepted_per_second,
+    })
 }
 
 fn author(number: u32) -> SecretKey {
@@ -129,8 +143,12 @@ async fn connect(door: &Door, number: u32) -> Result<Mosaic> {
     timeout(DEADLINE, Mosaic::open(dial)).await?
 }
 
-/// Publishes the records of these numbers, and answers how many a second.
-async fn publish(doors: &[Door], authors: u32, numbers: Range<u64>) -> Result<f64> {
+/// Publishes the records of these numbers, by authors who share what is in flight, and answers how many a second.
+async fn publish(
+    doors: &[Door],
+    (authors, in_flight): (u32, u32),
+    numbers: Range<u64>,
+) -> Result<f64> {
     let mut tasks = Vec::new();
     for (own, door) in (0..authors).zip(doors.iter().cycle()) {
         let key = author(own);
@@ -148,19 +166,30 @@ async fn publish(doors: &[Door], authors: u32, numbers: Range<u64>) -> Result<f6
         };
         let numbers = numbers.clone().skip(own as usize).step_by(authors as usize);
         let submissions = numbers.map(sign).collect::<Result<Vec<_>, _>>()?;
-        tasks.push(submit(connect(door, own).await?, submissions));
+        // The remainder goes to the first ones.
+        let window = in_flight / authors + u32::from(own < in_flight % authors);
+        tasks.push(submit(connect(door, own).await?, submissions, window as usize));
     }
     let began = Instant::now();
     try_join_all(tasks).await?;
     Ok((numbers.end - numbers.start) as f64 / began.elapsed().as_secs_f64())
 }
 
-async fn submit(mut server: Mosaic, submissions: Vec<Message>) -> Result<()> {
-    for submission in submissions {
-        server.say(&submission).await?;
-        match timeout(DEADLINE, server.next()).await.context("a record is not answered")?? {
-            Message::SubmissionResult(Outcome::ACCEPTED, _) => {}
-            other => bail!("{other:?}; nodes take no records on a disk that is 60 % full"),
+/// Keeps `window` in flight. As with messages, all answers that have come are taken before the next ones are said, together.
+async fn submit(mut server: Mosaic, submissions: Vec<Message>, window: usize) -> Result<()> {
+    let (mut said, mut answered) = (0, 0);
+    while answered < submissions.len() {
+        let end = submissions.len().min(answered + window);
+        server.say_all(&submissions[said..end]).await?;
+        said = end;
+        let first = timeout(DEADLINE, server.next()).await.context("a record is not answered")?;
+        let mut answer = Some(first);
+        while let Some(message) = answer {
+            match message? {
+                Message::SubmissionResult(Outcome::ACCEPTED, _) => answered += 1,
+                other => bail!("{other:?}; nodes take no records on a disk that is 60 % full"),
+            }
+            answer = if answered < said { server.next().now_or_never() } else { None };
         }
     }
     Ok(())

@@ -26,9 +26,17 @@ impl Mosaic {
     }
 
     pub(crate) async fn say(&mut self, message: &Message) -> Result<()> {
-        let mut bytes = BytesMut::new();
-        message.write(&mut bytes);
-        Ok(self.0.send(tungstenite::Message::Binary(bytes.freeze())).await?)
+        self.say_all([message]).await
+    }
+
+    /// Says them in one go.
+    pub(crate) async fn say_all(&mut self, all: impl IntoIterator<Item = &Message>) -> Result<()> {
+        for message in all {
+            let mut bytes = BytesMut::new();
+            message.write(&mut bytes);
+            self.0.feed(tungstenite::Message::Binary(bytes.freeze())).await?;
+        }
+        Ok(self.0.flush().await?)
     }
 
     pub(crate) async fn next(&mut self) -> Result<Message> {

@@ -196,7 +196,7 @@ pub(crate) enum Command {
     },
     /// Submit records of Mosaic beside messages, and ask for one author's among a thousand and among all
     Records {
-        /// Submissions at once, each of another author
+        /// Submissions at once: of twelve authors, and each of another one
         #[arg(long, default_value_t = 128, value_parser = value_parser!(u32).range(1..=10_000))]
         in_flight: u32,
         /// How many in all
