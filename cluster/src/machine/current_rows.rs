@@ -84,8 +84,16 @@ mod tests {
         let priority = Priority::ALL[seq as usize % 4];
         let value = Bytes::copy_from_slice(&[number, seq as u8]);
         let (expires_ms, blob) = (90 - seq, None);
-        let message =
-            FreshMessage { priority, seq, expires_ms, fingerprint: 0, value, blob, sender: 0 };
+        let message = FreshMessage {
+            priority,
+            seq,
+            expires_ms,
+            fingerprint: 0,
+            value,
+            blob,
+            sender: 0,
+            location: 0,
+        };
         mailboxes.add(rows, &key(number), message).unwrap();
     }
 

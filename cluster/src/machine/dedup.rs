@@ -225,13 +225,13 @@ impl Dedup {
         known.filter(|known| now_ms < known.accepted_ms.saturating_add(self.window_ms)).collect()
     }
 
-    /// Remembers an accepted message; what exceeds the table's bound is forgotten, oldest first.
+    /// Remembers an accepted message; what exceeds the table's bound is forgotten, oldest first. Answers where it stands.
     pub(super) fn remember(
         &mut self,
         new: Remember,
         now_ms: u64,
         target: &mut (impl RowsWrite + ?Sized),
-    ) {
+    ) -> u64 {
         while self.len >= self.entries_max {
             self.forget_part(target);
         }
@@ -258,12 +258,23 @@ impl Dedup {
         part.dirty = true;
         let offset = part.entries.len() - 1;
         self.len += 1;
-        self.index_entry((self.next_part - 1) << OFFSET_BITS | offset as u64);
+        let location = (self.next_part - 1) << OFFSET_BITS | offset as u64;
+        self.index_entry(location);
+        location
     }
 
-    /// Notes what became of a message, if it is still remembered.
-    pub(super) fn settle(&mut self, fingerprint: u128, place: (Priority, u64), status: Status) {
-        let location = self.locate(fingerprint, |entry| (entry.priority, entry.seq) == place);
+    /// Notes what became of a message, if it is still remembered. Who knows its `location` spares the index a look, which
+    /// mostly misses the processor's caches.
+    pub(super) fn settle(
+        &mut self,
+        (fingerprint, location): (u128, Option<u64>),
+        place: (Priority, u64),
+        status: Status,
+    ) {
+        let location = match location {
+            Some(location) => (location >> OFFSET_BITS >= self.first_part()).then_some(location),
+            None => self.locate(fingerprint, |entry| (entry.priority, entry.seq) == place),
+        };
         if let Some(location) = location {
             self.change(location, |entry| entry.status = status);
         }

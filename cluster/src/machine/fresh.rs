@@ -25,6 +25,8 @@ pub(super) struct FreshMessage {
     pub(super) blob: Option<Box<Blob>>,
     /// See [`super::senders::hash`].
     pub(super) sender: u64,
+    /// Where it is remembered: see [`super::dedup::Dedup::remember`].
+    pub(super) location: u64,
 }
 
 impl FreshMessage {

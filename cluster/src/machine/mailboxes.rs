@@ -108,8 +108,8 @@ impl Mailboxes {
             known.row.remove(place.0, message.bytes());
             let share = known.row.take_share(message.sender, message.bytes());
             self.fresh_bytes -= message.value.len();
-            let FreshMessage { fingerprint, blob, .. } = message;
-            return Ok(Some(Taken { fingerprint, blob, share }));
+            let FreshMessage { fingerprint, location, blob, .. } = message;
+            return Ok(Some(Taken { fingerprint, location: Some(location), blob, share }));
         }
         let Some(value) = target.take(&layout::message(mailbox, place.0, place.1))? else {
             return Ok(None);
@@ -119,7 +119,8 @@ impl Mailboxes {
         target.delete(&layout::id(mailbox, row.fingerprint, place));
         known.row.remove(place.0, row.bytes(&value));
         let share = known.row.take_share(senders::hash(row.sender), row.bytes(&value));
-        Ok(Some(Taken { fingerprint: row.fingerprint, blob: row.blob.map(Box::new), share }))
+        let blob = row.blob.map(Box::new);
+        Ok(Some(Taken { fingerprint: row.fingerprint, location: None, blob, share }))
     }
 
     /// Makes rows of all messages.
@@ -281,6 +282,8 @@ impl Mailbox {
 pub(super) struct Taken {
     /// See `Enqueue`.
     pub(super) fingerprint: u128,
+    /// Where it is remembered, if it never was a row.
+    pub(super) location: Option<u64>,
     /// Its content, where that was too large for a row.
     pub(super) blob: Option<Box<Blob>>,
     /// What it was of its sender's share, if that has one.
@@ -384,6 +387,7 @@ mod tests {
         let accept = |mailboxes: &mut Mailboxes, rows: &MemoryRows, seq| {
             let (priority, value) = (Priority::Normal, value.clone());
             let message = FreshMessage {
+                location: 0,
                 priority,
                 seq,
                 expires_ms: 9,

@@ -1,6 +1,9 @@
 //! Which message an id in an acknowledgement means: what was offered to the device.
 
-use std::collections::{BTreeMap, HashMap};
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::OnceLock,
+};
 
 use crate::model::{Message, MessageId, Priority};
 
@@ -9,7 +12,8 @@ use crate::model::{Message, MessageId, Priority};
 pub(super) struct Offers {
     max: usize,
     by_place: BTreeMap<(Priority, u64), Offer>,
-    by_id: HashMap<MessageId, (Priority, u64)>,
+    /// Made when it is first asked: only acknowledgements over REST do.
+    by_id: OnceLock<HashMap<MessageId, (Priority, u64)>>,
 }
 
 #[derive(Debug)]
@@ -21,7 +25,7 @@ struct Offer {
 
 impl Offers {
     pub(super) fn new(max: usize) -> Self {
-        Self { max, by_place: BTreeMap::new(), by_id: HashMap::new() }
+        Self { max, by_place: BTreeMap::new(), by_id: OnceLock::new() }
     }
 
     /// Notes an offer, unless there is no room.
@@ -30,16 +34,19 @@ impl Offers {
         if self.by_place.len() < self.max || self.contains(place) {
             let id = message.message_id.clone();
             // Its sender may have sent it again when nobody remembered it: then the first one goes first.
-            self.by_id.entry(id.clone()).or_insert(place);
+            if let Some(by_id) = self.by_id.get_mut() {
+                by_id.entry(id.clone()).or_insert(place);
+            }
             self.by_place.entry(place).or_insert(Offer { id, is_read: false });
         }
     }
 
     pub(super) fn forget(&mut self, place: (Priority, u64)) {
         if let Some(offer) = self.by_place.remove(&place)
-            && self.by_id(&offer.id) == Some(place)
+            && let Some(by_id) = self.by_id.get_mut()
+            && by_id.get(&offer.id) == Some(&place)
         {
-            self.by_id.remove(&offer.id);
+            by_id.remove(&offer.id);
         }
     }
 
@@ -55,7 +62,9 @@ impl Offers {
     }
 
     pub(super) fn by_id(&self, id: &MessageId) -> Option<(Priority, u64)> {
-        self.by_id.get(id).copied()
+        // Backwards, so that the first of several stays.
+        let all = || self.by_place.iter().rev().map(|(place, offer)| (offer.id.clone(), *place));
+        self.by_id.get_or_init(|| all().collect()).get(id).copied()
     }
 
     pub(super) fn contains(&self, place: (Priority, u64)) -> bool {

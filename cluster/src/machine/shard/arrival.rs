@@ -98,9 +98,7 @@ impl ShardMachine {
         let asked = (sender, enqueue.origin, row.bytes(&value) as u64);
         let may_wait = row.held_for.len() < HELD_FOR_MAX;
         let taken = may_wait.then(|| room.takes(&mut mailbox.row, asked, welcome)).flatten();
-        let Some(is_newcomer) = taken else {
-            return Ok(Outcome::MailboxFull);
-        };
+        let Some(is_newcomer) = taken else { return Ok(Outcome::MailboxFull) };
         if enqueue.origin.is_counted() {
             self.tallies.add(target.rows, Share { sender, bytes: asked.2, is_newcomer })?;
         }
@@ -116,11 +114,12 @@ impl ShardMachine {
             mailbox.row.senders.get_or_insert_default().receipts += 1;
         }
         let (fingerprint, blob) = (enqueue.fingerprint, row.blob.map(Box::new));
-        let fresh = FreshMessage { priority, seq, expires_ms, fingerprint, value, blob, sender };
         let says = |says: fn(&SendersRow) -> bool| mailbox.row.senders.as_deref().is_some_and(says);
         let (wakes, has_links) = (says(|row| row.wakes), says(|row| row.has_links));
+        let location = self.remember(enqueue, (priority, seq), target.rows);
+        let fresh =
+            FreshMessage { priority, seq, expires_ms, fingerprint, value, blob, sender, location };
         target.mailboxes.add(target.rows, &enqueue.mailbox, fresh)?;
-        self.remember(enqueue, (priority, seq), target.rows);
         target.tell(|| {
             let message = message(enqueue, seq, (self.time_ms, expires_ms), is_marked).into();
             Effect::Arrived { mailbox: enqueue.mailbox, message, wakes }
@@ -136,7 +135,7 @@ impl ShardMachine {
         enqueue: &Enqueue,
         (priority, seq): (Priority, u64),
         rows: &mut (impl RowsWrite + ?Sized),
-    ) {
+    ) -> u64 {
         let remember = Remember {
             fingerprint: enqueue.fingerprint,
             sender: enqueue.sender_fingerprint,
@@ -145,7 +144,7 @@ impl ShardMachine {
             seq,
             turn: enqueue.turn.number,
         };
-        self.dedup.remember(remember, self.time_ms, rows);
+        self.dedup.remember(remember, self.time_ms, rows)
     }
 
     /// What a copy of a message from the same sender is answered.

@@ -138,7 +138,7 @@ impl ShardMachine {
         if let Some(share) = taken.share {
             self.tallies.remove(target.rows, share)?;
         }
-        self.dedup.settle(taken.fingerprint, place, reason.into());
+        self.dedup.settle((taken.fingerprint, taken.location), place, reason.into());
         self.give_receipt(target, mailbox, place, reason)?;
         Ok(true)
     }
