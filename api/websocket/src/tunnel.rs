@@ -111,12 +111,13 @@ impl Tunnel {
 
 impl Protocol for Tunnel {
     fn binary(&mut self, bytes: &[u8], out: &mut Outbox, _: &mut Context<'_>) -> Flow {
-        if (self.hold)(bytes.len() + self.output.len()) {
+        if (self.hold)(self.input.len() + bytes.len() + self.output.len()) {
             self.input.extend_from_slice(bytes);
         } else {
             out.close(CloseCode::TryAgainLater);
         }
-        Flow::Pause
+        // What came together the connection gets together, as it would over TCP.
+        if self.input.len() < PIPE_BYTES { Flow::Continue } else { Flow::Pause }
     }
 
     fn takes_input(&self) -> bool {
