@@ -2,10 +2,14 @@
 //!
 //! What waits is bounded by streams: each brings a record at a time, with a dozen right behind it at most, whose bytes count as its own.
 
-use std::{collections::VecDeque, panic::catch_unwind, sync::Arc};
+use std::{
+    collections::VecDeque,
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::Arc,
+};
 
 use bytes::Bytes;
-use heliograph_mosaic_wire::{Invalid, Record};
+use heliograph_mosaic_wire::{Invalid, LastSigner, Record};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -54,6 +58,7 @@ impl Verifier {
 }
 
 fn work(queue: &Mutex<Queue>) {
+    let mut last = LastSigner::default();
     loop {
         let some: Vec<_> = {
             let mut queue = queue.lock();
@@ -65,8 +70,10 @@ fn work(queue: &Mutex<Queue>) {
             queue.waiting.drain(..count).collect()
         };
         // A defect is felt by who sent the record alone. All are told together, which wakes their thread once.
-        let verify =
-            |(bytes, tell): Waiting| Some((catch_unwind(|| Record::verify(bytes)).ok()?, tell));
+        let verify = |(bytes, tell): Waiting| {
+            let verify = AssertUnwindSafe(|| Record::verify_after(bytes, &mut last));
+            Some((catch_unwind(verify).ok()?, tell))
+        };
         let wanted = some.into_iter().filter(|(_, tell)| !tell.is_closed());
         for (verdict, tell) in wanted.filter_map(verify).collect::<Vec<_>>() {
             // Whoever is gone needs no answer.

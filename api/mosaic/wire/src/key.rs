@@ -36,6 +36,26 @@ impl PublicKey {
     }
 }
 
+/// The key that a signature was last checked with: see [`Record::verify_after`](crate::Record::verify_after).
+#[derive(Default)]
+pub struct LastSigner(Option<VerifyingKey>);
+
+impl LastSigner {
+    /// See [`PublicKey::verifying`].
+    pub(crate) fn verifying(&mut self, key: PublicKey) -> Option<&VerifyingKey> {
+        if self.0.as_ref().is_none_or(|last| *last.as_bytes() != key.0) {
+            self.0 = key.verifying();
+        }
+        self.0.as_ref()
+    }
+}
+
+impl fmt::Debug for LastSigner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("LastSigner(…)")
+    }
+}
+
 impl fmt::Display for PublicKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&printable::write(PUBLIC, &self.0))

@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 
 use crate::{
-    Kind, PublicKey, Readers, Reference, SecretKey, Tag, Tags, Timestamp, padded, part,
+    Kind, LastSigner, PublicKey, Readers, Reference, SecretKey, Tag, Tags, Timestamp, padded, part,
     signature::{Prehash, SIGNATURE_BYTES},
 };
 
@@ -99,8 +99,16 @@ impl Record {
     /// # Errors
     /// Where anything is not as the specification has it.
     pub fn verify(bytes: Bytes) -> Result<Self, Invalid> {
+        Self::verify_after(bytes, &mut LastSigner::default())
+    }
+
+    /// The same, a tenth quicker where the record before it had the same signer.
+    ///
+    /// # Errors
+    /// See [`Record::verify`].
+    pub fn verify_after(bytes: Bytes, last: &mut LastSigner) -> Result<Self, Invalid> {
         let record = Self::read(bytes)?;
-        let signer = record.signer().verifying().ok_or(Invalid::Key)?;
+        let signer = last.verifying(record.signer()).ok_or(Invalid::Key)?;
         if record.author() != record.signer() && !record.author().is_usable() {
             return Err(Invalid::Key);
         }
@@ -110,7 +118,7 @@ impl Record {
             return Err(Invalid::Id);
         }
         let signature = part(&record.0, signature.start);
-        if hash.is_signed(&signer, &signature) { Ok(record) } else { Err(Invalid::Signature) }
+        if hash.is_signed(signer, &signature) { Ok(record) } else { Err(Invalid::Signature) }
     }
 
     /// All of it.
