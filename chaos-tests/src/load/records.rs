@@ -1,7 +1,7 @@
 //! Records of Mosaic: submissions beside messages of the same size, and a query among many records beside the same among
 //! few.
 
-use std::{net::Ipv4Addr, ops::Range, time::Duration};
+use std::{cell::Cell, net::Ipv4Addr, ops::Range, time::Duration};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures_util::{FutureExt as _, future::try_join_all};
@@ -143,13 +143,14 @@ async fn connect(door: &Door, number: u32) -> Result<Mosaic> {
     timeout(DEADLINE, Mosaic::open(dial)).await?
 }
 
-/// Publishes the records of these numbers, by authors who share what is in flight, and answers how many a second.
+/// Publishes the records of these numbers, by authors who share what is in flight. Answers how many a second until the first of
+/// them was done: from then on fewer are in flight.
 async fn publish(
     doors: &[Door],
     (authors, in_flight): (u32, u32),
     numbers: Range<u64>,
 ) -> Result<f64> {
-    let mut tasks = Vec::new();
+    let (accepted, mut tasks) = (Cell::new(0), Vec::new());
     for (own, door) in (0..authors).zip(doors.iter().cycle()) {
         let key = author(own);
         let sign = |number: u64| {
@@ -168,15 +169,22 @@ async fn publish(
         let submissions = numbers.map(sign).collect::<Result<Vec<_>, _>>()?;
         // The remainder goes to the first ones.
         let window = in_flight / authors + u32::from(own < in_flight % authors);
-        tasks.push(submit(connect(door, own).await?, submissions, window as usize));
+        tasks.push(submit(connect(door, own).await?, submissions, window as usize, &accepted));
     }
     let began = Instant::now();
-    try_join_all(tasks).await?;
-    Ok((numbers.end - numbers.start) as f64 / began.elapsed().as_secs_f64())
+    let done = try_join_all(tasks).await?;
+    let (at, count) = done.into_iter().min().context("there is no author")?;
+    Ok(count as f64 / (at - began).as_secs_f64())
 }
 
 /// Keeps `window` in flight. As with messages, all answers that have come are taken before the next ones are said, together.
-async fn submit(mut server: Mosaic, submissions: Vec<Message>, window: usize) -> Result<()> {
+/// Answers when it was done, and how many of all authors were `accepted` then.
+async fn submit(
+    mut server: Mosaic,
+    submissions: Vec<Message>,
+    window: usize,
+    accepted: &Cell<u64>,
+) -> Result<(Instant, u64)> {
     let (mut said, mut answered) = (0, 0);
     while answered < submissions.len() {
         let end = submissions.len().min(answered + window);
@@ -189,10 +197,11 @@ async fn submit(mut server: Mosaic, submissions: Vec<Message>, window: usize) ->
                 Message::SubmissionResult(Outcome::ACCEPTED, _) => answered += 1,
                 other => bail!("{other:?}; nodes take no records on a disk that is 60 % full"),
             }
+            accepted.set(accepted.get() + 1);
             answer = if answered < said { server.next().now_or_never() } else { None };
         }
     }
-    Ok(())
+    Ok((Instant::now(), accepted.get()))
 }
 
 /// Asks for the latest records of each of so many authors.
