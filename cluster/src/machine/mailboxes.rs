@@ -401,7 +401,8 @@ mod tests {
         for seq in 1..40 {
             accept(&mut mailboxes, &rows, seq);
             let taken = mailboxes.take(&mut rows, &key(1), (Priority::Normal, seq));
-            assert_eq!(taken.unwrap(), Some(Taken { fingerprint: 7, blob: None, share: None }));
+            let expected = Taken { fingerprint: 7, location: Some(0), blob: None, share: None };
+            assert_eq!(taken.unwrap(), Some(expected));
             mailboxes.settle(&mut rows);
         }
         assert_eq!((rows.len(), mailboxes.fresh_bytes), (0, 0));
