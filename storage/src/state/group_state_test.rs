@@ -174,5 +174,5 @@ fn the_store_is_asked_once_for_a_gap_and_again_after_a_checkpoint() {
     store.crash();
     assert_eq!(state.read().get(b"n").unwrap(), None);
     assert_eq!(state.read().scan(b"n", b"z", 9).unwrap(), []);
-    assert_eq!(state.read().get(b"z"), Err(Error::Closed));
+    assert!(matches!(state.read().get(b"z"), Err(Error::Closed)));
 }
