@@ -6,10 +6,13 @@
 //! compares.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use smallvec::SmallVec;
 
 /// What the rows' hashes are keyed with: no secret, only another function than any other use of
 /// BLAKE3.
 const KEY: &[u8; 32] = b"heliograph storage rows digest 1";
+/// A row that is hashed in one go: a hasher is two kilobytes of tables to be set up, and most rows are small.
+const WHOLE_BYTES_MAX: usize = 512;
 
 /// The digest of a set of rows, and how many there are.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -59,9 +62,14 @@ impl Digest {
 
 fn hash(key: &[u8], value: &[u8]) -> u128 {
     // The key's length comes first, so that no two rows are the same bytes.
-    let row = [&(key.len() as u32).to_be_bytes(), key, value].concat();
-    // In one go: a hasher is two kilobytes of tables to be set up.
-    let hash = blake3::keyed_hash(KEY, &row);
+    let length = (key.len() as u32).to_be_bytes();
+    let mut row = SmallVec::<[u8; WHOLE_BYTES_MAX]>::new();
+    let hash = if length.len() + key.len() + value.len() <= WHOLE_BYTES_MAX {
+        [&length, key, value].into_iter().for_each(|part| row.extend_from_slice(part));
+        blake3::keyed_hash(KEY, &row)
+    } else {
+        blake3::Hasher::new_keyed(KEY).update(&length).update(key).update(value).finalize()
+    };
     u128::from_be_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"))
 }
 
@@ -110,9 +118,11 @@ mod tests {
         digest.encode(&mut out);
         assert_eq!(out[..8], 2_u64.to_be_bytes());
         assert_eq!(Digest::decode(out[..].try_into().unwrap()), digest);
-        let mut written = [0; 16];
-        blake3::Hasher::new_keyed(KEY).update(b"\0\0\0\x01a1").finalize_xof().fill(&mut written);
-        assert_eq!(hash(b"a", b"1").to_be_bytes(), written, "as release 0.2.0 has it");
+        for value in [&b"1"[..], &[7; WHOLE_BYTES_MAX]] {
+            let (mut hasher, mut written) = (blake3::Hasher::new_keyed(KEY), [0; 16]);
+            hasher.update(b"\0\0\0\x01a").update(value).finalize_xof().fill(&mut written);
+            assert_eq!(hash(b"a", value).to_be_bytes(), written, "as release 0.2.0 has it");
+        }
         let sum = hash(b"a", b"1").wrapping_add(hash(b"b", b"2"));
         assert_eq!(out[8..], sum.to_be_bytes());
     }
