@@ -8,7 +8,7 @@ use std::{
 use heliograph_contracts::{
     Relay, Surroundings, admin::ClusterAdmin, blobs::Blobs, entities::Entities,
 };
-use heliograph_transport::Network;
+use heliograph_transport::{BoxFuture, Network};
 use parking_lot::Mutex;
 use ractor::{Actor, ActorRef};
 use tokio::{
@@ -75,7 +75,18 @@ impl Node {
     ///
     /// # Errors
     /// When the configuration is wrong or a store is unusable.
-    pub async fn start(
+    pub fn start(
+        config: Config,
+        storages: Storages,
+        network: Arc<dyn Network>,
+        surroundings: Surroundings,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        // An `async fn` is compiled where it is awaited, with all that it spawns: Raft and the actors
+        // would be compiled anew for each program and each test that starts a node.
+        Box::pin(Self::compose(config, storages, network, surroundings))
+    }
+
+    async fn compose(
         config: Config,
         storages: Storages,
         network: Arc<dyn Network>,

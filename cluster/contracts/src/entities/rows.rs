@@ -326,6 +326,28 @@ pub(super) fn run<T, E>(
     features: u64,
     code: &mut impl FnMut(&mut Rows<'_>) -> Result<T, E>,
 ) -> Ran<T, E> {
+    // All but this is compiled once, not for each piece of code.
+    let mut result = None;
+    let mut keeping = |rows: &mut Rows<'_>| {
+        result.get_or_insert(code(rows));
+    };
+    let (stopped, wants, change) = observe(entity, cause, known, features, &mut keeping);
+    match (stopped, result.expect("the code has run")) {
+        _ if !wants.is_empty() => Ran::Wants(wants),
+        (Some(stop), _) => Ran::Stopped(stop),
+        (None, Ok(value)) => Ran::Done(value, change),
+        (None, Err(refusal)) => Ran::Refused(refusal, change.read),
+    }
+}
+
+/// What a run of `code` met, lacked and wants done.
+fn observe(
+    entity: &EntityId,
+    cause: Cause,
+    known: &Known,
+    features: u64,
+    code: &mut dyn FnMut(&mut Rows<'_>),
+) -> (Option<Stop>, Vec<Want>, Change) {
     let mut once = || {
         let mut rows = Rows {
             entity,
@@ -343,17 +365,12 @@ pub(super) fn run<T, E>(
             stopped: None,
             wants: Vec::new(),
         };
-        let result = code(&mut rows);
-        (result, rows.stopped, std::mem::take(&mut rows.wants), rows.into_change())
+        code(&mut rows);
+        (rows.stopped, std::mem::take(&mut rows.wants), rows.into_change())
     };
-    let (result, stopped, wants, change) = once();
+    let first = once();
     if cfg!(debug_assertions) {
-        assert_eq!(once().3, change, "code over rows must do the same in every run");
+        assert_eq!(once().2, first.2, "code over rows must do the same in every run");
     }
-    match (stopped, result) {
-        _ if !wants.is_empty() => Ran::Wants(wants),
-        (Some(stop), _) => Ran::Stopped(stop),
-        (None, Ok(value)) => Ran::Done(value, change),
-        (None, Err(refusal)) => Ran::Refused(refusal, change.read),
-    }
+    first
 }
