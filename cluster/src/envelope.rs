@@ -1,6 +1,7 @@
 //! The first byte of everything nodes send each other: which part of the node it is for.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
+use serde::Serialize;
 
 /// Raft's own calls.
 pub(crate) const RAFT: u8 = 1;
@@ -15,14 +16,20 @@ pub(crate) const BLOBS: u8 = 5;
 
 /// Splits the envelope from the body; `None` for an empty payload.
 pub(crate) fn open(mut payload: Bytes) -> Option<(u8, Bytes)> {
-    let kind = *payload.first()?;
-    let body = payload.split_off(1);
-    Some((kind, body))
+    let kind = payload.try_get_u8().ok()?;
+    Some((kind, payload))
 }
 
-/// A writer into which `kind` is already written.
-pub(crate) fn writer(kind: u8, capacity: usize) -> bytes::buf::Writer<BytesMut> {
-    let mut bytes = BytesMut::with_capacity(capacity + 1);
-    bytes.put_u8(kind);
-    bytes.writer()
+/// A buffer that begins with `kind`, and has room for `capacity` more.
+pub(crate) fn buffer(kind: u8, capacity: usize) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(capacity + 1);
+    bytes.push(kind);
+    bytes
+}
+
+/// What `buffer` holds, then `version`, then `message` as positional MessagePack.
+pub(crate) fn finish(mut buffer: Vec<u8>, version: u8, message: &impl Serialize) -> Bytes {
+    buffer.push(version);
+    rmp_serde::encode::write(&mut buffer, message).expect("plain data encodes into memory");
+    buffer.into()
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use heliograph_contracts::JoinToken;
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -95,10 +95,7 @@ fn is_untold(version: &u64) -> bool {
 
 /// Encodes with the envelope.
 pub(crate) fn encode(message: &impl Serialize) -> Bytes {
-    let mut writer = envelope::writer(envelope::NODE, 64);
-    writer.get_mut().put_u8(VERSION);
-    rmp_serde::encode::write(&mut writer, message).expect("plain data encodes into memory");
-    writer.into_inner().freeze()
+    envelope::finish(envelope::buffer(envelope::NODE, 64), VERSION, message)
 }
 
 /// Reads what follows the envelope; `None` for bytes this build does not know.

@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use heliograph_transport::{CallError, Lane, Network, NodeId, NotifyError};
 use tokio::time::Instant;
 
@@ -47,10 +47,8 @@ impl PeerClient {
     }
 
     /// A buffer that begins with the envelope.
-    pub(crate) fn buffer(capacity: usize) -> BytesMut {
-        let mut buffer = BytesMut::with_capacity(capacity + 1);
-        buffer.put_u8(envelope::RELAY);
-        buffer
+    pub(crate) fn buffer(capacity: usize) -> Vec<u8> {
+        envelope::buffer(envelope::RELAY, capacity)
     }
 }
 

@@ -2,7 +2,7 @@
 //! version byte: MessagePack with named fields, so that neighbouring releases understand each
 //! other's additions.
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use heliograph_contracts::admin::{
     CertificateEnd, DiskUse, GroupCopy, GroupCut, Progress, Resolution, StuckMessage,
 };
@@ -160,11 +160,11 @@ pub(crate) struct GroupReport {
 
 /// Encodes with the envelope.
 pub(crate) fn encode(message: &impl Serialize) -> Bytes {
-    let mut writer = envelope::writer(envelope::ADMIN, 64);
-    writer.get_mut().put_u8(VERSION);
-    let mut named = rmp_serde::Serializer::new(&mut writer).with_struct_map();
+    let mut buffer = envelope::buffer(envelope::ADMIN, 64);
+    buffer.push(VERSION);
+    let mut named = rmp_serde::Serializer::new(&mut buffer).with_struct_map();
     message.serialize(&mut named).expect("plain data encodes into memory");
-    writer.into_inner().freeze()
+    buffer.into()
 }
 
 /// Reads what follows the envelope; `None` for bytes this build does not know.

@@ -1,7 +1,7 @@
 //! What nodes ask each other about pieces: positional MessagePack behind a version byte, by the bulk
 //! connection. Everything may be repeated.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use heliograph_storage::{BlobId, GroupId};
 use heliograph_transport::{BoxFuture, Lane, NodeId};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -50,26 +50,19 @@ pub(crate) enum BlobAnswer {
     Whole(bool),
 }
 
-fn encode(mut buffer: BytesMut, message: &impl Serialize) -> Bytes {
-    buffer.put_u8(VERSION);
-    let mut writer = buffer.writer();
-    rmp_serde::encode::write(&mut writer, message).expect("plain data encodes into memory");
-    writer.into_inner().freeze()
-}
-
 /// The request with its envelope.
 pub(super) fn encode_request(request: &BlobRequest) -> Bytes {
     let bytes = match request {
         BlobRequest::Put { piece, .. } => piece.len(),
         _ => 0,
     };
-    encode(envelope::writer(envelope::BLOBS, HEAD_BYTES + bytes).into_inner(), request)
+    envelope::finish(envelope::buffer(envelope::BLOBS, HEAD_BYTES + bytes), VERSION, request)
 }
 
 /// The answer; peers read it without an envelope.
 pub(super) fn encode_answer(answer: &BlobAnswer) -> Bytes {
     let bytes = if let BlobAnswer::Piece(piece) = answer { piece.len() } else { 0 };
-    encode(BytesMut::with_capacity(HEAD_BYTES + bytes), answer)
+    envelope::finish(Vec::with_capacity(HEAD_BYTES + bytes), VERSION, answer)
 }
 
 /// Reads what follows the envelope; `None` for bytes this build does not know.

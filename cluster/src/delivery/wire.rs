@@ -8,7 +8,7 @@ mod notice;
 
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use heliograph_contracts::{
     Accepts, AckItem, ContactState, DeviceFacts, Fate, Window,
     entities::{Cause, View, Want},
@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 pub(crate) use self::notice::{Deliver, Parcel, RelayNotice};
 use crate::{
+    envelope,
     machine::{
         Ban, Contacts, Deposit, Enqueue, EntityCommand, EntityPlace, LinkCommand, LinkRow, Outcome,
         RecoveryCommand, Register, Release, Rotate, Tally,
@@ -436,7 +437,7 @@ impl std::fmt::Debug for KeyRecord {
 
 /// Encodes a request or notice, envelope first.
 pub(crate) fn encode_outgoing(message: &impl Serialize, content_bytes: usize) -> Bytes {
-    encode_into(PeerClient::buffer(SMALL_BYTES + content_bytes), message)
+    envelope::finish(PeerClient::buffer(SMALL_BYTES + content_bytes), VERSION, message)
 }
 
 /// Encodes an answer.
@@ -447,14 +448,7 @@ pub(crate) fn encode_answer(answer: &RelayAnswer) -> Bytes {
         }
         _ => ANSWER_BYTES,
     };
-    encode_into(BytesMut::with_capacity(bytes), answer)
-}
-
-fn encode_into(mut buffer: BytesMut, message: &impl Serialize) -> Bytes {
-    buffer.put_u8(VERSION);
-    let mut writer = buffer.writer();
-    rmp_serde::encode::write(&mut writer, message).expect("plain data encodes into memory");
-    writer.into_inner().freeze()
+    envelope::finish(Vec::with_capacity(bytes), VERSION, answer)
 }
 
 /// Reads what [`encode_outgoing`] or [`encode_answer`] wrote, without the envelope; `None` for

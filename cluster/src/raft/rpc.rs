@@ -13,6 +13,9 @@ use crate::envelope;
 
 /// Begins a head that carries an incarnation; no kind has this code.
 const HEAD_TWO: u8 = 0x82;
+/// Bytes of a request besides what it carries: head, vote and two log ids. With too few the last field has the whole
+/// buffer doubled and copied.
+const FRAMING_BYTES: usize = 96;
 
 /// The replica that is asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,25 +103,24 @@ pub(crate) type TransferRequest = openraft::raft::TransferLeaderRequest<TypeConf
 pub(crate) type TransferAnswer = openraft::raft::TransferLeaderResponse<TypeConfig>;
 pub(crate) type SnapshotAnswer = openraft::raft::SnapshotResponse<TypeConfig>;
 
-/// Encodes a request; `size_hint` spares the growing of large ones.
+/// Encodes a request; `size_hint`, the bytes of its entries or its chunk, spares the growing of large ones.
 pub(crate) fn encode_request(
     kind: RpcKind,
     asked: Asked,
     request: &impl Serialize,
     size_hint: usize,
 ) -> Bytes {
-    let mut writer = envelope::writer(envelope::RAFT, size_hint + 10);
-    let head = writer.get_mut();
+    let mut buffer = envelope::buffer(envelope::RAFT, FRAMING_BYTES + size_hint);
     if asked.incarnation > 0 {
-        head.put_u8(HEAD_TWO);
+        buffer.put_u8(HEAD_TWO);
     }
-    head.put_u8(kind.code());
-    head.put_u32(asked.group.0);
+    buffer.put_u8(kind.code());
+    buffer.put_u32(asked.group.0);
     if asked.incarnation > 0 {
-        head.put_u32(asked.incarnation);
+        buffer.put_u32(asked.incarnation);
     }
-    rmp_serde::encode::write(&mut writer, request).expect("plain data encodes into memory");
-    writer.into_inner().freeze()
+    rmp_serde::encode::write(&mut buffer, request).expect("plain data encodes into memory");
+    buffer.into()
 }
 
 /// Splits a request whose envelope is already off; `None` for bytes this build does not know.
