@@ -3,6 +3,7 @@
 import { Call } from "./call.js";
 import { $, element } from "./elements.js";
 import { Phone } from "./phone.js";
+import { inWords } from "./refusals.js";
 import { say } from "./texts.js";
 
 // Where this page stands; an invitation that was opened here comes behind the #, which no server sees.
@@ -84,7 +85,8 @@ function drawCall(view, phone, other) {
       await step();
     } catch (error) {
       call.end();
-      show(error.name === "NotFoundError" ? say("no_camera") : error.message);
+      const ofCamera = { NotFoundError: say("no_camera"), NotAllowedError: say("camera_not_allowed") };
+      show(ofCamera[error.name] ?? inWords(error));
     }
   };
   begin.onclick = () => {
@@ -157,7 +159,7 @@ function draw(phone, other, offered) {
   });
   phone.addEventListener("error", ({ detail }) => {
     const state = sent.get(detail.message_id);
-    if (state) state.textContent = detail.detail;
+    if (state) state.textContent = inWords(detail);
   });
   form.onsubmit = async (event) => {
     event.preventDefault();
@@ -176,7 +178,7 @@ function draw(phone, other, offered) {
       await phone.sendFile(other.id, file, (part) => (state.textContent = `${Math.floor(100 * part)} %`));
       state.textContent = say("accepted");
     } catch (error) {
-      state.textContent = error.message;
+      state.textContent = inWords(error);
     }
   };
   return view;
@@ -200,7 +202,7 @@ async function startPhones(capabilities) {
   try {
     await Promise.all([alice.start(), bob.start()]);
   } catch (error) {
-    return explain(say("try_failed", { reason: error.message }));
+    return explain(say("try_failed", { reason: inWords(error) }));
   }
   alice.know(bob);
   bob.know(alice);

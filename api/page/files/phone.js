@@ -1,6 +1,7 @@
 // A phone as the gateway knows one: it registers, keeps a WebSocket, seals what it writes and opens what it gets.
 
 import { fromBase64, join, toBase64 } from "./bytes.js";
+import { Refused, inWords, request } from "./refusals.js";
 import { exportKey, makeKeys, open, seal } from "./seal.js";
 import { say } from "./texts.js";
 
@@ -47,10 +48,8 @@ export class Phone extends EventTarget {
   async ask(path, options) {
     const headers = { "Content-Type": "application/json", "X-MOSA-Timestamp": String(Math.floor(Date.now() / 1000)) };
     if (this.token) headers.Authorization = `Bearer ${this.token}`;
-    const answer = await fetch(this.node + path, { ...options, headers });
-    const json = await answer.json();
-    if (!answer.ok) throw new Error(json.detail ?? answer.statusText);
-    return json;
+    const answer = await request(this.node + path, { ...options, headers });
+    return answer.json();
   }
 
   know(phone) {
@@ -88,8 +87,9 @@ export class Phone extends EventTarget {
         });
       }
       if (frame.type === "file") this.tell("file", { ...frame, file: await this.fetch(frame) });
-    } catch {
-      this.tell("message", { ...frame, text: say("not_sealed") });
+    } catch (error) {
+      // A file that could not be fetched is no forgery.
+      this.tell("message", { ...frame, text: error instanceof Refused ? inWords(error) : say("not_sealed") });
     }
   }
 
@@ -145,8 +145,7 @@ export class Phone extends EventTarget {
   }
 
   async fetch({ url, sender_id, upload_id }) {
-    const answer = await fetch(url, { headers: { Authorization: `Bearer ${this.token}` } });
-    if (!answer.ok) throw new Error(answer.statusText);
+    const answer = await request(url, { headers: { Authorization: `Bearer ${this.token}` } });
     const plain = await this.open(sender_id, upload_id, new Uint8Array(await answer.arrayBuffer()));
     const [length] = new Uint32Array(plain.slice(0, 4).buffer);
     const { name, type } = JSON.parse(text.decode(plain.subarray(4, 4 + length)));

@@ -33,6 +33,7 @@ const FILES: &[File] = &[
     ("call.js", JAVASCRIPT, include_bytes!("../files/call.js")),
     ("bytes.js", JAVASCRIPT, include_bytes!("../files/bytes.js")),
     ("elements.js", JAVASCRIPT, include_bytes!("../files/elements.js")),
+    ("refusals.js", JAVASCRIPT, include_bytes!("../files/refusals.js")),
     ("seal.js", JAVASCRIPT, include_bytes!("../files/seal.js")),
     ("texts.js", JAVASCRIPT, include_bytes!("../files/texts.js")),
     ("icon.svg", "image/svg+xml", include_bytes!("../files/icon.svg")),

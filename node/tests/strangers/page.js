@@ -51,6 +51,28 @@ async function keep(browser) {
   await context.close();
 }
 
+// Who reads German is told in German why something did not go: by the relay's code, and where nothing answers.
+async function refuse(browser) {
+  const context = await browser.newContext({ locale: "de-DE", serviceWorkers: "block" });
+  const page = await context.newPage();
+  await page.goto(address);
+  const alice = page.getByRole("article").first();
+  await page.locator("article:nth-of-type(2) input[name=text]:enabled").waitFor();
+  const text = alice.locator("input[name=text]");
+  // More than anybody can type there.
+  await text.evaluate((input) => (input.value = "x".repeat(800 * 1024)));
+  await text.press("Enter");
+  await alice.getByText("Es ist zu groß für dieses Relais.").waitFor();
+  await page.route("**/files/chunk", (route) => route.abort());
+  await alice.locator("input[type=file]").setInputFiles({ name: "sun.svg", mimeType: "image/svg+xml", buffer: SUN });
+  await alice.getByText("Das Relais kann es gerade nicht.").waitFor();
+  await page.unroute("**/files/chunk");
+  await page.route("**/files/*", (route) => (route.request().method() === "GET" ? route.abort() : route.continue()));
+  await alice.locator("input[type=file]").setInputFiles({ name: "sun.svg", mimeType: "image/svg+xml", buffer: SUN });
+  await page.getByRole("article").nth(1).getByText("Das Relais kann es gerade nicht.").waitFor();
+  await context.close();
+}
+
 // Who comes by plain HTTP from another machine gets the address, and is told why there are no phones; by day and night.
 async function visit(browser) {
   const page = await browser.newPage();
@@ -115,6 +137,7 @@ async function main() {
     await page.close();
   }
   await visit(browser);
+  await refuse(browser);
   await keep(browser);
   await browser.close();
   console.log("they talked");

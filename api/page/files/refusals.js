@@ -1,0 +1,37 @@
+// Why the relay did not do something, in the reader's language. Its own words are English, and for programmers.
+
+import { say } from "./texts.js";
+
+// By the codes of docs/reference/mosa-http.md: those that a phone can meet without a mistake of its own.
+const CODES = [
+  [say("refused_not_now"), ["unavailable", "overloaded", "storage_failed", "connection_limit", "internal", "silent"]],
+  [say("refused_too_fast"), ["rate_limited", "registrations_max"]],
+  [say("refused_too_large"), ["content_too_large", "body_too_large"]],
+  [say("refused_no_room"), ["no_space", "mailbox_full", "sender_full", "files_full"]],
+  [say("refused_by_operator"), ["switched_off", "registration_closed", "device_banned", "address_banned"]],
+  [say("refused_clock"), ["timestamp_skewed"]],
+];
+
+// `problem` is the relay's answer, its frame, or an error; what has no words here keeps its own.
+export function inWords(problem) {
+  const [words] = CODES.find(([, codes]) => codes.includes(problem.code)) ?? [];
+  return words ?? problem.detail ?? problem.message;
+}
+
+// `code` is the relay's, or `silent` where nothing or only a proxy answers.
+export class Refused extends Error {
+  constructor(message, code) {
+    super(message);
+    this.code = code;
+  }
+}
+
+// `fetch`, which fails as `Refused` unless all went well.
+export async function request(url, options) {
+  const answer = await fetch(url, options).catch((error) => Promise.reject(new Refused(error.message, "silent")));
+  if (answer.ok) return answer;
+  // A proxy has a limit of its own.
+  const otherwise = answer.status === 413 ? "body_too_large" : "silent";
+  const { detail = answer.statusText, code = otherwise } = await answer.json().catch(() => ({}));
+  throw new Refused(detail, code);
+}
