@@ -97,14 +97,24 @@ fn what_is_not_allowed_is_found() {
     assert_eq!(found("a", git, Some("MIT")).unwrap(), format!("a comes from {git}"));
 }
 
-/// The crate of that name on the registry takes 26 MiB of every node.
+/// Of the crates of those names on the registry one takes 26 MiB of every node, one nine seconds of every build.
 #[test]
-fn the_histogram_of_raft_is_our_own() {
+fn stand_ins_take_the_place_of_their_namesakes() {
     let packages = packages();
-    let sources: Vec<_> = packages
-        .iter()
-        .filter(|package| package["name"] == "base2histogram")
-        .map(|package| &package["source"])
-        .collect();
-    assert_eq!(sources, [&Value::Null]);
+    for name in ["base2histogram", "rmqtt-utils"] {
+        let namesakes = packages.iter().filter(|package| package["name"] == name);
+        let sources: Vec<_> = namesakes.map(|package| &package["source"]).collect();
+        assert_eq!(sources, [&Value::Null], "{name}");
+    }
+}
+
+#[test]
+fn the_rust_that_the_readme_asks_for_builds_all_dependencies() {
+    let ours = env!("CARGO_PKG_RUST_VERSION");
+    assert!(include_str!("../../../README.md").contains(&format!("Rust ({ours} or later)")));
+    let minor = |version: &str| version.split('.').nth(1).unwrap().parse::<u32>().unwrap();
+    for package in packages() {
+        let needed = package["rust_version"].as_str().unwrap_or(ours);
+        assert!(minor(needed) <= minor(ours), "{} needs Rust {needed}", package["name"]);
+    }
 }

@@ -17,8 +17,9 @@ const DOOR: &[&str] =
 /// Which crates of the workspace each may use. `chaos-tests` drives the built binary and the typed
 /// client; it uses `cluster` for simulation.
 pub(crate) const EDGES: &[(&str, &[&str])] = &[
-    // Stands in for a dependency of openraft; nobody here uses it.
+    // Stand in for dependencies of openraft and rmqtt-codec; nobody here uses them.
     ("base2histogram", &[]),
+    ("rmqtt-utils", &[]),
     // Features of libraries, no code: all use it.
     ("heliograph-features", &[]),
     ("heliograph-transport", &[]),
