@@ -46,6 +46,16 @@ fn format<T: PartialEq + 'static>(
     Format { name, written, reads }
 }
 
+fn keys() -> Vec<Command> {
+    let Register { mailbox, device, clears, .. } = relay::register();
+    vec![
+        Command::Register(Register { rules: Rules::WithKey, ..relay::register() }),
+        Command::UseKey { mailbox, key_id: 2 },
+        Command::Release(Release { mailbox, device, public_key: [1; 32], since_ms: 3, clears }),
+        Command::EnqueueForNobody(relay::enqueue().into()),
+    ]
+}
+
 fn batches() -> Vec<CommandBatch> {
     let mailbox = MailboxKey([0xab; 16]);
     let commands = vec![
@@ -77,13 +87,6 @@ fn batches() -> Vec<CommandBatch> {
     ];
     let entities = entities.map(|command| Command::Entities(Box::new(command)));
     let time_ms = 1_800_000_000_000;
-    let device = relay::register().device;
-    let keys = vec![
-        Command::Register(Register { rules: Rules::WithKey, ..relay::register() }),
-        Command::UseKey { mailbox, key_id: 2 },
-        Command::Release(Release { mailbox, device, public_key: [1; 32], since_ms: 3 }),
-        Command::EnqueueForNobody(relay::enqueue().into()),
-    ];
     let (sender, device) = (6, relay::register().device);
     let contacts = [
         ContactsChange::Accept(Accepts::Listed, sender),
@@ -111,7 +114,7 @@ fn batches() -> Vec<CommandBatch> {
     };
     let mut links: Vec<_> = relay::links().map(|link| Command::Link(link.into())).into();
     links.push(Command::Entities(arrive.into()));
-    [commands, entities.into(), keys, senders, recovery, shaping, rooms, links]
+    [commands, entities.into(), keys(), senders, recovery, shaping, rooms, links]
         .map(|commands| CommandBatch { time_ms, commands })
         .into()
 }

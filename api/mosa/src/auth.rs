@@ -20,6 +20,7 @@ use crate::{
     gateway::{Gateway, body},
     invitations::{give_back, redeem, token_of},
     key::{self, PublicKey},
+    looks::{self, Newcomer},
     recovery,
 };
 
@@ -64,17 +65,13 @@ impl Gateway {
             (Some(code), _) => self.recover(call, code, registration, deadline).await?,
             (None, Admission::Invite) => {
                 let invitation = token_of(call, &object).ok_or(codes::INVITATION_INVALID)?;
-                self.register_invited(call, &invitation, registration, deadline).await?
+                self.register_invited(call, &invitation, registration, newcomer, deadline).await?
             }
             _ => {
                 self.arrive(call, &device, &terms, deadline).await?;
-                self.register_device(call, registration, deadline).await?
+                self.register_device(call, registration, newcomer, deadline).await?
             }
         };
-        if let Some(newcomer) = newcomer {
-            // It has its key whether that works or not.
-            let _ = self.keep_look(&device, newcomer, deadline).await;
-        }
         let body = json!({
             "success": true,
             "device_id": device.as_str(),
@@ -91,13 +88,26 @@ impl Gateway {
         timestamp: &str,
         deadline: Instant,
     ) -> Result<Proof, Problem> {
-        if self.has_signed(request, timestamp).await? {
-            return Ok(Proof::Signature);
-        }
-        let Ok(key) = call.bearer() else { return Ok(Proof::None) };
+        // First: where this fails no challenge is used up.
+        let has_key = self.has_key(call, &request.device, deadline).await?;
+        Ok(match (self.has_signed(request, timestamp).await?, has_key) {
+            (true, true) => Proof::Both,
+            (true, false) => Proof::Signature,
+            (false, true) => Proof::ApiKey,
+            (false, false) => Proof::None,
+        })
+    }
+
+    async fn has_key(
+        &self,
+        call: &Call,
+        device: &DeviceId,
+        deadline: Instant,
+    ) -> Result<bool, Problem> {
+        let Ok(key) = call.bearer() else { return Ok(false) };
         match self.relay.authenticate(&key, deadline).await {
-            Ok(principal) if principal.device == request.device => Ok(Proof::ApiKey),
-            Ok(_) | Err(RelayError::Unauthenticated) => Ok(Proof::None),
+            Ok(principal) => Ok(principal.device == *device),
+            Err(RelayError::Unauthenticated) => Ok(false),
             Err(error) => Err(error.into()),
         }
     }
@@ -155,8 +165,14 @@ impl Gateway {
         &self,
         call: &Call,
         registration: Registration,
+        newcomer: Option<Newcomer>,
         deadline: Instant,
     ) -> Result<ApiKey, Problem> {
+        if let Some(newcomer) = newcomer
+            && !self.keep_looks(&registration.device, newcomer, deadline).await?
+        {
+            return Err(looks::taken());
+        }
         let asked = registration.clone();
         match self.relay.register(registration, deadline).await {
             Err(RelayError::DeviceTaken) => Err(self.refuse_taken(call, &asked, deadline).await),
@@ -169,13 +185,15 @@ impl Gateway {
         call: &Call,
         invitation: &EntityId,
         registration: Registration,
+        newcomer: Option<Newcomer>,
         deadline: Instant,
     ) -> Result<ApiKey, Problem> {
         let (device, key) = (registration.device.clone(), registration.public_key);
         let code = |rows: &mut Rows<'_>| redeem(rows, &device, &key);
         self.entities.change(invitation, self.entities.once(), deadline, code).await?;
-        let registered = self.register_device(call, registration, deadline).await;
-        if registered.as_ref().is_err_and(|problem| problem.code() == codes::DEVICE_TAKEN) {
+        let registered = self.register_device(call, registration, newcomer, deadline).await;
+        let taken = [codes::DEVICE_TAKEN, looks::taken().code()];
+        if registered.as_ref().is_err_and(|problem| taken.contains(&problem.code())) {
             let code = |rows: &mut Rows<'_>| give_back(rows, &device, &key);
             let (once, deadline) = (self.entities.once(), self.deadline());
             // Where that fails the place stays taken; what the device has to know is the same.
@@ -200,6 +218,10 @@ impl Gateway {
             RevokeScope::EveryKey
         };
         self.relay.revoke(&principal, scope, self.deadline()).await?;
+        if scope == RevokeScope::EveryKey {
+            // Whoever had one of them may have left an address of their own. The keys have ended whether this works or not.
+            let _ = self.let_sleep(&principal.device).await;
+        }
         let revoked = match scope {
             RevokeScope::ThisKey => "key",
             RevokeScope::EveryKey => "all",
@@ -324,6 +346,7 @@ mod tests {
             is_unused,
             is_banned: false,
             is_connected: false,
+            is_woken: false,
             messages: 0,
             bytes: 0,
         };

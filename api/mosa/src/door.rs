@@ -39,6 +39,7 @@ impl Door for Mosa {
             Arc::new(arrivals::Arrivals),
             Arc::new(invitations::Invitations),
             Arc::new(invitations::List),
+            Arc::new(files::Awaited),
             Arc::new(files::Files),
             Arc::new(files::Stored),
             Arc::new(files::Uploads),

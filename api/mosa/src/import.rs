@@ -91,7 +91,7 @@ impl Gateway {
             Ok(false) => Ok(Kept::Known),
             Ok(true) => {
                 // It may look like another one of the older gateway: both had their ids.
-                self.keep_look(&device, Newcomer::default(), deadline).await?;
+                self.keep_looks(&device, Newcomer::default(), deadline).await?;
                 Ok(Kept::New)
             }
             Err(RelayError::DeviceTaken) => {

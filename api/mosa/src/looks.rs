@@ -15,19 +15,42 @@ use crate::{fields::field, gateway::Gateway};
 
 /// A look; its key is how an id looks.
 pub(crate) const LOOK: EntityKind = EntityKind(15);
+/// For so long a look stays with a device that has not registered: many times what a registration may take.
+const HELD_MS: u64 = 60_000;
 
 /// The device that has a look.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Has(DeviceId);
 impl Row for Has {}
 
-/// Gives a look to a device, unless another one has it that is not `gone`.
-fn keep(rows: &mut Rows<'_>, device: &DeviceId, gone: &[DeviceId]) -> Result<(), Stop> {
+/// When it got it, in milliseconds since the Unix epoch; the row `since`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Since(u64);
+impl Row for Since {}
+
+/// Gives a look to a device, unless another one has it that is not `gone`, or that may be registering right now. Answers
+/// whether it is the device's.
+fn keep(
+    rows: &mut Rows<'_>,
+    device: &DeviceId,
+    gone: &[DeviceId],
+    now_ms: u64,
+) -> Result<bool, Stop> {
+    let is_held = rows.get::<Since>("since")?.is_some_and(|since| now_ms < since.0 + HELD_MS);
     match rows.get::<Has>("")? {
-        Some(Has(other)) if !gone.contains(&other) => {}
-        _ => rows.put("", &Has(device.clone())),
+        Some(Has(other)) if other != *device && (is_held || !gone.contains(&other)) => Ok(false),
+        _ => {
+            rows.put("", &Has(device.clone()));
+            rows.put("since", &Since(now_ms));
+            Ok(true)
+        }
     }
-    Ok(())
+}
+
+/// What a new id is told that passes for another.
+pub(crate) fn taken() -> Problem {
+    let detail = "looks like the id of another device: choose another one";
+    vec![field("device_id", "invalid", detail)].into()
 }
 
 /// A new device, and those that had its looks and are gone.
@@ -48,7 +71,9 @@ fn in_latin(device: &DeviceId) -> String {
             _ => character,
         }
     };
-    device.as_str().chars().map(latin).collect()
+    let latin: String = device.as_str().chars().map(latin).collect();
+    // These have their dot anyway.
+    latin.replace("i\u{307}", "i").replace("j\u{307}", "j")
 }
 
 /// How an id looks to somebody who reads it in a hurry: in small letters, digits as the letters that they are taken for.
@@ -73,8 +98,8 @@ fn entities(device: &DeviceId) -> Vec<EntityId> {
 }
 
 impl Gateway {
-    /// Refuses a new id that passes for that of another device. Answers what [`Self::keep_look`] is to be told once the
-    /// device has registered: others are to leave nothing.
+    /// Refuses a new id that passes for that of another device. Answers what [`Self::keep_looks`] is to be told once the
+    /// device is let in: others are to leave nothing.
     pub(crate) async fn check_look(
         &self,
         device: &DeviceId,
@@ -85,10 +110,6 @@ impl Gateway {
         {
             return Ok(None);
         }
-        let taken = || {
-            let detail = "looks like the id of another device: choose another one";
-            Problem::from(vec![field("device_id", "invalid", detail)])
-        };
         // Who came before looks were kept.
         let plain = DeviceId::new(&in_latin(device)).ok().filter(|plain| plain != device);
         if let Some(plain) = plain
@@ -109,18 +130,23 @@ impl Gateway {
         Ok(Some(Newcomer { gone }))
     }
 
-    /// From now on nobody passes for this device.
-    pub(crate) async fn keep_look(
+    /// From now on nobody passes for this device. Answers whether all its looks are its own: of those who come at the same
+    /// time one has each.
+    pub(crate) async fn keep_looks(
         &self,
         device: &DeviceId,
         Newcomer { gone }: Newcomer,
         deadline: Instant,
-    ) -> Result<(), Problem> {
+    ) -> Result<bool, Problem> {
+        let mut has_all = true;
         for entity in entities(device) {
-            let code = |rows: &mut Rows<'_>| keep(rows, device, &gone);
-            self.entities.change(&entity, self.entities.once(), deadline, code).await?;
+            let code = |rows: &mut Rows<'_>| {
+                let now_ms = rows.now()?;
+                keep(rows, device, &gone, now_ms)
+            };
+            has_all &= self.entities.change(&entity, self.entities.once(), deadline, code).await?;
         }
-        Ok(())
+        Ok(has_all)
     }
 }
 
@@ -147,6 +173,7 @@ mod tests {
             "AL\u{406}CE",
             "a\u{399}ice",
             "a1ice",
+            "ali\u{307}ce",
             "\u{430}lice",
             "\u{ff21}lice",
         ] {
@@ -168,13 +195,16 @@ mod tests {
     fn a_look_belongs_to_one_until_that_is_gone() {
         let (alice, other) = (id("alice"), id("a1ice"));
         let mut entity = OnMap::new(entities(&alice).remove(0));
-        let mut keep = |device: &DeviceId, gone: Option<&DeviceId>| {
-            entity.change(|rows| keep(rows, device, gone.cloned().as_slice())).unwrap();
-            entity.get::<Has>("").unwrap().unwrap().0
+        let mut keep = |device: &DeviceId, gone: Option<&DeviceId>, now_ms| {
+            let code = |rows: &mut Rows<'_>| keep(rows, device, gone.cloned().as_slice(), now_ms);
+            let is_its = entity.change(code).unwrap().0;
+            assert_eq!(entity.get::<Has>("").unwrap().unwrap().0 == *device, is_its);
+            is_its
         };
-        assert_eq!(keep(&alice, None), alice);
-        assert_eq!(keep(&other, None), alice);
-        assert_eq!(keep(&other, Some(&id("Alice"))), alice);
-        assert_eq!(keep(&other, Some(&alice)), other);
+        assert!(keep(&alice, None, 0) && keep(&alice, None, 0));
+        assert!(!keep(&other, Some(&alice), HELD_MS - 1), "she may be registering");
+        assert!(!keep(&other, None, HELD_MS));
+        assert!(!keep(&other, Some(&id("Alice")), HELD_MS));
+        assert!(keep(&other, Some(&alice), HELD_MS));
     }
 }

@@ -75,7 +75,12 @@ impl Gateway {
         let device = self.authorize(call).await?.device;
         let key = self.identity(self.wakes()?).await?.public();
         let read = |rows: &mut Rows<'_>| rows.get::<Wakened>("");
-        let known = self.entities.read(&target(&device), self.deadline(), read).await?;
+        let mut known = self.entities.read(&target(&device), self.deadline(), read).await?;
+        if known.is_some() && self.entities.has(Feature::NewOwners) {
+            // That of a phone which had the id before is called no more.
+            let facts = self.relay.device(&device, self.deadline()).await?;
+            known = known.filter(|_| facts.is_some_and(|facts| facts.is_woken));
+        }
         let endpoint = known.as_ref().map(|Wakened(target)| target.endpoint());
         Ok(answer_json(StatusCode::OK, &json!({ "push_key": key, "endpoint": endpoint })))
     }
@@ -110,7 +115,7 @@ impl Gateway {
         Ok(answer_json(StatusCode::OK, &json!({ "success": true })))
     }
 
-    async fn let_sleep(&self, device: &DeviceId) -> Result<(), Problem> {
+    pub(crate) async fn let_sleep(&self, device: &DeviceId) -> Result<(), Problem> {
         self.relay.change_contacts(device, ContactChange::Wake(false), self.deadline()).await?;
         let forget = |rows: &mut Rows<'_>| -> Result<(), Stop> {
             rows.delete("");

@@ -22,6 +22,10 @@ pub enum Feature {
     Shaping,
     /// A change of an entity tells those who follow its index several things.
     SeveralNews,
+    /// An id that passes to a new owner keeps nothing that the one before said.
+    NewOwners,
+    /// Files for an id that nobody registered are counted together.
+    AwaitedFiles,
 }
 
 impl Feature {
@@ -37,6 +41,8 @@ impl Feature {
             Self::Senders => 64,
             Self::Shaping => 1024,
             Self::SeveralNews => 2048,
+            Self::NewOwners => 4096,
+            Self::AwaitedFiles => 8192,
         }
     }
 }
@@ -50,4 +56,6 @@ pub const FEATURES_KNOWN: u64 = Feature::BeatsTellRegistry.bit()
     | Feature::FirstUse.bit()
     | Feature::Senders.bit()
     | Feature::Shaping.bit()
-    | Feature::SeveralNews.bit();
+    | Feature::SeveralNews.bit()
+    | Feature::NewOwners.bit()
+    | Feature::AwaitedFiles.bit();

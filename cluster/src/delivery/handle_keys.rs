@@ -50,10 +50,11 @@ impl ClusterHandle {
             mailbox,
             device: request.device,
             public_key: request.public_key,
-            signed: request.proof == Proof::Signature,
+            signed: request.proof.is_signed(),
             key_id: 0,
             key_hash: [0; 32],
             rules,
+            clears: request.proof == Proof::Signature && topology.has(Feature::NewOwners),
         })
     }
 
@@ -112,7 +113,9 @@ impl ClusterHandle {
             return Err(RelayError::Unavailable);
         }
         let mailbox = topology.key_hasher().mailbox(&device);
-        let release = RelayRequest::Release(Release { mailbox, device, public_key, since_ms });
+        let clears = topology.has(Feature::NewOwners);
+        let release =
+            RelayRequest::Release(Release { mailbox, device, public_key, since_ms, clears });
         match self.router.ask(&mailbox, Kind::Prompt, &release, deadline).await?.answer {
             RelayAnswer::Done(Outcome::KeysRevoked { .. }) => Ok(false),
             RelayAnswer::Done(Outcome::Registered) => Ok(true),

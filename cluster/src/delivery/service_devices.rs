@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use heliograph_contracts::DeviceFacts;
+use heliograph_contracts::{DeviceFacts, Feature};
 use tokio::time::Instant;
 
 use super::{
@@ -75,6 +75,14 @@ impl Service {
     ) -> Result<DeviceFacts, Failure> {
         let counts = shard.read(|rows| queries::mailbox_counts(rows, mailbox));
         let counts = counts.map_err(unreadable)?;
+        let is_told = self
+            .parts
+            .topology
+            .borrow()
+            .as_ref()
+            .is_some_and(|topology| topology.has(Feature::NewOwners));
+        let is_woken =
+            is_told && shard.read(|rows| queries::is_woken(rows, mailbox)).map_err(unreadable)?;
         Ok(DeviceFacts {
             device: row.device,
             // The first bytes are its slot's.
@@ -86,6 +94,7 @@ impl Service {
             is_connected: !self.leases.lock().nodes_of(mailbox).is_empty(),
             messages: counts.lanes.iter().map(|lane| lane.count).sum(),
             bytes: counts.bytes,
+            is_woken,
         })
     }
 

@@ -225,6 +225,7 @@ impl Bench {
             key_id: KEY_ID,
             key_hash: [2; 32],
             rules: Rules::Former,
+            clears: false,
         };
         let answer = bench.ask(RelayRequest::Register(register)).await;
         assert_eq!(answer, RelayAnswer::Done(Outcome::Registered));

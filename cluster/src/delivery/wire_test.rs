@@ -88,6 +88,7 @@ pub(crate) fn register() -> Register {
         key_id: 2,
         key_hash: [3; 32],
         rules: Rules::Former,
+        clears: false,
     }
 }
 
@@ -177,6 +178,7 @@ pub(crate) fn requests() -> Vec<RelayRequest> {
             device: DeviceId::new("d").unwrap(),
             public_key: [1; 32],
             since_ms: 2,
+            clears: false,
         }),
     ];
     requests.extend(of_senders());
@@ -254,6 +256,7 @@ pub(crate) fn answers() -> Vec<RelayAnswer> {
         is_connected: true,
         messages: 3,
         bytes: 4,
+        is_woken: false,
     };
     let [LinkCommand::Add { link, .. }, _] = links() else { unreachable!("it is one") };
     vec![

@@ -150,6 +150,12 @@ pub struct Register {
     /// By which rules a known device may register again.
     #[serde(default, skip_serializing_if = "Rules::are_former")]
     pub rules: Rules,
+    /// Whether what the owner before said of senders and of being woken ends, where a signature takes the id from
+    /// who proved nothing; never by the former rules: [`Feature::NewOwners`].
+    ///
+    /// [`Feature::NewOwners`]: heliograph_contracts::Feature::NewOwners
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub clears: bool,
 }
 
 /// See [`Command::Release`].
@@ -164,6 +170,11 @@ pub struct Release {
     pub public_key: [u8; 32],
     /// When the operator was asked, in milliseconds since the Unix epoch.
     pub since_ms: u64,
+    /// Whether what the owner before said of senders and of being woken ends: [`Feature::NewOwners`].
+    ///
+    /// [`Feature::NewOwners`]: heliograph_contracts::Feature::NewOwners
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub clears: bool,
 }
 
 /// See [`Command::Contacts`].

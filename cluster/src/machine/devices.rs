@@ -6,6 +6,7 @@ use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 use super::{
     Ban, Effect, Limits, Outcome, Register, Release, Rotate, Rules, layout,
     rows::{self, DeviceRow, KeyRow, Standing},
+    senders,
     target::Target,
 };
 use crate::model::{DeviceId, MailboxKey};
@@ -54,6 +55,9 @@ pub(super) fn register<R: RowsWrite + ?Sized>(
             if proven != device.standing {
                 // Others know its public key, and one of them may have got these.
                 forget_keys(target, &register.mailbox, &std::mem::take(&mut device.key_ids));
+            }
+            if register.clears && device.standing == Standing::Used {
+                senders::clear(target.rows, &mut target.mailboxes, &register.mailbox)?;
             }
             DeviceRow { standing: proven, ..device }
         }
@@ -182,7 +186,7 @@ pub(super) fn rotate<R: RowsWrite + ?Sized>(
 /// See `Command::Release`.
 pub(super) fn release<R: RowsWrite + ?Sized>(
     target: &mut Target<'_, R>,
-    Release { mailbox, device, public_key, since_ms }: &Release,
+    Release { mailbox, device, public_key, since_ms, clears }: &Release,
     now_ms: u64,
 ) -> Result<Outcome, storage::Error> {
     let known = read(target.rows, mailbox)?;
@@ -200,6 +204,9 @@ pub(super) fn release<R: RowsWrite + ?Sized>(
     }
     let key_ids = known.map(|known| known.key_ids).unwrap_or_default();
     forget_keys(target, mailbox, &key_ids);
+    if *clears {
+        senders::clear(target.rows, &mut target.mailboxes, mailbox)?;
+    }
     write(target.rows, mailbox, &awaited(device, *public_key, now_ms));
     Ok(Outcome::KeysRevoked { key_ids })
 }

@@ -83,8 +83,13 @@ fn each_gets_a_copy_of_what_the_other_one_gets_and_no_copy_of_that() {
 fn one_side_alone_gets_nothing_and_whatever_ends_a_device_ends_its_links() {
     let ban =
         |is_banned| Command::Ban(Ban { mailbox: mailbox(1), device: device(1), is_banned }.into());
-    let release =
-        Release { mailbox: mailbox(1), device: device(1), public_key: [9; 32], since_ms: 9 };
+    let release = Release {
+        mailbox: mailbox(1),
+        device: device(1),
+        public_key: [9; 32],
+        since_ms: 9,
+        clears: false,
+    };
     let ends: [Vec<Command>; 4] = [
         vec![Command::Link(LinkCommand::Remove { mailbox: mailbox(1), id: LINK }.into())],
         vec![Command::Release(release)],

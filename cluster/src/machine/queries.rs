@@ -274,6 +274,17 @@ pub fn wakes(
     Ok(is_asleep(&mailboxes::read(rows, mailbox)?))
 }
 
+/// Whether a mailbox's device wants to be woken when something waits.
+///
+/// # Errors
+/// When rows cannot be read or are damaged.
+pub fn is_woken(
+    rows: &(impl RowsRead + ?Sized),
+    mailbox: &MailboxKey,
+) -> Result<bool, storage::Error> {
+    Ok(mailboxes::read(rows, mailbox)?.senders.is_some_and(|senders| senders.wakes))
+}
+
 fn is_asleep(row: &MailboxRow) -> bool {
     row.pending() > 0 && row.senders.as_ref().is_some_and(|senders| senders.wakes)
 }

@@ -1,6 +1,9 @@
+use heliograph_contracts::{Accepts, ContactState};
+
 use super::{
     super::{
-        Ban, Command, Limits, Register, Release, Rules, queries,
+        Ban, Command, CommandBatch, Contacts, ContactsChange, Limits, Register, Release, Rules,
+        queries, senders,
         test_support::{Bench, mailbox, message, register},
     },
     *,
@@ -85,7 +88,8 @@ fn a_code_ends_with_the_device() {
     assert_eq!(banned.one(recover(PAPER, 8, 2)), Outcome::RecoveryInvalid);
 
     let mut released = bench();
-    let release = Release { mailbox, device: id, public_key: [9; 32], since_ms: 2 * DAY };
+    let release =
+        Release { mailbox, device: id, public_key: [9; 32], since_ms: 2 * DAY, clears: false };
     released.one(Command::Release(release));
     assert_eq!(released.one(recover(PAPER, 8, 2)), Outcome::RecoveryInvalid);
 }
@@ -116,4 +120,57 @@ fn who_steals_a_phone_cannot_keep_the_id_from_who_has_the_paper() {
     for code in [PAPER, [2; 32]] {
         assert_eq!(bench.one(recover(code, 66, 5)), Outcome::RecoveryInvalid);
     }
+}
+
+/// A device that has said it takes nothing from anybody, twice over, and wants to be woken. Its neighbour has said the same.
+fn unwelcoming() -> Bench {
+    let mut bench = Bench::new(Limits::default());
+    for number in [1, 2] {
+        let key_id = number.into();
+        let first =
+            Register { signed: false, rules: Rules::FirstUse, ..register(number, OWNER, key_id) };
+        bench.apply(DAY, vec![Command::Register(first)]);
+        bench.one(Command::UseKey { mailbox: mailbox(number), key_id });
+        let blocked = |sender| ContactsChange::Set(sender, Some(ContactState::Blocked));
+        let listed = ContactsChange::Accept(Accepts::Listed, 5);
+        for change in [listed, blocked(0), blocked(u64::MAX), ContactsChange::Wake(true)] {
+            bench.one(Command::Contacts(Contacts { mailbox: mailbox(number), change }.into()));
+        }
+    }
+    bench.reload();
+    bench
+}
+
+/// Which of all that still stands.
+fn stands(bench: &Bench, number: u8) -> [bool; 4] {
+    let (rows, mailbox) = (bench.current(), mailbox(number));
+    let is_blocked = |sender| senders::blocks(&rows, &mailbox, sender).unwrap();
+    let is_listed = queries::accepts(&rows, &mailbox).unwrap() == Accepts::Listed;
+    [is_listed, is_blocked(0), is_blocked(u64::MAX), queries::is_woken(&rows, &mailbox).unwrap()]
+}
+
+#[test]
+fn a_new_owner_has_nothing_of_what_the_one_before_said() {
+    for clears in [true, false] {
+        let signed = Register { rules: Rules::FirstUse, clears, ..register(1, OWNER, 3) };
+        let Register { mailbox, device, .. } = signed.clone();
+        let release = Release { mailbox, device, public_key: [9; 32], since_ms: 2 * DAY, clears };
+        for command in [Command::Register(signed), Command::Release(release)] {
+            let mut bench = unwelcoming();
+            let logged = CommandBatch { time_ms: DAY, commands: vec![command] }.encode();
+            bench.apply(DAY, CommandBatch::decode(&logged).unwrap().commands);
+            bench.reload();
+            assert_eq!((stands(&bench, 1), stands(&bench, 2)), ([!clears; 4], [true; 4]));
+        }
+    }
+}
+
+#[test]
+fn an_owner_who_has_proven_the_key_before_keeps_what_they_said() {
+    let mut bench = unwelcoming();
+    for (key_id, clears) in [(3, false), (4, true)] {
+        let signed = Register { rules: Rules::FirstUse, clears, ..register(1, OWNER, key_id) };
+        assert_eq!(bench.one(Command::Register(signed)), Outcome::Registered);
+    }
+    assert_eq!(stands(&bench, 1), [true; 4]);
 }

@@ -234,6 +234,24 @@ pub(super) fn change(
     Ok(Outcome::ContactsChanged)
 }
 
+/// Forgets whom a mailbox takes messages from, and that its device is woken: somebody else has the id now, who may not know
+/// that such things can be said, and would get nothing but what the one before allowed.
+pub(super) fn clear(
+    target: &mut (impl RowsWrite + ?Sized),
+    mailboxes: &mut Mailboxes,
+    mailbox: &MailboxKey,
+) -> Result<(), storage::Error> {
+    let Some(senders) = &mut mailboxes.get(target, mailbox)?.row.senders else { return Ok(()) };
+    (senders.accepts, senders.own) = (Accepts::default(), 0);
+    senders.wakes = false;
+    let contacts = std::mem::take(&mut senders.contacts);
+    let end = [&layout::contact(mailbox, u64::MAX)[..], &[0]].concat();
+    for (key, _) in target.scan(&layout::contact(mailbox, 0), &end, contacts as usize)? {
+        target.delete(&key);
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use heliograph_storage::MemoryRows;

@@ -620,7 +620,8 @@ fn an_operator_gives_a_device_to_another_key() {
     bench.apply(1000, vec![by_first_use(7, 1, true), use_key(1)]);
     let device = register(1, 7, 1).device;
     let public_key = [8; 32];
-    let release = Release { mailbox: mailbox(1), device, public_key, since_ms: 2000 };
+    let release =
+        Release { mailbox: mailbox(1), device, public_key, since_ms: 2000, clears: false };
     let release = Command::Release(release);
     assert_eq!(bench.apply(3000, vec![release.clone()]).outcomes, [ended(&[1])]);
     // Its phone was on a journey.
@@ -641,6 +642,7 @@ fn an_id_of_an_older_gateway_waits_for_its_key_and_puts_nobody_out() {
             device,
             public_key: [key; 32],
             since_ms: 0,
+            clears: false,
         })
     };
     assert_eq!(bench.one(reserve(7)), Outcome::Registered);

@@ -94,5 +94,6 @@ pub(super) fn register(number: u8, public_key: u8, key_id: u64) -> Register {
         key_id,
         key_hash: [9; 32],
         rules: Rules::Former,
+        clears: false,
     }
 }

@@ -124,13 +124,16 @@ fn what_strangers_did_to_a_cluster_harms_nobody() {
         town.goes_on(name);
     };
     attack("messages to nobody", fill_the_cluster);
+    attack("files to nobody", send_files_to_nobody);
     attack("a flood", fill_a_mailbox);
     attack("a registration that was heard", repeat_a_registration);
     attack("public keys of others", register_with_keys_of_others);
+    attack("what a squatter said", spoil_an_id);
     attack("a ninth API key", use_a_key_that_was_pushed_out);
     attack("half-sent bodies", begin_bodies);
     attack("ids of others' messages", use_ids_of_others);
     attack("ids that look alike", pass_for_another);
+    attack("ids that look alike, at once", race_for_a_look);
     attack("calls", call_whoever_is_there);
 }
 
@@ -155,6 +158,21 @@ fn fill_the_cluster(town: &Town) {
             other => Err(other),
         }
     });
+}
+
+/// Has files wait for an id that nobody registered, each of which would fit by itself.
+fn send_files_to_nobody(town: &Town) {
+    let key = town.nodes[0].register("uploader");
+    let send = |(at, node): (usize, &HttpNode)| {
+        let file = json!({
+            "recipient_id": "ghost", "message_id": format!("file {at}"), "file_name": "a",
+            "mime_type": "image/jpeg", "file_data": "A".repeat(600_000),
+        });
+        let (status, answer) = node.post("/api/v1/files/send", &key, &file.to_string()).unwrap();
+        if status < 300 { Value::Null } else { answer["code"].clone() }
+    };
+    let refusals: Vec<_> = town.nodes.iter().enumerate().map(send).collect();
+    assert_eq!(refusals, [Value::Null, Value::Null, json!("mailbox_full")]);
 }
 
 /// Fills Bob's mailbox, so that nothing of anybody else gets in.
@@ -214,6 +232,47 @@ fn register_with_keys_of_others(town: &Town) {
     assert_eq!(town.waiting(2, "carol", carol.expose()).0, 200);
 }
 
+/// Takes an id first, and has it refuse Alice and wake the stranger. None of it is left once its owner has come.
+fn spoil_an_id(town: &Town) {
+    let key = DeviceKey::from_secret(&[9; 32]);
+    let of_dave = json!({"device_id": "dave", "public_key": STANDARD.encode(key.public())});
+    let (_, taken) = town.nodes[0].post(REGISTER, "", &of_dave.to_string()).unwrap();
+    let taken = taken["api_key"].as_str().unwrap();
+    // Of RFC 8291, appendix A.
+    let push = json!({
+        "endpoint": "https://push.invalid/stranger", "auth": "BTBZMqHH6r4Tts7J_aSIgg",
+        "p256dh": "BCVxsr7N_eNgVRqvHtD0zTZsEc6-VV-JvLexhqUzORcxaOzi6-AYWXvTBHm4bjyPjs7Vd8pZGH6SRpkNtoIAiw4",
+    });
+    let said = [
+        ("contacts/policy", json!({"accept": "listed"})),
+        ("contacts/alice", json!({"state": "blocked"})),
+        ("push", push.clone()),
+    ];
+    for (path, body) in said {
+        let answer = town.nodes[0].ask("PUT", &format!("/api/v1/{path}"), taken, &body.to_string());
+        assert_eq!(answer.unwrap().0, 200, "{path}");
+    }
+    let endpoint = |key| town.nodes[2].get("/api/v1/push", key).unwrap().1["endpoint"].clone();
+    assert_eq!(endpoint(taken), push["endpoint"]);
+    assert_eq!(town.send(1, &town.alice, ["dave", "before", "AAAA"]).0, 403);
+
+    let dave = run(async {
+        town.client(1, "").register(&DeviceId::new("dave").unwrap(), &key).await.unwrap()
+    });
+    assert_eq!(endpoint(dave.expose()), Value::Null);
+    assert_eq!(town.send(1, &town.alice, ["dave", "after", "AAAA"]).0, 202);
+
+    // Who signs later and shows the API key is the one who said it.
+    let of_fred = json!({"device_id": "fred", "public_key": STANDARD.encode(key.public())});
+    let (_, own) = town.nodes[0].post(REGISTER, "", &of_fred.to_string()).unwrap();
+    let own = own["api_key"].as_str().unwrap();
+    town.nodes[0].ask("PUT", "/api/v1/contacts/alice", own, r#"{"state":"blocked"}"#).unwrap();
+    run(async {
+        town.client(1, own).register(&DeviceId::new("fred").unwrap(), &key).await.unwrap()
+    });
+    assert_eq!(town.send(1, &town.alice, ["fred", "still", "AAAA"]).0, 403);
+}
+
 /// Goes on using a stolen API key that its owner's later ones have pushed out, at nodes that remember it.
 fn use_a_key_that_was_pushed_out(town: &Town) {
     let stolen = town.nodes[0].register("erin");
@@ -271,6 +330,24 @@ fn pass_for_another(town: &Town) {
         let (status, problem) = town.nodes[at + 1].post(REGISTER, "", &body).unwrap();
         let says = problem["errors"][0]["detail"].as_str().unwrap_or_default();
         assert!(status == 400 && says.contains("looks like"), "{alike}: {problem}");
+    }
+}
+
+/// Registers them at the same moment, each at another node.
+fn race_for_a_look(town: &Town) {
+    for round in 2..6 {
+        let mut statuses = std::thread::scope(|scope| {
+            let register = |(node, name)| {
+                let body = json!({"device_id": format!("{name}{round}"), "public_key": PUBLIC_KEY});
+                scope
+                    .spawn(move || HttpNode::post(node, REGISTER, "", &body.to_string()).unwrap().0)
+            };
+            let racing: Vec<_> =
+                town.nodes.iter().zip(["paul", "pau1", "PAUL"]).map(register).collect();
+            racing.into_iter().map(|one| one.join().unwrap()).collect::<Vec<_>>()
+        });
+        statuses.sort_unstable();
+        assert_eq!(statuses, [200, 400, 400]);
     }
 }
 

@@ -2,6 +2,7 @@
 //! for may fetch it until it has been fetched whole, or its time is over.
 
 mod account;
+mod awaited;
 mod claims;
 mod download;
 mod routes;
@@ -12,6 +13,7 @@ mod store;
 mod uploads;
 
 pub(crate) use account::Stored;
+pub(crate) use awaited::Awaited;
 pub(crate) use claims::Claims;
 pub(crate) use routes::{CHUNKS_MAX, UPLOAD_BYTES_MAX};
 pub(crate) use rules::{FILE_BYTES_MAX, Files};

@@ -156,7 +156,7 @@ impl Store {
         if let Some(progress) = known.filter(|progress| progress.is_known) {
             return Ok(progress);
         }
-        let time_max = self.admit(&arrival, known.is_some()).await?;
+        let time_max = self.admit(file, &arrival, known.is_some()).await?;
         if known.is_some() {
             let code = |rows: &mut Rows<'_>| add(rows, &arrival, time_max, None);
             let added = self.entities.change(file, once, self.deadline(), code).await?;
@@ -176,7 +176,12 @@ impl Store {
 
     /// Refuses a chunk that there is no room for, before anything of it is kept: files meet the rules that messages do.
     /// One `is_there` that only says more of its file. Answers how long the file may stay.
-    async fn admit(&self, arrival: &Arrival, is_there: bool) -> Result<Duration, Problem> {
+    async fn admit(
+        &self,
+        file: &EntityId,
+        arrival: &Arrival,
+        is_there: bool,
+    ) -> Result<Duration, Problem> {
         let Arrival { sender, is_newcomer, about, total, bytes, .. } = arrival;
         let account = rows::stored(sender);
         let (stored, files) = self.entities.read(&account, self.deadline(), sums).await?;
@@ -194,7 +199,7 @@ impl Store {
             bytes: bytes * u64::from(*total),
             lasts: false,
         };
-        Ok(self.relay.may_keep(deposit, self.deadline()).await?)
+        self.may_keep(file, deposit).await
     }
 
     async fn upload(
@@ -340,9 +345,9 @@ impl Store {
                 bytes,
                 lasts: false,
             };
-            match self.relay.may_keep(deposit, self.deadline()).await {
+            match self.may_keep(file, deposit).await {
                 Ok(time_max) => claims.push((recipient, time_max)),
-                Err(error) => addressed = worth_another_try(addressed, error.into()),
+                Err(problem) => addressed = worth_another_try(addressed, problem),
             }
         }
         if !claims.is_empty() {

@@ -106,6 +106,20 @@ async fn a_phone_that_sleeps_is_woken_until_it_wants_no_more() {
     assert!(!rig.relay.wakes("bob"));
 }
 
+/// A thief may have left the address.
+#[tokio::test]
+async fn nobody_is_woken_once_all_api_keys_are_revoked() {
+    let (service, rig) = PushService::start().await;
+    put(&rig, &json!({"endpoint": service.endpoint(), "p256dh": KEY, "auth": SECRET})).await;
+    for (scope, is_woken) in [("key", true), ("all", false)] {
+        let revoke = post("/api/v1/auth/revoke", &json!({"scope": scope}));
+        assert_eq!(
+            (ask(&rig, "bob", revoke).await.status, rig.relay.wakes("bob")),
+            (200, is_woken)
+        );
+    }
+}
+
 #[tokio::test]
 async fn a_phone_that_is_awake_is_not_called() {
     let (service, rig) = PushService::start().await;

@@ -145,6 +145,9 @@ pub struct DeviceFacts {
     pub messages: u32,
     /// What they take, in bytes.
     pub bytes: u64,
+    /// Whether it is woken when something waits; told once [`crate::Feature::NewOwners`] is on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_woken: bool,
 }
 
 /// What a device has stored for others, in their mailboxes.
@@ -189,6 +192,15 @@ pub enum Proof {
     ApiKey,
     /// A signature by its public key.
     Signature,
+    /// A signature and an API key: who proves the public key is who has had the device.
+    Both,
+}
+
+impl Proof {
+    /// Whether it shows that the device's private key is there.
+    pub fn is_signed(self) -> bool {
+        matches!(self, Self::Signature | Self::Both)
+    }
 }
 
 /// Which keys [`crate::Relay::revoke`] takes.

@@ -3,7 +3,7 @@
 use std::future::ready;
 
 use super::{
-    ApiKey, BoxFuture, CloseReason, DeviceId, InMemoryRelay, Instant, Proof, Push, Registration,
+    ApiKey, BoxFuture, CloseReason, DeviceId, InMemoryRelay, Instant, Push, Registration,
     Relay as _, RelayError, State, Surroundings,
 };
 use crate::{CodeRefused, RecoveryCode, RecoveryRight};
@@ -76,7 +76,7 @@ impl State {
         }
         self.unproven.remove(&device);
         self.fresh.remove(&device);
-        if proof != Proof::Signature {
+        if !proof.is_signed() {
             self.unproven.insert(device.clone());
             self.fresh.insert(device.clone());
         }

@@ -351,6 +351,14 @@ impl State {
                 .any(|(who, one)| who.device == *device && one.strong_count() > 0),
             messages: messages as u32,
             bytes: 0,
+            is_woken: self.mailboxes.get(device).is_some_and(|mailbox| mailbox.wakes),
+        }
+    }
+
+    /// Forgets what the owner before said.
+    fn clear(&mut self, device: &DeviceId) {
+        if let Some(mailbox) = self.mailboxes.get_mut(device) {
+            (mailbox.accepts, mailbox.contacts, mailbox.wakes) = Default::default();
         }
     }
 
@@ -409,10 +417,12 @@ impl Relay for InMemoryRelay {
             if known.is_none() && *proof == Proof::None {
                 state.fresh.insert(device.clone());
             }
-            if *proof == Proof::Signature && state.unproven.remove(device) {
-                state.fresh.remove(device);
+            if proof.is_signed() && state.unproven.remove(device) {
+                if !state.fresh.remove(device) && *proof == Proof::Signature {
+                    state.clear(device);
+                }
                 state.keys.retain(|_, who| who.device != *device);
-            } else if known.is_none() && *proof != Proof::Signature {
+            } else if known.is_none() && !proof.is_signed() {
                 state.unproven.insert(device.clone());
             }
             state.devices.insert(request.device.clone(), request.public_key);
@@ -433,6 +443,7 @@ impl Relay for InMemoryRelay {
         state.keys.retain(|_, who| who.device != *device);
         state.codes.remove(device);
         state.links.remove(device);
+        state.clear(device);
         state.devices.insert(device.clone(), public_key);
         state.fresh.insert(device.clone());
         Box::pin(ready(Ok(())))
