@@ -2,13 +2,14 @@
 //! that is listened to; in between the mailbox rests ([`super::mailbox_rest`]). Owned by
 //! [`crate::delivery`]'s registry, supervised by its supervisor.
 //!
-//! Everything reaches it through a bounded inbox; its ractor mailbox holds at most one
-//! [`MailboxMessage::Wake`], one [`MailboxMessage::Idle`] and one [`MailboxMessage::Retry`]. It
+//! Everything reaches it through a bounded inbox; its ractor mailbox gets [`Begin`] alone, since
+//! a second queue behind the first would cost each message two more ways through it. It
 //! acts only under its leader's licence ([`crate::Fence`]): without one the inbox waits, and when the
 //! term is over the actor stops. What it knew its connections present to the next leader.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque, hash_map::Entry},
+    pin::pin,
     sync::Arc,
     time::Duration,
 };
@@ -16,6 +17,10 @@ use std::{
 use heliograph_contracts::AckItem;
 use heliograph_storage as storage;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
+use tokio::{
+    task::coop::consume_budget,
+    time::{Instant, sleep},
+};
 
 use super::{
     mailbox_handle::{Fetching, MailboxEvent, MailboxHandle, OnRemoval, Waits},
@@ -54,15 +59,8 @@ pub(crate) trait MailboxHost: Send + Sync + 'static {
     fn wake(&self, handle: &Arc<MailboxHandle>, rest: Box<MailboxRest>);
 }
 
-/// What a mailbox actor is told.
-pub(crate) enum MailboxMessage {
-    /// There is something in the inbox.
-    Wake,
-    /// Look whether anything happened lately.
-    Idle,
-    /// Look whether there is a licence to act.
-    Retry,
-}
+/// What a mailbox actor is told, once: its inbox knows it, and is its own until it ends.
+pub(crate) struct Begin;
 
 /// The mailbox actor.
 pub(crate) struct MailboxActor;
@@ -84,9 +82,7 @@ pub(crate) struct MailboxState {
     delivery: Option<Delivery>,
     subscriptions: BTreeMap<SubscriptionId, Numbered>,
     waiters: VecDeque<Fetching>,
-    /// Whether [`MailboxMessage::Idle`] is under way.
-    idles: bool,
-    /// Whether anything happened since it was sent.
+    /// Whether anything happened since it last looked whether it is idle.
     is_used: bool,
     /// Whether anything happened but comings and goings of connections. One that only greeted
     /// does not wait for more: most of those that connect have nothing to get.
@@ -102,13 +98,13 @@ enum MailboxFailure {
 }
 
 impl Actor for MailboxActor {
-    type Msg = MailboxMessage;
+    type Msg = Begin;
     type State = MailboxState;
     type Arguments = MailboxArguments;
 
     async fn pre_start(
         &self,
-        _myself: ActorRef<MailboxMessage>,
+        _myself: ActorRef<Begin>,
         arguments: MailboxArguments,
     ) -> Result<MailboxState, ActorProcessingErr> {
         Ok(MailboxState::new(arguments))
@@ -116,45 +112,12 @@ impl Actor for MailboxActor {
 
     async fn handle(
         &self,
-        myself: ActorRef<MailboxMessage>,
-        message: MailboxMessage,
+        myself: ActorRef<Begin>,
+        Begin: Begin,
         state: &mut MailboxState,
     ) -> Result<(), ActorProcessingErr> {
-        match message {
-            MailboxMessage::Wake | MailboxMessage::Retry => match state.licence() {
-                Licence::Given => {
-                    state.work()?;
-                    if !state.has_worked && state.ends() {
-                        myself.stop(None);
-                        return Ok(());
-                    }
-                }
-                Licence::Awaited => {
-                    myself.send_after(RETRY, || MailboxMessage::Retry);
-                    return Ok(());
-                }
-                Licence::Over => {
-                    myself.stop(None);
-                    return Ok(());
-                }
-            },
-            MailboxMessage::Idle => {
-                state.idles = false;
-                // What left meanwhile may wait in the inbox.
-                if matches!(state.licence(), Licence::Given) {
-                    state.work()?;
-                }
-                if !state.is_used && state.ends() {
-                    myself.stop(None);
-                    return Ok(());
-                }
-            }
-        }
-        if !state.idles {
-            state.idles = true;
-            state.is_used = false;
-            myself.send_after(IDLE, || MailboxMessage::Idle);
-        }
+        state.run().await?;
+        myself.stop(None);
         Ok(())
     }
 }
@@ -177,9 +140,40 @@ impl MailboxState {
             shard: arguments.shard,
             host: arguments.host,
             waiters: VecDeque::new(),
-            idles: false,
             is_used: false,
             has_worked: false,
+        }
+    }
+
+    /// Works whenever something has come, until the actor is to end.
+    async fn run(&mut self) -> Result<(), MailboxFailure> {
+        let (mut idle, mut is_first) = (pin!(sleep(IDLE)), true);
+        loop {
+            // However much comes, others get the thread.
+            consume_budget().await;
+            let is_time = tokio::select! {
+                biased; // who has work is not idle
+                is_open = self.handle.woken() => if is_open { false } else { return Ok(()) },
+                () = &mut idle => true,
+            };
+            match self.licence() {
+                // Also when it is time: what left meanwhile may wait in the inbox.
+                Licence::Given => self.work()?,
+                _ if is_time => {}
+                Licence::Awaited => {
+                    sleep(RETRY).await;
+                    continue;
+                }
+                Licence::Over => return Ok(()),
+            }
+            let stays = if is_time { self.is_used } else { self.has_worked };
+            if !stays && self.ends() {
+                return Ok(());
+            }
+            if std::mem::take(&mut is_first) || is_time {
+                self.is_used = false;
+                idle.as_mut().reset(Instant::now() + IDLE);
+            }
         }
     }
 
@@ -221,13 +215,14 @@ impl MailboxState {
     }
 
     fn work(&mut self) -> Result<(), MailboxFailure> {
-        for event in self.handle.take() {
+        let mut batch = self.handle.take();
+        while let Some(event) = batch.pop_front() {
             self.is_used |= !matches!(event, MailboxEvent::Removed { .. });
             self.has_worked |=
                 !matches!(event, MailboxEvent::Subscribe { .. } | MailboxEvent::Unsubscribe(_));
             self.event(event)?;
         }
-        self.handle.batch_done(self.on_removal());
+        self.handle.batch_done(batch, self.on_removal());
         Ok(())
     }
 

@@ -1,13 +1,18 @@
 //! A mailbox actor's address: what may happen to it, and the bounded inbox through which it does.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::{
+    collections::VecDeque,
+    future::poll_fn,
+    sync::Arc,
+    task::{Poll, Waker},
+};
 
 use heliograph_contracts::{AckItem, Window};
 use parking_lot::Mutex;
 use ractor::ActorRef;
 use tokio::sync::oneshot;
 
-use super::{mailbox::MailboxMessage, mailbox_rest::MailboxRest};
+use super::{mailbox::Begin, mailbox_rest::MailboxRest};
 use crate::{
     Fence,
     delivery::wire::{Place, UpdateResult},
@@ -20,6 +25,8 @@ use crate::{
 const INBOX_MAX: usize = 8192;
 /// Events handled before others get the thread.
 const BATCH_MAX: usize = 128;
+/// Room for so many events is kept between batches: most have one or two, and each would allocate.
+const KEPT_MAX: usize = 4;
 /// Events that wait for the next one that matters, or for the actor's look at whether it is idle.
 pub(crate) const PUT_OFF_MAX: usize = 32;
 
@@ -131,7 +138,9 @@ struct Inbox {
     is_awake: bool,
     /// What the actor does about messages that leave.
     on_removal: OnRemoval,
-    actor: Option<ActorRef<MailboxMessage>>,
+    actor: Option<ActorRef<Begin>>,
+    /// Of the actor, while it waits.
+    waker: Option<Waker>,
     /// What the mailbox is while it has no actor; the next event starts one.
     rest: Option<Box<MailboxRest>>,
 }
@@ -150,15 +159,16 @@ impl MailboxHandle {
     }
 
     /// Gives the handle its actor, right after that was started.
-    pub(crate) fn attach(&self, actor: ActorRef<MailboxMessage>) {
+    pub(crate) fn attach(&self, actor: ActorRef<Begin>) {
         let mut inbox = self.inbox.lock();
         if inbox.is_closed {
             actor.stop(None);
             return;
         }
         inbox.is_awake = true;
+        // An actor that has ended takes nothing; its supervisor tells the registry.
+        let _ = actor.cast(Begin);
         inbox.actor = Some(actor);
-        inbox.wake();
     }
 
     /// Puts an event into the inbox, and hands it back when it cannot. A mailbox at rest is woken.
@@ -197,6 +207,7 @@ impl MailboxHandle {
         inbox.is_closed = true;
         inbox.events.clear();
         inbox.rest = None;
+        inbox.wake();
         if let Some(actor) = inbox.actor.take() {
             actor.stop(None);
         }
@@ -219,6 +230,19 @@ impl MailboxHandle {
         self.inbox.lock().actor.as_ref().map(|actor| actor.get_id())
     }
 
+    /// Waits until the actor has something to do; `false` once the inbox is closed.
+    pub(super) async fn woken(&self) -> bool {
+        poll_fn(|cx| {
+            let mut inbox = self.inbox.lock();
+            if inbox.is_closed || inbox.is_awake {
+                return Poll::Ready(!inbox.is_closed);
+            }
+            inbox.waker = Some(cx.waker().clone());
+            Poll::Pending
+        })
+        .await
+    }
+
     /// The next batch.
     pub(super) fn take(&self) -> VecDeque<MailboxEvent> {
         let mut inbox = self.inbox.lock();
@@ -227,15 +251,14 @@ impl MailboxHandle {
         std::mem::replace(&mut inbox.events, rest)
     }
 
-    /// After a batch: wakes again if there is more.
-    pub(super) fn batch_done(&self, on_removal: OnRemoval) {
+    /// After a batch: the actor stays awake if there is more. `spent` is what held it, and may hold the next.
+    pub(super) fn batch_done(&self, spent: VecDeque<MailboxEvent>, on_removal: OnRemoval) {
         let mut inbox = self.inbox.lock();
-        inbox.on_removal = on_removal;
-        if inbox.events.is_empty() {
-            inbox.is_awake = false;
-        } else {
-            inbox.wake();
+        if inbox.events.is_empty() && spent.capacity() <= KEPT_MAX {
+            inbox.events = spent;
         }
+        inbox.on_removal = on_removal;
+        inbox.is_awake = !inbox.events.is_empty();
     }
 
     /// Takes what the mailbox is from its actor, which then ends, unless something came meanwhile.
@@ -245,7 +268,7 @@ impl MailboxHandle {
             return false;
         }
         inbox.rest = Some(Box::new(rest));
-        inbox.actor = None;
+        (inbox.actor, inbox.waker, inbox.events) = Default::default();
         true
     }
 
@@ -258,10 +281,9 @@ impl MailboxHandle {
 }
 
 impl Inbox {
-    fn wake(&self) {
-        if let Some(actor) = &self.actor {
-            // An actor that has ended takes nothing; its supervisor tells the registry.
-            let _ = actor.cast(MailboxMessage::Wake);
+    fn wake(&mut self) {
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
         }
     }
 }

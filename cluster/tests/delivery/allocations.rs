@@ -23,9 +23,9 @@ const ROUNDS: usize = 8;
 
 /// The most allocations a message may cost, all three nodes, their simulated disks and network and
 /// the clients together. A change that lowers the figure lowers this, too.
-const ALLOCATIONS_MAX: f64 = 63.9;
+const ALLOCATIONS_MAX: f64 = 63.2;
 /// The most bytes a message of 256 may allocate on its way.
-const BYTES_MAX: f64 = 16_960.0;
+const BYTES_MAX: f64 = 16_900.0;
 
 struct Traffic {
     cluster: Cluster,
