@@ -94,7 +94,8 @@ fn batches() -> Vec<CommandBatch> {
         ContactsChange::Note(sender),
         ContactsChange::Wake(true),
     ];
-    let contacts = contacts.map(|change| Command::Contacts(Contacts { mailbox, change }.into()));
+    let contacts =
+        contacts.map(|change| Command::Contacts(Contacts { mailbox, change, key_id: None }.into()));
     let mut senders = contacts.to_vec();
     senders.extend([
         Command::Ban(Ban { mailbox, device, is_banned: true }.into()),

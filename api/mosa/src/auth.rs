@@ -17,7 +17,7 @@ use unicode_security::{GeneralSecurityProfile as _, general_security_profile::Id
 use crate::{
     codes, contacts,
     fields::{Gather, Object, field, missing},
-    gateway::{Gateway, body},
+    gateway::Gateway,
     invitations::{give_back, redeem, token_of},
     key::{self, PublicKey},
     looks::{self, Newcomer},
@@ -213,7 +213,7 @@ impl Gateway {
     pub(crate) async fn revoke(&self, call: &mut Call) -> Result<Answer, Problem> {
         let principal = self.authorize(call).await?;
         let scope = if call.has_body() {
-            parse_scope(&Object::parse(&body(call).await?)?)?
+            parse_scope(&Object::parse(&self.owners_body(call).await?)?)?
         } else {
             RevokeScope::EveryKey
         };

@@ -21,21 +21,21 @@ const AT_ONCE: usize = 16;
 impl Gateway {
     /// `PUT contacts/policy` with `accept`, or `PUT contacts/{device}` with `state`: also of a device called `policy`.
     pub(crate) async fn set_contact(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let device = self.authorize(call).await?.device;
+        let owner = self.authorize(call).await?;
         let contact = contact(call)?;
         let body = body(call).await?;
         let object = Object::parse(&body)?;
         let (change, answer) = if contact.as_str() == POLICY && !object.has("state") {
             let accepts = accepts(&object)?;
             // Before it counts: nobody is refused meanwhile.
-            self.approve_all(&device, written_to(&object)?).await?;
+            self.approve_all(&owner, written_to(&object)?).await?;
             (ContactChange::Accept(accepts), json!({ "success": true, "accept": accepts }))
         } else {
             let state = state(&object)?;
             let answer = json!({ "success": true, "device_id": contact.as_str(), "state": state });
             (ContactChange::Set(contact, Some(state)), answer)
         };
-        self.relay.change_contacts(&device, change, self.deadline()).await?;
+        self.change_contacts(&owner, change).await?;
         Ok(answer_json(StatusCode::OK, &answer))
     }
 
@@ -50,32 +50,42 @@ impl Gateway {
 
     /// `DELETE contacts/{device}`: nothing is said of it any more, of `policy` neither for all nor for a device.
     pub(crate) async fn forget_contact(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let device = self.authorize(call).await?.device;
+        let owner = self.authorize(call).await?;
         let contact = contact(call)?;
         let answer = if contact.as_str() == POLICY {
             let accepts = Accepts::default();
             let change = ContactChange::Accept(accepts);
-            self.relay.change_contacts(&device, change, self.deadline()).await?;
+            self.change_contacts(&owner, change).await?;
             json!({ "success": true, "accept": accepts })
         } else {
             json!({ "success": true, "device_id": contact.as_str() })
         };
         let change = ContactChange::Set(contact, None);
-        self.relay.change_contacts(&device, change, self.deadline()).await?;
+        self.change_contacts(&owner, change).await?;
         Ok(answer_json(StatusCode::OK, &answer))
     }
 
+    /// Has it done unless the API key has ended since it was shown: a request can be held open for long.
+    pub(crate) async fn change_contacts(
+        &self,
+        owner: &Principal,
+        change: ContactChange,
+    ) -> Result<(), Problem> {
+        let Principal { device, key_id, .. } = owner;
+        Ok(self.relay.change_contacts(device, change, Some(*key_id), self.deadline()).await?)
+    }
+
     /// Approves those of whom a device says nothing yet.
-    async fn approve_all(&self, device: &DeviceId, contacts: Vec<DeviceId>) -> Result<(), Problem> {
-        let approvals = contacts.into_iter().map(|contact| self.approve(device, contact));
+    async fn approve_all(&self, owner: &Principal, contacts: Vec<DeviceId>) -> Result<(), Problem> {
+        let approvals = contacts.into_iter().map(|contact| self.approve(owner, contact));
         let approvals: Vec<_> = approvals.collect();
         stream::iter(approvals).buffer_unordered(AT_ONCE).try_collect().await
     }
 
-    async fn approve(&self, device: &DeviceId, contact: DeviceId) -> Result<(), Problem> {
-        if self.relay.contact(device, &contact, self.deadline()).await?.1.is_none() {
+    async fn approve(&self, owner: &Principal, contact: DeviceId) -> Result<(), Problem> {
+        if self.relay.contact(&owner.device, &contact, self.deadline()).await?.1.is_none() {
             let change = ContactChange::Set(contact, Some(ContactState::Approved));
-            self.relay.change_contacts(device, change, self.deadline()).await?;
+            self.change_contacts(owner, change).await?;
         }
         Ok(())
     }
@@ -88,7 +98,7 @@ impl Gateway {
     ) -> Result<(), Problem> {
         if let Some(recipient) = recipient.filter(|_| sender.notes_contacts) {
             let change = ContactChange::Note(recipient.clone());
-            self.relay.change_contacts(&sender.device, change, self.deadline()).await?;
+            self.change_contacts(sender, change).await?;
         }
         Ok(())
     }

@@ -130,7 +130,14 @@ impl Gateway {
         self.identify(call).await
     }
 
-    /// The same for a file on its way in, whose body may be larger than others.
+    /// The body of a call that changes something for good, if its API key still counts once all of it has come.
+    pub(crate) async fn owners_body(&self, call: &mut Call) -> Result<Bytes, Problem> {
+        let body = body(call).await?;
+        self.relay.authenticate(&call.bearer()?, self.deadline()).await?;
+        Ok(body)
+    }
+
+    /// As [`Self::authorize`], for a file on its way in, whose body may be larger than others.
     pub(crate) async fn authorize_upload(
         &self,
         call: &mut Call,

@@ -57,6 +57,8 @@ pub(crate) fn taken() -> Problem {
 #[derive(Debug, Default)]
 pub(crate) struct Newcomer {
     gone: Vec<DeviceId>,
+    /// Whether it is refused unless it gets all; one that has its id already takes those that it can.
+    needs_all: bool,
 }
 
 /// The id with Latin letters for all that look like some (Unicode technical standard 39).
@@ -93,6 +95,8 @@ fn look(latin: &str) -> String {
 fn entities(device: &DeviceId) -> Vec<EntityId> {
     let latin = in_latin(device);
     let mut looks = vec![look(&latin), look(&latin.replace('I', "l"))];
+    // All take them in one order: else two could get one each.
+    looks.sort();
     looks.dedup();
     looks.iter().filter_map(|look| EntityId::new(LOOK, look).ok()).collect()
 }
@@ -127,26 +131,29 @@ impl Gateway {
             }
             gone.push(other);
         }
-        Ok(Some(Newcomer { gone }))
+        Ok(Some(Newcomer { gone, needs_all: true }))
     }
 
-    /// From now on nobody passes for this device. Answers whether all its looks are its own: of those who come at the same
-    /// time one has each.
+    /// From now on nobody passes for this device. Answers whether it may register: of those who come at the same time
+    /// one may.
     pub(crate) async fn keep_looks(
         &self,
         device: &DeviceId,
-        Newcomer { gone }: Newcomer,
+        Newcomer { gone, needs_all }: Newcomer,
         deadline: Instant,
     ) -> Result<bool, Problem> {
-        let mut has_all = true;
         for entity in entities(device) {
             let code = |rows: &mut Rows<'_>| {
                 let now_ms = rows.now()?;
                 keep(rows, device, &gone, now_ms)
             };
-            has_all &= self.entities.change(&entity, self.entities.once(), deadline, code).await?;
+            let is_its =
+                self.entities.change(&entity, self.entities.once(), deadline, code).await?;
+            if !is_its && needs_all {
+                return Ok(false);
+            }
         }
-        Ok(has_all)
+        Ok(true)
     }
 }
 

@@ -18,7 +18,7 @@ use crate::{
     codes,
     config::PushConfig,
     fields::{Gather, Object, field},
-    gateway::{Gateway, body},
+    gateway::Gateway,
 };
 
 /// How a device is woken: an entity of its own, beside its mailbox.
@@ -87,9 +87,9 @@ impl Gateway {
 
     /// `PUT push`: wakes the device from now on.
     pub(crate) async fn set_push(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let device = self.authorize(call).await?.device;
+        let owner = self.authorize(call).await?;
         let push = self.wakes()?;
-        let body = body(call).await?;
+        let body = self.owners_body(call).await?;
         let wanted = parse(&Object::parse(&body)?)?;
         if !push.pusher.reaches(&wanted) {
             let text = "must be an https:// address of the Internet";
@@ -103,8 +103,8 @@ impl Gateway {
             Ok(())
         };
         let (once, deadline) = (self.entities.once(), self.deadline());
-        self.entities.change(&target(&device), once, deadline, keep).await?;
-        self.relay.change_contacts(&device, ContactChange::Wake(true), deadline).await?;
+        self.entities.change(&target(&owner.device), once, deadline, keep).await?;
+        self.change_contacts(&owner, ContactChange::Wake(true)).await?;
         Ok(answer_json(StatusCode::OK, &json!({ "success": true })))
     }
 
@@ -116,7 +116,9 @@ impl Gateway {
     }
 
     pub(crate) async fn let_sleep(&self, device: &DeviceId) -> Result<(), Problem> {
-        self.relay.change_contacts(device, ContactChange::Wake(false), self.deadline()).await?;
+        self.relay
+            .change_contacts(device, ContactChange::Wake(false), None, self.deadline())
+            .await?;
         let forget = |rows: &mut Rows<'_>| -> Result<(), Stop> {
             rows.delete("");
             Ok(())

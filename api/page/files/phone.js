@@ -48,8 +48,7 @@ export class Phone extends EventTarget {
   async ask(path, options) {
     const headers = { "Content-Type": "application/json", "X-MOSA-Timestamp": String(Math.floor(Date.now() / 1000)) };
     if (this.token) headers.Authorization = `Bearer ${this.token}`;
-    const answer = await request(this.node + path, { ...options, headers });
-    return answer.json();
+    return request(this.node + path, { ...options, headers });
   }
 
   know(phone) {
@@ -145,8 +144,9 @@ export class Phone extends EventTarget {
   }
 
   async fetch({ url, sender_id, upload_id }) {
-    const answer = await request(url, { headers: { Authorization: `Bearer ${this.token}` } });
-    const plain = await this.open(sender_id, upload_id, new Uint8Array(await answer.arrayBuffer()));
+    const headers = { Authorization: `Bearer ${this.token}` };
+    const sealed = await request(url, { headers }, (answer) => answer.arrayBuffer());
+    const plain = await this.open(sender_id, upload_id, new Uint8Array(sealed));
     const [length] = new Uint32Array(plain.slice(0, 4).buffer);
     const { name, type } = JSON.parse(text.decode(plain.subarray(4, 4 + length)));
     return new File([plain.subarray(4 + length)], name, { type });

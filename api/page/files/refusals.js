@@ -26,10 +26,11 @@ export class Refused extends Error {
   }
 }
 
-// `fetch`, which fails as `Refused` unless all went well.
-export async function request(url, options) {
-  const answer = await fetch(url, options).catch((error) => Promise.reject(new Refused(error.message, "silent")));
-  if (answer.ok) return answer;
+// The body of what is fetched, as `read` takes it; fails as `Refused` unless all of it came.
+export async function request(url, options, read = (answer) => answer.json()) {
+  const silent = (error) => Promise.reject(new Refused(error.message, "silent"));
+  const answer = await fetch(url, options).catch(silent);
+  if (answer.ok) return read(answer).catch(silent);
   // A proxy has a limit of its own.
   const otherwise = answer.status === 413 ? "body_too_large" : "silent";
   const { detail = answer.statusText, code = otherwise } = await answer.json().catch(() => ({}));

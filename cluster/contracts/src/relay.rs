@@ -318,11 +318,13 @@ pub trait Relay: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<u32, RelayError>>;
 
-    /// Changes whom a device takes messages and calls from.
+    /// Changes whom a device takes messages and calls from. With `key_id` only while that API key is the device's, else
+    /// [`RelayError::Unauthenticated`]: the id may have passed to another owner since the key was shown.
     fn change_contacts(
         &self,
         device: &DeviceId,
         change: ContactChange,
+        key_id: Option<u64>,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RelayError>>;
 

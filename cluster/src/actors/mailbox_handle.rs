@@ -23,7 +23,7 @@ use crate::{
 /// Events that may wait for the actor. Two full entries of a shard, all for one mailbox; past it
 /// the actor ends and its connections subscribe again, which reads the rows anew.
 const INBOX_MAX: usize = 8192;
-/// Events handled before others get the thread.
+/// Events handled under one look at the licence.
 const BATCH_MAX: usize = 128;
 /// Room for so many events is kept between batches: most have one or two, and each would allocate.
 const KEPT_MAX: usize = 4;

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use heliograph_contracts::{Accepts, ContactChange, ContactState, Outgoing, RelayError};
+use heliograph_contracts::{Accepts, ContactChange, ContactState, Feature, Outgoing, RelayError};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -36,6 +36,7 @@ pub(super) async fn change(
     match router.ask(&mailbox, Kind::Prompt, &request, deadline).await?.answer {
         RelayAnswer::Done(Outcome::ContactsChanged) => Ok(()),
         RelayAnswer::Done(Outcome::ContactsFull) => Err(RelayError::ContactsFull),
+        RelayAnswer::Done(Outcome::DeviceTaken) => Err(RelayError::Unauthenticated),
         _ => Err(RelayError::Unavailable),
     }
 }
@@ -45,6 +46,7 @@ impl ClusterHandle {
         &self,
         device: DeviceId,
         change: ContactChange,
+        key_id: Option<u64>,
         deadline: Instant,
     ) -> Result<(), RelayError> {
         let topology = self.knowing_senders()?;
@@ -57,7 +59,8 @@ impl ClusterHandle {
             ContactChange::Note(contact) => ContactsChange::Note(of(&contact)),
             ContactChange::Wake(wakes) => ContactsChange::Wake(wakes),
         };
-        self::change(&self.router, Contacts { mailbox, change }, deadline).await
+        let key_id = key_id.filter(|_| topology.has(Feature::NewOwners));
+        self::change(&self.router, Contacts { mailbox, change, key_id }, deadline).await
     }
 
     pub(super) async fn ask_contact(
@@ -107,8 +110,8 @@ impl Noted {
         if self.0.lock().get(&(mailbox, contact)).is_some_and(is_noted) {
             return Ok(());
         }
-        change(router, Contacts { mailbox, change: ContactsChange::Note(contact) }, deadline)
-            .await?;
+        let note = Contacts { mailbox, change: ContactsChange::Note(contact), key_id: None };
+        change(router, note, deadline).await?;
         let mut noted = self.0.lock();
         if noted.len() >= NOTED_MAX {
             noted.clear();

@@ -249,9 +249,10 @@ impl Relay for ClusterHandle {
         &self,
         device: &DeviceId,
         change: ContactChange,
+        key_id: Option<u64>,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RelayError>> {
-        Box::pin(self.change_contacts_of(device.clone(), change, deadline))
+        Box::pin(self.change_contacts_of(device.clone(), change, key_id, deadline))
     }
 
     fn contact(

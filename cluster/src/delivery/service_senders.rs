@@ -57,7 +57,7 @@ impl Service {
         contacts: Contacts,
         deadline: Instant,
     ) -> Result<RelayAnswer, Failure> {
-        let Contacts { mailbox, change } = contacts;
+        let Contacts { mailbox, change, .. } = contacts;
         let (shard, fence) = self.acting_for(mailbox.slot())?;
         let since = self.enter(fence);
         let outcome =

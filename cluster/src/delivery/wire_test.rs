@@ -198,10 +198,12 @@ fn of_senders() -> Vec<RelayRequest> {
             ..enqueue()
         }),
         RelayRequest::Contacts(Contacts {
+            key_id: None,
             mailbox: mailbox(),
             change: ContactsChange::Accept(Accepts::Known, 1),
         }),
         RelayRequest::Contacts(Contacts {
+            key_id: None,
             mailbox: mailbox(),
             change: ContactsChange::Set(1, Some(ContactState::Blocked)),
         }),

@@ -184,6 +184,11 @@ pub struct Contacts {
     pub mailbox: MailboxKey,
     /// What changes.
     pub change: ContactsChange,
+    /// The API key that asked for it, which has to be the device's still: [`Feature::NewOwners`].
+    ///
+    /// [`Feature::NewOwners`]: heliograph_contracts::Feature::NewOwners
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_id: Option<u64>,
 }
 
 /// A change to whom a mailbox takes messages from. Devices are named by their fingerprints as senders.

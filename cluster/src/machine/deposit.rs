@@ -91,7 +91,7 @@ mod tests {
         bench.one(Command::Register(register));
         assert_eq!(judge(&bench, 1 << 30), Ok(limits.ttl_max_ms));
         let change = ContactsChange::Set(2, Some(ContactState::Blocked));
-        bench.one(Command::Contacts(Contacts { mailbox: mailbox(1), change }.into()));
+        bench.one(Command::Contacts(Contacts { mailbox: mailbox(1), change, key_id: None }.into()));
         assert_eq!(judge(&bench, 1), Err(Outcome::NotAccepted));
     }
 }

@@ -145,7 +145,8 @@ fn a_stranger_fills_no_more_of_a_mailbox_by_copies() {
 #[test]
 fn who_is_blocked_comes_by_no_other_way_and_a_policy_keeps_no_copy_out() {
     let mut bench = bench();
-    let contacts = |change| Command::Contacts(Contacts { mailbox: mailbox(2), change }.into());
+    let contacts =
+        |change| Command::Contacts(Contacts { mailbox: mailbox(2), change, key_id: None }.into());
     bench.one(contacts(ContactsChange::Accept(Accepts::Listed, 1)));
     send(&mut bench, 1, "bob", "m");
     let bob = message(2, "bob", "m", "m").sender_fingerprint;

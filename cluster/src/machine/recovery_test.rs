@@ -134,7 +134,9 @@ fn unwelcoming() -> Bench {
         let blocked = |sender| ContactsChange::Set(sender, Some(ContactState::Blocked));
         let listed = ContactsChange::Accept(Accepts::Listed, 5);
         for change in [listed, blocked(0), blocked(u64::MAX), ContactsChange::Wake(true)] {
-            bench.one(Command::Contacts(Contacts { mailbox: mailbox(number), change }.into()));
+            bench.one(Command::Contacts(
+                Contacts { mailbox: mailbox(number), change, key_id: None }.into(),
+            ));
         }
     }
     bench.reload();
@@ -173,4 +175,17 @@ fn an_owner_who_has_proven_the_key_before_keeps_what_they_said() {
         assert_eq!(bench.one(Command::Register(signed)), Outcome::Registered);
     }
     assert_eq!(stands(&bench, 1), [true; 4]);
+}
+
+#[test]
+fn what_the_owner_before_still_had_on_its_way_is_refused() {
+    let mut bench = unwelcoming();
+    let signed = Register { rules: Rules::FirstUse, clears: true, ..register(1, OWNER, 3) };
+    bench.one(Command::Register(signed));
+    for (key_id, outcome) in [(1, Outcome::DeviceTaken), (3, Outcome::ContactsChanged)] {
+        let (change, key_id) = (ContactsChange::Wake(true), Some(key_id));
+        let is_done = outcome == Outcome::ContactsChanged;
+        let late = Command::Contacts(Contacts { mailbox: mailbox(1), change, key_id }.into());
+        assert_eq!((bench.one(late), stands(&bench, 1)[3]), (outcome, is_done));
+    }
 }

@@ -5,7 +5,7 @@ use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Contacts, ContactsChange, Origin, Outcome, Shares, layout, mailboxes::Mailboxes, rows,
+    Contacts, ContactsChange, Origin, Outcome, Shares, devices, layout, mailboxes::Mailboxes, rows,
 };
 use crate::model::MailboxKey;
 
@@ -196,8 +196,13 @@ pub(super) fn welcome(
 pub(super) fn change(
     target: &mut (impl RowsWrite + ?Sized),
     mailboxes: &mut Mailboxes,
-    Contacts { mailbox, change }: &Contacts,
+    Contacts { mailbox, change, key_id }: &Contacts,
 ) -> Result<Outcome, storage::Error> {
+    if let Some(key_id) = key_id
+        && !devices::read(target, mailbox)?.is_some_and(|device| device.key_ids.contains(key_id))
+    {
+        return Ok(Outcome::DeviceTaken);
+    }
     let senders = mailboxes.get(target, mailbox)?.row.senders.get_or_insert_default();
     let (sender, state) = match *change {
         ContactsChange::Accept(accepts, own) => {
@@ -267,7 +272,7 @@ mod tests {
 
     impl Box {
         fn change(&mut self, change: ContactsChange) -> Outcome {
-            let contacts = Contacts { mailbox: MAILBOX, change };
+            let contacts = Contacts { mailbox: MAILBOX, change, key_id: None };
             super::change(&mut self.rows, &mut self.mailboxes, &contacts).unwrap()
         }
 

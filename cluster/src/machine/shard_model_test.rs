@@ -319,7 +319,7 @@ fn of_senders() -> impl Strategy<Value = Command> {
     });
     prop_oneof![
         3 => (mailbox.clone(), change)
-            .prop_map(|(mailbox, change)| Command::Contacts(Contacts { mailbox, change }.into())),
+            .prop_map(|(mailbox, change)| Command::Contacts(Contacts { mailbox, change, key_id: None }.into())),
         6 => sent,
         2 => (mailbox, items).prop_map(|(mailbox, items)| Command::Acknowledge { mailbox, items }),
         1 => ban,

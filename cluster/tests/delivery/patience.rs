@@ -64,7 +64,7 @@ fn sim_a_device_that_is_away_is_woken_by_one_node_whoever_dies() {
         let alice = Device::register(&cluster, 0, "alice").await;
         let bob = Device::register(&cluster, 0, "bob").await;
         let wakes = ContactChange::Wake(true);
-        cluster.relay(0).change_contacts(&bob.id, wakes, deadline()).await.unwrap();
+        cluster.relay(0).change_contacts(&bob.id, wakes, None, deadline()).await.unwrap();
         // Who is woken within this time.
         let woken = async |relays: Vec<Arc<dyn heliograph_contracts::Relay>>, seconds| {
             let next = relays.iter().map(|relay| relay.next_asleep());

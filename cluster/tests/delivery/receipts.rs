@@ -82,7 +82,7 @@ fn sim_a_receipt_comes_once_though_its_node_dies() {
         // What it asked for comes, whomever it takes messages from.
         let nobody =
             heliograph_contracts::ContactChange::Accept(heliograph_contracts::Accepts::Listed);
-        cluster.relay(at).change_contacts(&alice.id, nobody, deadline()).await.unwrap();
+        cluster.relay(at).change_contacts(&alice.id, nobody, None, deadline()).await.unwrap();
         alice.ask(&cluster, &bob, "m2", None).await;
         assert_eq!(bob.receive(&cluster, at, Duration::ZERO).await.len(), 1);
         assert_eq!(bob.acknowledge(&cluster, at, &["m2"]).await, 1);

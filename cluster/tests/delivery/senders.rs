@@ -16,7 +16,7 @@ use crate::{
 
 impl Device {
     async fn change(&self, cluster: &Cluster, at: usize, change: ContactChange) {
-        cluster.relay(at).change_contacts(&self.id, change, deadline()).await.unwrap();
+        cluster.relay(at).change_contacts(&self.id, change, None, deadline()).await.unwrap();
     }
 
     async fn fate(&self, cluster: &Cluster, at: usize, to: &Self, id: &str) -> Option<Fate> {

@@ -16,8 +16,8 @@ use super::store::Store;
 const AWAITED: EntityKind = EntityKind(19);
 /// Files that are counted, however small: a sixth of a row.
 const FILES_MAX: usize = 256;
-/// How often a file is judged anew because another one was counted meanwhile.
-const ATTEMPTS: usize = 8;
+/// How often a file is judged anew because another one was counted meanwhile: as many as may wait, unless operators say more.
+const ATTEMPTS: usize = 32;
 
 /// Bytes by the ids of files.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,29 +29,21 @@ impl Row for Counted {}
 struct Over(String);
 impl Row for Over {}
 
-/// What all other files take; `None` where this one is counted with so many bytes already.
-fn of_others(rows: &mut Rows<'_>, file: &str, bytes: u64) -> Result<Option<u64>, Stop> {
-    let Counted(mut files) = rows.get("")?.unwrap_or_default();
-    let is_counted = files.remove(file).is_some_and(|counted| counted >= bytes);
-    Ok((!is_counted).then(|| files.values().sum()))
-}
-
-/// Counts a file for so long, if the others take no more than when it was judged. Answers whether it is counted.
+/// Counts a file for so long, if the others are still those beside which it was judged. Answers whether it is counted.
 fn count(
     rows: &mut Rows<'_>,
     (file, bytes): (&str, u64),
-    judged: u64,
+    judged: &Counted,
     time: Duration,
 ) -> Result<bool, Stop> {
-    let Some(others) = of_others(rows, file, bytes)? else { return Ok(true) };
     let Counted(mut files) = rows.get("")?.unwrap_or_default();
-    files.insert(file.to_owned(), bytes);
-    let fits = others <= judged && files.len() <= FILES_MAX;
-    if fits {
-        rows.put("", &Counted(files));
-        rows.later(file, time, &Over(file.to_owned()));
+    if files.keys().any(|other| other != file && !judged.0.contains_key(other)) {
+        return Ok(false);
     }
-    Ok(fits)
+    files.insert(file.to_owned(), bytes);
+    rows.put("", &Counted(files));
+    rows.later(file, time, &Over(file.to_owned()));
+    Ok(true)
 }
 
 fn forget(rows: &mut Rows<'_>, file: &str) -> Result<(), Stop> {
@@ -79,34 +71,43 @@ impl Domain for Awaited {
 }
 
 impl Store {
-    /// How long a file may be kept for its recipient, or why not at all.
-    pub(super) async fn may_keep(
+    /// Counts a whole file that waits for `ttl` at most, if its recipient is such an id. One that is taken back counts on.
+    ///
+    /// # Errors
+    /// As a message is refused for which there is no room.
+    pub(super) async fn count_if_awaited(
         &self,
         file: &EntityId,
         deposit: Deposit,
-    ) -> Result<Duration, Problem> {
-        let time = self.relay.may_keep(deposit.clone(), self.deadline()).await?;
-        let Some(recipient) = &deposit.recipient else { return Ok(time) };
+        ttl: Duration,
+    ) -> Result<(), Problem> {
+        let Some(recipient) = &deposit.recipient else { return Ok(()) };
         if !self.entities.has(Feature::AwaitedFiles)
             || self.relay.device(recipient, self.deadline()).await?.is_some()
         {
-            return Ok(time);
+            return Ok(());
         }
         let name = self.entities.named(recipient.as_str(), "awaited")?;
         let entity = EntityId::new(AWAITED, &hex::encode(name.0)).expect("it is short");
         let (file, bytes) = (file.key.as_str(), deposit.bytes);
         for _ in 0..ATTEMPTS {
-            let look = |rows: &mut Rows<'_>| of_others(rows, file, bytes);
-            let others = self.entities.read(&entity, self.deadline(), look).await?;
-            let Some(others) = others else { return Ok(time) };
-            let all = Deposit { bytes: others + bytes, ..deposit.clone() };
-            self.relay.may_keep(all, self.deadline()).await?;
-            let code = |rows: &mut Rows<'_>| count(rows, (file, bytes), others, time);
+            let look = |rows: &mut Rows<'_>| rows.get::<Counted>("");
+            let others =
+                self.entities.read(&entity, self.deadline(), look).await?.unwrap_or_default();
+            if others.0.contains_key(file) {
+                return Ok(());
+            }
+            if others.0.len() >= FILES_MAX {
+                return Err(RelayError::MailboxFull.into());
+            }
+            let all = Deposit { bytes: bytes + others.0.values().sum::<u64>(), ..deposit.clone() };
+            let time = ttl.min(self.relay.may_keep(all, self.deadline()).await?);
+            let code = |rows: &mut Rows<'_>| count(rows, (file, bytes), &others, time);
             if self.entities.change(&entity, self.entities.once(), self.deadline(), code).await? {
-                return Ok(time);
+                return Ok(());
             }
         }
-        Err(RelayError::MailboxFull.into())
+        Err(RelayError::Overloaded.into())
     }
 }
 
@@ -116,21 +117,19 @@ mod tests {
 
     use super::*;
 
-    const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-
     #[test]
-    fn files_count_once_by_their_largest_size_until_their_time_is_over() {
+    fn files_count_as_they_were_judged_until_their_time_is_over() {
         let mut entity = OnMap::new(EntityId::new(AWAITED, "x").unwrap());
-        let mut counts =
-            |file, judged| entity.change(|rows| count(rows, file, judged, DAY)).unwrap().0;
-        assert!(counts(("a", 10), 0));
-        assert!(!counts(("b", 5), 0), "it was judged before the other one came");
-        assert!(counts(("b", 5), 10) && counts(("a", 3), 0));
-        assert!(!counts(("a", 20), 0) && counts(("a", 20), 5), "a larger chunk is judged anew");
-        assert_eq!(entity.change(|rows| of_others(rows, "c", 1)).unwrap().0, Some(25));
-        for file in ["a", "b"] {
+        let (none, one) = (Counted::default(), Counted([("a".to_owned(), 10)].into()));
+        let mut counts = |file, judged| {
+            entity.change(|rows| count(rows, file, judged, Duration::from_secs(1))).unwrap().0
+        };
+        assert!(counts(("a", 10), &none) && counts(("a", 10), &none));
+        assert!(!counts(("b", 5), &none), "it was judged before the other one came");
+        assert!(counts(("b", 5), &one));
+        for (file, left) in [("b", Some(one)), ("a", None)] {
             entity.change(|rows| forget(rows, file)).unwrap();
+            assert_eq!(entity.get::<Counted>("").unwrap(), left);
         }
-        assert_eq!(entity.get::<Counted>("").unwrap(), None);
     }
 }

@@ -294,6 +294,7 @@ pub(super) struct Tidings {
     pub(super) recipients: Vec<DeviceId>,
     /// What its sender calls it, if it wants to know what becomes of it.
     pub(super) receipt_for: Option<MessageId>,
+    pub(super) bytes: u64,
 }
 
 /// Who is to be told of the file, once it is whole.
@@ -304,6 +305,7 @@ pub(super) fn untold(rows: &mut Rows<'_>) -> Result<Option<Tidings>, Stop> {
         recipients: recipients.map(|reader| reader.device).collect(),
         ttl: left(rows, &file)?.max(Duration::from_secs(1)),
         members: members(&file),
+        bytes: file.bytes,
         receipt_for: file.wants_receipt.then(|| MessageId::new(&file.upload_id).ok()).flatten(),
         sender: file.sender,
         message_id: file.message_id,

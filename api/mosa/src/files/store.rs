@@ -156,7 +156,7 @@ impl Store {
         if let Some(progress) = known.filter(|progress| progress.is_known) {
             return Ok(progress);
         }
-        let time_max = self.admit(file, &arrival, known.is_some()).await?;
+        let time_max = self.admit(&arrival, known.is_some()).await?;
         if known.is_some() {
             let code = |rows: &mut Rows<'_>| add(rows, &arrival, time_max, None);
             let added = self.entities.change(file, once, self.deadline(), code).await?;
@@ -176,12 +176,7 @@ impl Store {
 
     /// Refuses a chunk that there is no room for, before anything of it is kept: files meet the rules that messages do.
     /// One `is_there` that only says more of its file. Answers how long the file may stay.
-    async fn admit(
-        &self,
-        file: &EntityId,
-        arrival: &Arrival,
-        is_there: bool,
-    ) -> Result<Duration, Problem> {
+    async fn admit(&self, arrival: &Arrival, is_there: bool) -> Result<Duration, Problem> {
         let Arrival { sender, is_newcomer, about, total, bytes, .. } = arrival;
         let account = rows::stored(sender);
         let (stored, files) = self.entities.read(&account, self.deadline(), sums).await?;
@@ -199,7 +194,7 @@ impl Store {
             bytes: bytes * u64::from(*total),
             lasts: false,
         };
-        self.may_keep(file, deposit).await
+        Ok(self.relay.may_keep(deposit, self.deadline()).await?)
     }
 
     async fn upload(
@@ -245,7 +240,7 @@ impl Store {
         let Some(tidings) = self.entities.read(file, self.deadline(), untold).await? else {
             return Ok(());
         };
-        let Tidings { sender, message_id, priority, ttl, members, recipients, receipt_for } =
+        let Tidings { sender, message_id, priority, ttl, members, recipients, receipt_for, bytes } =
             tidings;
         let annex = Annex {
             members: members.into(),
@@ -256,6 +251,17 @@ impl Store {
         let is_newcomer = self.is_newcomer(&sender).await?;
         let mut told = Ok(());
         for recipient in recipients {
+            let deposit = Deposit {
+                sender: sender.clone(),
+                is_newcomer: false,
+                recipient: Some(recipient.clone()),
+                bytes,
+                lasts: false,
+            };
+            if let Err(problem) = self.count_if_awaited(file, deposit, ttl).await {
+                told = worth_another_try(told, problem);
+                continue;
+            }
             let message = Outgoing {
                 sender: sender.clone(),
                 is_newcomer,
@@ -345,9 +351,9 @@ impl Store {
                 bytes,
                 lasts: false,
             };
-            match self.may_keep(file, deposit).await {
+            match self.relay.may_keep(deposit, self.deadline()).await {
                 Ok(time_max) => claims.push((recipient, time_max)),
-                Err(problem) => addressed = worth_another_try(addressed, problem),
+                Err(error) => addressed = worth_another_try(addressed, error.into()),
             }
         }
         if !claims.is_empty() {

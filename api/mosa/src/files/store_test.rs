@@ -95,10 +95,14 @@ async fn nothing_is_kept_that_there_is_no_room_for() {
     let bench = Bench::new();
     assert_eq!(bench.come(1, chunk("nobody", 600_000)).await, Err("mailbox_full"));
     let block = ContactChange::Set(device("alice"), Some(ContactState::Blocked));
-    bench.relay.change_contacts(&device("bob"), block, bench.store.deadline()).await.unwrap();
+    bench.relay.change_contacts(&device("bob"), block, None, bench.store.deadline()).await.unwrap();
     assert_eq!(bench.come(1, chunk("bob", 10)).await, Err("not_accepted"));
     let unblock = ContactChange::Set(device("alice"), None);
-    bench.relay.change_contacts(&device("bob"), unblock, bench.store.deadline()).await.unwrap();
+    bench
+        .relay
+        .change_contacts(&device("bob"), unblock, None, bench.store.deadline())
+        .await
+        .unwrap();
 
     bench.relay.set_terms(|terms| terms.sender_file_bytes_max = 100);
     assert_eq!(bench.come(1, chunk("bob", 101)).await, Err("files_full"));

@@ -610,10 +610,14 @@ impl Relay for InMemoryRelay {
         &self,
         device: &DeviceId,
         change: ContactChange,
+        key_id: Option<u64>,
         _: Instant,
     ) -> BoxFuture<'_, Result<(), RelayError>> {
-        let result = self.fault().map(|()| {
+        let result = self.fault().and_then(|()| {
             let mut state = self.state.lock();
+            if key_id.is_some_and(|id| state.keys.values().all(|who| who.key_id != id)) {
+                return Err(RelayError::Unauthenticated);
+            }
             let mailbox = state.mailboxes.entry(device.clone()).or_default();
             match change {
                 ContactChange::Accept(accepts) => mailbox.accepts = accepts,
@@ -626,6 +630,7 @@ impl Relay for InMemoryRelay {
                     mailbox.contacts.entry(contact).or_insert(ContactState::Approved);
                 }
             }
+            Ok(())
         });
         self.changed.notify_waiters();
         Box::pin(ready(result))

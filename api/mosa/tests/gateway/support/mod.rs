@@ -110,7 +110,7 @@ impl Rig {
     pub async fn approve(&self, device: &str, other: &str) {
         let [device, other] = [device, other].map(|name| DeviceId::new(name).unwrap());
         let change = ContactChange::Set(other, Some(ContactState::Approved));
-        self.relay.change_contacts(&device, change, Instant::now()).await.unwrap();
+        self.relay.change_contacts(&device, change, None, Instant::now()).await.unwrap();
     }
 
     /// Where operators are answered.
