@@ -19,9 +19,16 @@ use crate::{
     verify::VerifyArgs,
 };
 
+/// The text of `--version`. `chaos mutants` looks for the suffix.
+const VERSION: &str = if cfg!(feature = "injected-bugs") {
+    concat!(env!("CARGO_PKG_VERSION"), "+injected-bugs")
+} else {
+    env!("CARGO_PKG_VERSION")
+};
+
 /// Relays sealed messages between devices, on a cluster that loses none.
 #[derive(Debug, Parser)]
-#[command(name = "heliograph", version, about, max_term_width = 100)]
+#[command(name = "heliograph", version = VERSION, about, max_term_width = 100)]
 pub(crate) struct Cli {
     /// What to do; `dev` when left out.
     #[command(subcommand)]

@@ -1,5 +1,7 @@
-//! Faults to see whether the chaos tests find them. Only builds with debug assertions have them, so nothing
-//! that is released does; which one is on is told by the environment.
+//! Deliberate bugs that show whether the chaos checkers detect broken guarantees.
+//!
+//! They exist only in builds with the `injected-bugs` feature. In such a build, the
+//! `HELIOGRAPH_MUTANT` environment variable selects one of them.
 
 use std::sync::OnceLock;
 
@@ -18,9 +20,9 @@ pub enum Mutant {
 }
 
 impl Mutant {
-    /// Whether this one is on: never in a build without debug assertions.
+    /// Returns whether this bug is enabled. Always false without the `injected-bugs` feature.
     pub fn is_on(self) -> bool {
-        cfg!(debug_assertions) && self.is_asked_for()
+        cfg!(feature = "injected-bugs") && self.is_asked_for()
     }
 
     fn is_asked_for(self) -> bool {

@@ -52,7 +52,7 @@ enum Command {
     },
     /// Run a build with one fault switched on after the other: each must be judged invalid
     Mutants {
-        /// A build of the node with debug assertions: others have no faults
+        /// A node binary built with `--features injected-bugs`
         #[arg(long, value_name = "FILE")]
         bin: PathBuf,
         /// Only this one
@@ -319,6 +319,14 @@ fn command(order: &Order, common: &Common) -> String {
 }
 
 async fn mutants(bin: &Path, only: Option<&str>, common: &Common) -> Result<Outcome> {
+    let version = std::process::Command::new(bin).arg("--version").output();
+    let version =
+        anyhow::Context::with_context(version, || format!("cannot run {}", bin.display()))?;
+    anyhow::ensure!(
+        String::from_utf8_lossy(&version.stdout).contains("+injected-bugs"),
+        "{} has no injected bugs. Build it with `cargo build --features injected-bugs`.",
+        bin.display()
+    );
     let mut missed = Vec::new();
     for mutant in MUTANTS.into_iter().filter(|mutant| only.is_none_or(|only| only == *mutant)) {
         let mut order = order(common, Some(bin.to_owned()), None)?;

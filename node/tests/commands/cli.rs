@@ -98,3 +98,15 @@ fn dev_refuses_a_taken_port_before_anything_starts() {
     assert!(stderr.contains("choose other ports with --http-port"), "{stderr}");
     assert!(!dir.path().join("data/node-1/log").exists());
 }
+
+/// The variable enables bugs that lose data, so an ordinary build must not even read it.
+#[test]
+#[cfg(not(feature = "injected-bugs"))]
+fn ordinary_build_has_no_injected_bugs() {
+    let contains = |text: &str| {
+        let mut grep = std::process::Command::new("grep");
+        grep.args(["-qaF", text, env!("CARGO_BIN_EXE_heliograph")]).status().unwrap().success()
+    };
+    assert!(contains("HELIOGRAPH_"));
+    assert!(!contains("HELIOGRAPH_MUTANT"));
+}
