@@ -9,7 +9,7 @@ use std::{
     },
 };
 
-use heliograph_contracts::Surroundings;
+use heliograph_contracts::{Surroundings, admin::Alarms};
 use heliograph_storage::{Error as StorageError, GroupId, GroupState};
 use heliograph_transport::{Network, NodeId};
 use parking_lot::{Mutex, RwLock};
@@ -90,6 +90,8 @@ pub(crate) struct Context {
     pub(crate) failure: watch::Sender<Option<NodeFailure>>,
     /// Whether the disk lets this node lead.
     pub(crate) fitness: Fitness,
+    /// Conditions on this node that operators must know about.
+    pub(crate) alarms: Alarms,
     pub(crate) stopping: CancellationToken,
     pub(crate) is_draining: AtomicBool,
     /// Whether every replica has caught up with its leader since this process began.

@@ -2,6 +2,7 @@
 
 use std::sync::LazyLock;
 
+use heliograph_contracts::admin::AlarmKind;
 use metrics::{Counter, Gauge, Histogram};
 
 /// Commands in one Raft entry.
@@ -10,6 +11,8 @@ pub(crate) const ENTRY_COMMANDS: &str = "heliograph_cluster_entry_commands";
 pub(crate) const SHARDS_LED: &str = "heliograph_cluster_shards_led";
 pub(crate) const SHARDS_WITHOUT_LEADER: &str = "heliograph_cluster_shards_without_leader";
 pub(crate) const READY: &str = "heliograph_cluster_ready";
+/// Active alarms on this node, by kind.
+pub(crate) const ALARMS: &str = "heliograph_cluster_alarms";
 /// Elections this node began after a peer was condemned.
 pub(crate) const ELECTIONS_TOTAL: &str = "heliograph_cluster_elections_total";
 /// Peers newly suspected.
@@ -153,6 +156,7 @@ pub const COUNTERS: &[(&str, &str)] = &[
 ];
 /// Gauges and what they mean.
 pub const GAUGES: &[(&str, &str)] = &[
+    (ALARMS, "Active alarms on this node, by kind; `heliograph cluster status` lists them"),
     (SHARDS_LED, "Shards this node leads"),
     (SHARDS_WITHOUT_LEADER, "Shards of the cluster of which this node knows no leader"),
     (READY, "1 while this node is ready for clients, as /readyz tells"),
@@ -215,6 +219,7 @@ pub const LABELS: &[(&str, &str, &[&str])] = &[
         "reason",
         &["replace", "evacuate", "grow", "shrink", "zones", "balance", "leaders"],
     ),
+    (ALARMS, "kind", AlarmKind::NAMES),
     (TICKETS_TOTAL, "outcome", &["taken", "refused"]),
     (
         ENTITY_CHANGES_TOTAL,

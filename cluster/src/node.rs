@@ -6,7 +6,10 @@ use std::{
 };
 
 use heliograph_contracts::{
-    Relay, Surroundings, admin::ClusterAdmin, blobs::Blobs, entities::Entities,
+    Relay, Surroundings,
+    admin::{Alarms, ClusterAdmin},
+    blobs::Blobs,
+    entities::Entities,
 };
 use heliograph_transport::{BoxFuture, Network};
 use parking_lot::Mutex;
@@ -96,40 +99,7 @@ impl Node {
         let disk = disk_mark::of(&storages, &surroundings)
             .await
             .map_err(|error| NodeFailure::DiskUnusable { reason: error.to_string().into() })?;
-        let context = Arc::new(Context {
-            raft_config: config.raft_config(),
-            backlog: Arc::default(),
-            reverted: Arc::default(),
-            snapshot_turns: Arc::new(Semaphore::new(config.raft.snapshots_sent_max)),
-            copies: Default::default(),
-            holds: Arc::default(),
-            config,
-            storages,
-            network,
-            boot: surroundings.random(),
-            surroundings,
-            groups: Default::default(),
-            shards: Arc::new(LocalShards::default()),
-            leaders: Arc::new(LeaderTable::default()),
-            topology: watch::Sender::new(None),
-            detector: Mutex::new(Detector::default()),
-            peer_clocks: Mutex::default(),
-            controller: ControllerPort::default(),
-            neighbours: Default::default(),
-            started: Instant::now(),
-            peer_registries: Mutex::default(),
-            met: Mutex::default(),
-            transfers: Mutex::default(),
-            failure: watch::Sender::new(None),
-            fitness: Default::default(),
-            stopping: CancellationToken::new(),
-            is_draining: false.into(),
-            has_caught_up: watch::Sender::new(false),
-            keeper: Default::default(),
-            disk,
-            damaged: Mutex::default(),
-            actor: OnceLock::new(),
-        });
+        let context = new_context(config, storages, network, surroundings, disk);
         let delivery = Delivery::start(&context);
         let tasks = TaskTracker::new();
         let actor = spawn_actor(&context, delivery.clone(), &tasks).await?;
@@ -180,6 +150,11 @@ impl Node {
     /// The cluster as its operators see it.
     pub fn admin(&self) -> Arc<dyn ClusterAdmin> {
         Arc::new(Admin::new(&self.context))
+    }
+
+    /// Returns this node's alarms.
+    pub fn alarms(&self) -> Alarms {
+        self.context.alarms.clone()
     }
 
     /// Nodes, shards and settings, once the cluster is formed.
@@ -305,6 +280,51 @@ impl Node {
         self.tasks.wait().await;
         context.storages.log.close();
     }
+}
+
+/// Creates the shared state of a node that has not opened any replica yet.
+fn new_context(
+    config: Config,
+    storages: Storages,
+    network: Arc<dyn Network>,
+    surroundings: Surroundings,
+    disk: [u8; 16],
+) -> Arc<Context> {
+    Arc::new(Context {
+        raft_config: config.raft_config(),
+        backlog: Arc::default(),
+        reverted: Arc::default(),
+        snapshot_turns: Arc::new(Semaphore::new(config.raft.snapshots_sent_max)),
+        copies: Default::default(),
+        holds: Arc::default(),
+        alarms: Alarms::exported_as(crate::metrics::ALARMS),
+        config,
+        storages,
+        network,
+        boot: surroundings.random(),
+        surroundings,
+        groups: Default::default(),
+        shards: Arc::new(LocalShards::default()),
+        leaders: Arc::new(LeaderTable::default()),
+        topology: watch::Sender::new(None),
+        detector: Mutex::new(Detector::default()),
+        peer_clocks: Mutex::default(),
+        controller: ControllerPort::default(),
+        neighbours: Default::default(),
+        started: Instant::now(),
+        peer_registries: Mutex::default(),
+        met: Mutex::default(),
+        transfers: Mutex::default(),
+        failure: watch::Sender::new(None),
+        fitness: Default::default(),
+        stopping: CancellationToken::new(),
+        is_draining: false.into(),
+        has_caught_up: watch::Sender::new(false),
+        keeper: Default::default(),
+        disk,
+        damaged: Mutex::default(),
+        actor: OnceLock::new(),
+    })
 }
 
 /// Spawns the node actor; the node cannot go on without it.

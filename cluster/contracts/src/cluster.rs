@@ -2,7 +2,12 @@
 
 use std::{fmt, sync::Arc};
 
-use crate::{Relay, Surroundings, admin::ClusterAdmin, blobs::Blobs, entities::Entities};
+use crate::{
+    Relay, Surroundings,
+    admin::{Alarms, ClusterAdmin},
+    blobs::Blobs,
+    entities::Entities,
+};
 
 /// All that doors see of the cluster. Cloning shares it.
 #[derive(Clone)]
@@ -15,6 +20,8 @@ pub struct Cluster {
     pub blobs: Arc<dyn Blobs>,
     /// What operators see and ask.
     pub admin: Arc<dyn ClusterAdmin>,
+    /// This node's alarms.
+    pub alarms: Alarms,
     /// Clock and randomness.
     pub surroundings: Surroundings,
 }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use heliograph_contracts::admin::{
-    ClusterHealth, ClusterStatus, GroupStatus, Liveness, MoveStatus, NodeState, NodeStatus,
+    Alarm, ClusterHealth, ClusterStatus, GroupStatus, Liveness, MoveStatus, NodeState, NodeStatus,
     Progress, ReplicaLag, ReplicaStatus,
 };
 use heliograph_storage::GroupId;
@@ -51,17 +51,20 @@ pub(crate) fn compose(known: &Known<'_>) -> ClusterStatus {
     // The registry has them as they came.
     nodes.sort_by_key(|node| node.id);
     let moves: Vec<_> = groups.iter().filter_map(move_of).collect();
+    let reports = known.heard.values().filter_map(|heard| heard.report.as_ref());
+    let alarms: Vec<_> = reports.flat_map(|report| report.alarms.clone()).collect();
     ClusterStatus {
         cluster_id: hex::encode(known.cluster_id),
         topology_version: known.topology.version,
         answered_by: known.asked.0,
-        health: health(&nodes, &groups, &moves),
+        health: health(&nodes, &groups, &moves, &alarms),
         progress: progress(known, &groups),
         nodes,
         groups,
         moves,
         settings: known.topology.settings.all(),
         upgrade: upgrade::unfinished(known.topology, &known.heard),
+        alarms,
     }
 }
 
@@ -71,7 +74,12 @@ fn progress(known: &Known<'_>, groups: &[GroupStatus]) -> Option<Progress> {
     known.heard.get(&NodeId(leader))?.report.as_ref()?.progress
 }
 
-fn health(nodes: &[NodeStatus], groups: &[GroupStatus], moves: &[MoveStatus]) -> ClusterHealth {
+fn health(
+    nodes: &[NodeStatus],
+    groups: &[GroupStatus],
+    moves: &[MoveStatus],
+    alarms: &[Alarm],
+) -> ClusterHealth {
     if groups.iter().any(|group| group.leader.is_none()) {
         return ClusterHealth::Unavailable;
     }
@@ -80,7 +88,8 @@ fn health(nodes: &[NodeStatus], groups: &[GroupStatus], moves: &[MoveStatus]) ->
         is_expected && (node.liveness != Liveness::Live || !node.ready)
     };
     let lacks_a_voter = |group: &GroupStatus| group.live.len() < group.held.len();
-    match nodes.iter().any(is_missed) || groups.iter().any(lacks_a_voter) || !moves.is_empty() {
+    let is_incomplete = nodes.iter().any(is_missed) || groups.iter().any(lacks_a_voter);
+    match is_incomplete || !moves.is_empty() || !alarms.is_empty() {
         true => ClusterHealth::Degraded,
         false => ClusterHealth::Healthy,
     }

@@ -67,6 +67,16 @@ fn a_whole_cluster_is_healthy() {
 }
 
 #[test]
+fn active_alarm_is_listed_and_degrades_the_cluster() {
+    let kind = heliograph_contracts::admin::AlarmKind::ClockJump;
+    let alarms = vec![Alarm { node: 2, kind, group: None, detail: "Check the clock.".into() }];
+    let status = status(|heard| {
+        heard.get_mut(&NodeId(2)).unwrap().report.as_mut().unwrap().alarms = alarms.clone();
+    });
+    assert_eq!((status.health, status.alarms), (ClusterHealth::Degraded, alarms));
+}
+
+#[test]
 fn progress_is_what_the_leader_of_meta_tells() {
     let progress = |to_do| Some(Progress { under_way: 1, done: 2, to_do });
     let status = status(|heard| {

@@ -25,7 +25,18 @@ pub(crate) async fn report(context: &Context) -> NodeReport {
     let progress = context.controller.progress();
     let damaged = context.damaged.lock().keys().map(|group| group.0).collect();
     let (boot, features) = (context.boot, context.config.features);
-    NodeReport { version, boot, not_ready, disk, features, certificates, groups, progress, damaged }
+    NodeReport {
+        version,
+        boot,
+        not_ready,
+        disk,
+        features,
+        certificates,
+        groups,
+        progress,
+        damaged,
+        alarms: context.alarms.list(context.local().0),
+    }
 }
 
 fn group_report(group: &RaftGroup) -> GroupReport {

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use heliograph_contracts::admin::{
-    CertificateEnd, DiskUse, GroupCopy, GroupCut, Progress, Resolution, StuckMessage,
+    Alarm, CertificateEnd, DiskUse, GroupCopy, GroupCut, Progress, Resolution, StuckMessage,
 };
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -136,6 +136,9 @@ pub(crate) struct NodeReport {
     /// Groups whose replica here is damaged and has not begun anew.
     #[serde(default)]
     pub(crate) damaged: Vec<u32>,
+    /// The node's active alarms.
+    #[serde(default)]
+    pub(crate) alarms: Vec<Alarm>,
 }
 
 /// What a node tells of one of its replicas.

@@ -1,6 +1,9 @@
 //! Status for people: short aligned tables.
 
-use std::{collections::BTreeMap, fmt::Write as _};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write as _,
+};
 
 use heliograph_contracts::{
     Setting,
@@ -31,6 +34,7 @@ pub(super) fn status(status: &ClusterStatus, now: u64) -> String {
         status.nodes.len(),
         status.groups.len()
     );
+    text += &alarms(status);
     text += &nodes(&status.nodes);
     let obstacles = status.nodes.iter().filter_map(|node| super::goal::obstacle(status, node.id));
     text.extend(obstacles.map(|why| why + "\n"));
@@ -54,6 +58,23 @@ pub(super) fn settings(settings: &[Setting]) -> String {
         vec![setting.name().to_owned(), setting.text(), about.to_owned()]
     }));
     table(&rows)
+}
+
+/// Lists the active alarms. Alarms with the same kind and detail share one entry.
+fn alarms(status: &ClusterStatus) -> String {
+    let mut merged = BTreeMap::<_, (BTreeSet<_>, BTreeSet<_>)>::new();
+    for alarm in &status.alarms {
+        let (nodes, groups) = merged.entry((alarm.kind, &alarm.detail)).or_default();
+        nodes.insert(alarm.node);
+        groups.extend(alarm.group);
+    }
+    let entry = |((kind, detail), (nodes, groups)): (_, (BTreeSet<NodeNumber>, BTreeSet<u32>))| {
+        let nodes = nodes.iter().map(|node| format!("node {node}"));
+        let groups = status.groups.iter().filter(|group| groups.contains(&group.id));
+        let scope: Vec<_> = nodes.chain(groups.map(|group| group.name.clone())).collect();
+        format!("ALARM {kind} ({})\n  {detail}\n\n", scope.join(", "))
+    };
+    merged.into_iter().map(entry).collect()
 }
 
 fn nodes(nodes: &[NodeStatus]) -> String {
@@ -282,6 +303,15 @@ MOVING   TO  FROM  ENTRIES BEHIND
 shard 0  3   -     12
 ";
         assert_eq!(status(&example(), 0), expected);
+    }
+
+    #[test]
+    fn identical_alarms_are_printed_once() {
+        let alarm = |node: u16| json!({"node": node, "kind": "blobs-lost", "group": 1, "detail": "Restore a backup."});
+        let alarms = serde_json::from_value(json!([alarm(1), alarm(2)])).unwrap();
+        let text = status(&ClusterStatus { alarms, ..example() }, 0);
+        let expected = "\nALARM blobs-lost (node 1, node 2, shard 0)\n  Restore a backup.\n\nNODE";
+        assert!(text.contains(expected), "{text}");
     }
 
     #[test]

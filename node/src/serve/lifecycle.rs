@@ -175,6 +175,7 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<Running, F
     tokio::spawn(Arc::clone(&certificates).watch(stopping.clone()));
     let upkeep = tokio::spawn(telemetry::upkeep(recorder, stopping.clone()));
     let cluster = Cluster {
+        alarms: node.alarms(),
         relay: node.relay(),
         entities: node.entities(),
         blobs: node.blobs(),

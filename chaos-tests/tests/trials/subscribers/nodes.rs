@@ -120,8 +120,14 @@ impl Machine {
         let node = Node::start(config, storages, network, surroundings.clone()).await?;
         node.ready().await?;
         let (relay, entities) = (node.relay(), node.entities());
-        let cluster =
-            Cluster { relay, entities, blobs: node.blobs(), admin: node.admin(), surroundings };
+        let cluster = Cluster {
+            relay,
+            entities,
+            blobs: node.blobs(),
+            admin: node.admin(),
+            alarms: node.alarms(),
+            surroundings,
+        };
         let server = Piped::open(&mosaic::Config::at(([127, 0, 0, 1], 0).into()), cluster).await;
         self.port.0.send_replace(Some((server, life.clone())));
         self.process = Some((node, log, life));

@@ -1,5 +1,6 @@
 //! What an operator sees of the cluster and asks of it.
 
+mod alarm;
 mod command;
 mod error;
 mod progress;
@@ -10,6 +11,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
+pub use alarm::{Alarm, AlarmKind, Alarms};
 pub use command::{AdminCommand, AdminOutcome, DrainEnd};
 pub use error::AdminError;
 pub use progress::Progress;

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{NodeNumber, Progress};
+use super::{Alarm, NodeNumber, Progress};
 use crate::Setting;
 
 /// The cluster.
@@ -34,6 +34,9 @@ pub struct ClusterStatus {
     /// None unless a node knows features that the cluster has not switched on.
     #[serde(default)]
     pub upgrade: Option<Upgrade>,
+    /// The active alarms of all nodes that responded.
+    #[serde(default)]
+    pub alarms: Vec<Alarm>,
 }
 
 /// An upgrade that its operator has not declared finished: nodes may go back to the release before.
@@ -51,7 +54,7 @@ pub struct Upgrade {
 pub enum ClusterHealth {
     /// Every group has a leader and all its replicas.
     Healthy,
-    /// Every group has a leader; some replica or node is missing.
+    /// Every group has a leader, but a replica or node is missing or an alarm is active.
     Degraded,
     /// Some group has no leader: its mailboxes take nothing.
     Unavailable,

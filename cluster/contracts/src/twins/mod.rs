@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use crate::{
     Cluster, Surroundings,
+    admin::Alarms,
     entities::{Domains, Entities},
 };
 
@@ -30,6 +31,7 @@ pub fn over(relay: Arc<InMemoryRelay>, domains: Domains) -> Cluster {
         entities: Entities::new(Arc::new(InMemory::new(domains))).hostile(),
         blobs: Arc::new(InMemoryBlobs::default()),
         admin: Arc::new(NoAdmin),
+        alarms: Alarms::default(),
         surroundings: Surroundings::system(),
     }
 }

@@ -1,0 +1,199 @@
+//! Alarms: conditions on a node that put data or availability at risk.
+//!
+//! The component that detects a condition raises its alarm, and clears the alarm when the condition
+//! ends. An active alarm is logged, exported as a metric and listed in the cluster's status, which
+//! is then not `healthy`. Alarms are kept in memory. A component whose condition survives a restart
+//! raises the alarm again at startup.
+
+use std::{collections::BTreeMap, fmt, sync::Arc};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::NodeNumber;
+
+/// The condition that an alarm reports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum AlarmKind {
+    /// The node started from an older copy of its data directory.
+    DiskRollback,
+    /// A replica's history or state differs from the leader's.
+    ReplicaDiverged,
+    /// A disk sync has not returned for several seconds.
+    DiskStalled,
+    /// The node cannot reach a majority of the voters of a Raft group.
+    QuorumLost,
+    /// A replica lacks blobs that it should store.
+    BlobsMissing,
+    /// No replica has a copy of a blob.
+    BlobsLost,
+    /// The wall clock has jumped, and expiry has not followed it.
+    ClockJump,
+    /// The node has no certificate to present to clients.
+    CertificateMissing,
+    /// A configured value is not in force.
+    ConfigDrift,
+    /// Mosaic has used its share of the disk.
+    MosaicStorageFull,
+    /// A kind that only a newer release knows.
+    #[serde(other)]
+    Unknown,
+}
+
+impl AlarmKind {
+    /// The name of each kind that this release raises, in the order of the variants.
+    pub const NAMES: &[&str] = &[
+        "disk-rollback",
+        "replica-diverged",
+        "disk-stalled",
+        "quorum-lost",
+        "blobs-missing",
+        "blobs-lost",
+        "clock-jump",
+        "certificate-missing",
+        "config-drift",
+        "mosaic-storage-full",
+    ];
+
+    /// Returns the name that status, logs and the metric's `kind` label use.
+    pub fn name(self) -> &'static str {
+        Self::NAMES.get(self as usize).unwrap_or(&"unknown")
+    }
+
+    /// Returns whether a replica with this alarm cannot be relied on as a durable copy.
+    pub fn impairs_replica(self) -> bool {
+        matches!(self, Self::DiskRollback | Self::DiskStalled | Self::BlobsMissing)
+    }
+
+    /// Returns whether the condition normally ends, or can wait, without an operator's action.
+    fn is_warning(self) -> bool {
+        matches!(self, Self::DiskRollback | Self::BlobsMissing | Self::ConfigDrift)
+    }
+}
+
+impl fmt::Display for AlarmKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.name())
+    }
+}
+
+/// An active alarm.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Alarm {
+    /// The node that raised the alarm.
+    pub node: NodeNumber,
+    /// The condition.
+    pub kind: AlarmKind,
+    /// The affected Raft group (0 is the metadata group, `shard + 1` a shard). `None` if the alarm
+    /// is about the whole node.
+    pub group: Option<u32>,
+    /// What is wrong and what the operator should do, in complete sentences.
+    pub detail: String,
+}
+
+/// Details by kind and group. The size is bounded by the number of kinds and groups.
+type Active = BTreeMap<(AlarmKind, Option<u32>), String>;
+
+/// The active alarms of one node. Clones share the same set.
+#[derive(Clone, Debug, Default)]
+pub struct Alarms {
+    active: Arc<Mutex<Active>>,
+    gauge: Option<&'static str>,
+}
+
+impl Alarms {
+    /// Creates an empty set that exports the number of active alarms of each kind as `gauge`.
+    pub fn exported_as(gauge: &'static str) -> Self {
+        Self { active: Arc::default(), gauge: Some(gauge) }
+    }
+
+    /// Raises an alarm, or replaces the detail of one that is already active.
+    ///
+    /// Only the first call is logged, so a periodic check can call this on every tick. The detail
+    /// must not contain secrets, contents or identities.
+    pub fn raise(&self, kind: AlarmKind, group: Option<u32>, detail: impl Into<String>) {
+        let detail = detail.into();
+        let mut active = self.active.lock();
+        if active.insert((kind, group), detail.clone()).is_some() {
+            return;
+        }
+        self.export(kind, &active);
+        drop(active);
+        if kind.is_warning() {
+            tracing::warn!(%kind, group, detail, "alarm raised");
+        } else {
+            tracing::error!(%kind, group, detail, "alarm raised");
+        }
+    }
+
+    /// Clears an alarm. Does nothing if the alarm is not active.
+    pub fn clear(&self, kind: AlarmKind, group: Option<u32>) {
+        let mut active = self.active.lock();
+        if active.remove(&(kind, group)).is_none() {
+            return;
+        }
+        self.export(kind, &active);
+        drop(active);
+        tracing::info!(%kind, group, "alarm cleared");
+    }
+
+    /// Returns whether an alarm of this kind is active, for any group or for the whole node.
+    pub fn is_active(&self, kind: AlarmKind) -> bool {
+        self.active.lock().keys().any(|(active, _)| *active == kind)
+    }
+
+    /// Lists the active alarms as those of `node`, ordered by kind and group.
+    pub fn list(&self, node: NodeNumber) -> Vec<Alarm> {
+        let active = self.active.lock();
+        let alarms = active.iter().map(|(&(kind, group), detail)| (kind, group, detail.clone()));
+        alarms.map(|(kind, group, detail)| Alarm { node, kind, group, detail }).collect()
+    }
+
+    fn export(&self, kind: AlarmKind, active: &Active) {
+        if let Some(gauge) = self.gauge {
+            let count = active.keys().filter(|(active, _)| *active == kind).count();
+            metrics::gauge!(gauge, "kind" => kind.name()).set(count as f64);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn decode(name: &str) -> AlarmKind {
+        rmp_serde::from_slice(&rmp_serde::to_vec(name).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn names_match_the_serialized_variants() {
+        assert_eq!(AlarmKind::NAMES.len(), AlarmKind::Unknown as usize);
+        for name in AlarmKind::NAMES {
+            assert_eq!(decode(name).name(), *name);
+        }
+    }
+
+    #[test]
+    fn kind_from_a_newer_release_decodes_as_unknown() {
+        assert_eq!(decode("not-invented-yet"), AlarmKind::Unknown);
+    }
+
+    #[test]
+    fn alarm_stays_active_until_every_group_is_cleared() {
+        let alarms = Alarms::default();
+        alarms.raise(AlarmKind::BlobsMissing, Some(1), "first");
+        alarms.raise(AlarmKind::BlobsMissing, Some(2), "second");
+        alarms.raise(AlarmKind::BlobsMissing, Some(2), "updated");
+        alarms.clear(AlarmKind::BlobsMissing, Some(1));
+        let expected = Alarm {
+            node: 7,
+            kind: AlarmKind::BlobsMissing,
+            group: Some(2),
+            detail: "updated".into(),
+        };
+        assert_eq!(alarms.list(7), [expected]);
+        alarms.clear(AlarmKind::BlobsMissing, Some(2));
+        assert!(!alarms.is_active(AlarmKind::BlobsMissing));
+    }
+}
