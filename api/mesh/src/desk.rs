@@ -2,7 +2,10 @@
 
 use std::sync::{Arc, Weak};
 
-use heliograph_contracts::{Surroundings, entities::Entities};
+use heliograph_contracts::{
+    Surroundings,
+    entities::{Entities, Rows},
+};
 use heliograph_mesh_wire::Channel;
 use heliograph_outgoing::{May, Outgoing};
 use heliograph_server::{Call, Departures, House, Problem, Rate, RateLimiter, Source};
@@ -12,10 +15,11 @@ use tokio::{
 };
 
 use crate::{
-    accounts::{Issuer, OutsideIssuers},
+    accounts::{Issuer, OutsideIssuers, VerifiedToken, revocation, rows::account},
     billing::BtcPay,
     codes,
     config::Config,
+    gateways::LoginLimiter,
     plans::Plans,
     push::Push,
     service::Service,
@@ -51,6 +55,7 @@ pub(crate) struct Desk {
     pub(crate) outside: OutsideIssuers,
     limiter: RateLimiter<String>,
     sign_ins: RateLimiter<Source>,
+    pub(crate) mqtt_logins: LoginLimiter,
     this: Weak<Self>,
 }
 
@@ -78,6 +83,7 @@ impl Desk {
             config,
             limiter: RateLimiter::new(),
             sign_ins: RateLimiter::new(),
+            mqtt_logins: LoginLimiter::new(),
             this: Weak::clone(this),
         })
     }
@@ -103,19 +109,32 @@ impl Desk {
         Ok(self.issuer.get_or_try_init(find).await?)
     }
 
-    /// The account that asks; takes one request from its allowance.
+    /// Authenticates the request and returns the name of its account.
     pub(crate) async fn authorize(&self, call: &mut Call) -> Result<String, Problem> {
-        let token = call.bearer()?;
-        let account = match self.issuer().await?.account(token.expose(), self.now_ms()) {
-            Some(account) => account,
+        Ok(self.authenticate(call).await?.account)
+    }
+
+    /// Verifies the request's token and applies the account's rate limit.
+    ///
+    /// Revocation is checked after the whole body has arrived, so a client cannot keep a request
+    /// open to use a token after its account is deleted.
+    pub(crate) async fn authenticate(&self, call: &mut Call) -> Result<VerifiedToken, Problem> {
+        let bearer = call.bearer()?;
+        let token = match self.issuer().await?.verify(bearer.expose(), self.now_ms()) {
+            Some(token) => token,
             None => {
-                self.outside.account(token.expose(), self.now_ms()).await.ok_or(codes::SIGN_IN)?
+                self.outside.verify(bearer.expose(), self.now_ms()).await.ok_or(codes::SIGN_IN)?
             }
         };
-        let allowance = self.limiter.take(&account, REQUESTS, Instant::now());
+        let allowance = self.limiter.take(&token.account, REQUESTS, Instant::now());
         allowance.write(&mut call.answer);
         allowance.check()?;
-        Ok(account)
+        call.buffer_body().await?;
+        let check = |rows: &mut Rows<'_>| revocation::is_revoked(rows, &token);
+        if self.entities.read(&account(&token.account), self.deadline(), check).await? {
+            return Err(codes::SIGN_IN.into());
+        }
+        Ok(token)
     }
 
     /// Takes one attempt to sign in from the allowance of where it comes from.

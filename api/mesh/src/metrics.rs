@@ -8,6 +8,8 @@ pub(crate) const GATEWAYS: &str = "heliograph_mesh_gateways";
 pub(crate) const TRANSMITTED: &str = "heliograph_mesh_transmitted_total";
 /// Packets that gateways have heard, by `kind`.
 pub(crate) const HEARD: &str = "heliograph_mesh_heard_total";
+/// Rejected MQTT logins, by `reason`.
+pub(crate) const FAILED_LOGINS: &str = "heliograph_mesh_failed_logins_total";
 
 /// What they took in the air, as far as it is known from here.
 pub(crate) const AIRTIME: &str = "heliograph_mesh_airtime_seconds";
@@ -32,6 +34,7 @@ pub(crate) const METRICS: Metrics = Metrics {
     counters: &[
         (TRANSMITTED, "Packets that gateways have taken, by kind"),
         (HEARD, "Packets that gateways have heard, by kind"),
+        (FAILED_LOGINS, "Rejected MQTT logins, by reason"),
         (WEBHOOKS, "What webhooks were told, by outcome"),
         (REFUNDS, "Messages given back to their months, as the node knows that looked last"),
     ],
@@ -51,6 +54,7 @@ pub(crate) const METRICS: Metrics = Metrics {
     labels: &[
         (TRANSMITTED, "kind", &["message", "announcement", "acknowledgement"]),
         (HEARD, "kind", &["message", "text", "name", "outcome", "position", "other"]),
+        (FAILED_LOGINS, "reason", &["bad-credentials", "rate-limited"]),
         (WEBHOOKS, "outcome", &["taken", "refused", "unreachable"]),
     ],
 };

@@ -14,7 +14,7 @@ use crate::{Pace, Problem, Way, codes, guarded::is_exhausted};
 /// that came. GSM's 9.6 kbit/s is a little faster.
 const SLOWEST_BYTES_PER_SECOND: usize = 1024;
 
-fn too_large(bytes_max: usize) -> Problem {
+pub(crate) fn too_large(bytes_max: usize) -> Problem {
     Problem::from(codes::BODY_TOO_LARGE).detail(format!("Send at most {bytes_max} bytes."))
 }
 

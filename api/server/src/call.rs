@@ -41,6 +41,8 @@ pub struct Call {
     pub answer: HeaderMap,
     parameters: Parameters,
     body: Option<Incoming>,
+    /// The body, if [`Call::buffer_body`] has read it.
+    buffered: Bytes,
     port: Arc<Facts>,
     /// That of whoever asks, once that is known.
     pub(crate) pace: Option<Arc<dyn Pace>>,
@@ -54,7 +56,15 @@ impl Call {
         port: &Arc<Facts>,
     ) -> Self {
         let (answer, port) = (HeaderMap::new(), Arc::clone(port));
-        Self { parts, answer, parameters, body: Some(body), port, pace: None }
+        Self {
+            parts,
+            answer,
+            parameters,
+            body: Some(body),
+            buffered: Bytes::new(),
+            port,
+            pace: None,
+        }
     }
 
     /// What stands in the path for `{name}` of the route, decoded; `None` where that is not UTF-8.
@@ -193,8 +203,23 @@ impl Call {
     /// See [`Call::body`].
     pub async fn any_body(&mut self, bytes_max: usize) -> Result<Bytes, Problem> {
         self.check_declared(bytes_max)?;
-        let Some(body) = self.body.take() else { return Ok(Bytes::new()) };
+        let Some(body) = self.body.take() else {
+            return match std::mem::take(&mut self.buffered) {
+                body if body.len() > bytes_max => Err(body::too_large(bytes_max)),
+                body => Ok(body),
+            };
+        };
         body::read(body, bytes_max, self.body_timeout(), self.pace.as_deref()).await
+    }
+
+    /// Waits for the whole body and keeps it for the methods that read it. Credentials that are
+    /// checked after this call cannot be revoked while a slow client is still sending.
+    ///
+    /// # Errors
+    /// See [`Call::body`].
+    pub async fn buffer_body(&mut self) -> Result<(), Problem> {
+        self.buffered = self.any_body(self.body_bytes_max()).await?;
+        Ok(())
     }
 
     /// Reads a body of JSON; `advice` says what to send instead of what is none.

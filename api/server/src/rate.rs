@@ -120,6 +120,14 @@ impl<K: Clone + Eq + Hash> RateLimiter<K> {
         self.take_some(who, 1, rate, now)
     }
 
+    /// Returns whether [`RateLimiter::take_some`] would succeed, without taking anything.
+    pub fn would_allow(&self, who: &K, count: u32, rate: Rate, now: Instant) -> bool {
+        let interval = Duration::from_secs(1) / rate.per_second.max(1);
+        let part = self.parts[self.hasher.hash_one(who) as usize % PARTS].lock();
+        let used = part.get(who).map_or(Duration::ZERO, |until| until.duration_since(now));
+        used + interval * count <= interval * rate.burst
+    }
+
     /// Takes so many at once, or none.
     pub fn take_some(&self, who: &K, count: u32, rate: Rate, now: Instant) -> Allowance {
         // The time that one request takes from the allowance.

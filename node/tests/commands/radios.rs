@@ -175,6 +175,6 @@ fn a_radio_comes_in_over_tls_with_what_is_printed_until_it_is_removed() {
         assert_eq!(list().unwrap().contains("paused"), is_paused);
     }
     gateway("remove").unwrap();
-    assert_eq!(sign_in(&tls, mqtt, login).err(), Some(5), "not authorized");
+    assert_eq!(sign_in(&tls, mqtt, login).err(), Some(4), "the same code as for a wrong password");
     assert!(gateway("remove").unwrap_err().contains("has no password"));
 }

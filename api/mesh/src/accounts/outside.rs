@@ -12,6 +12,8 @@ use serde::Deserialize;
 use tokio::{sync::Mutex, time::Instant};
 use zeroize::Zeroizing;
 
+use super::revocation::{TokenOrigin, VerifiedToken};
+
 /// What an issuer may take to tell its keys.
 const BOUNDS: Bounds = Bounds { time: Duration::from_secs(10), bytes: 256 * 1024 };
 /// How old keys are when they are asked for again: whoever is not to sign any more does not for longer.
@@ -19,7 +21,9 @@ const FRESH: Duration = Duration::from_secs(60 * 60);
 /// Between two questions for a key that nobody knows: strangers make up as many as they like.
 const PAUSE: Duration = Duration::from_secs(60);
 /// Clocks differ.
-const LEEWAY_SECONDS: u64 = 60;
+const LEEWAY_SECONDS: f64 = 60.0;
+/// The end of the year 9999, in seconds since the Unix epoch. A later expiry is not a real date.
+const MAX_EXPIRY: f64 = 253_402_300_799.0;
 
 /// Somebody whose tokens count.
 #[derive(Clone)]
@@ -47,13 +51,16 @@ impl fmt::Debug for OutsideIssuer {
     }
 }
 
-/// What is needed of a token. `aud` is checked with the signature.
+/// The claims that are checked here; `jsonwebtoken` checks `iss` and `aud`. Times are seconds since
+/// the Unix epoch and may have a fraction (RFC 7519, section 2).
 #[derive(Deserialize)]
 struct Claims {
     sub: String,
-    exp: u64,
+    exp: f64,
     #[serde(default)]
-    nbf: u64,
+    nbf: f64,
+    #[serde(default)]
+    iat: f64,
 }
 
 /// Who the writer of a token says they are, before anything is checked.
@@ -94,8 +101,8 @@ impl OutsideIssuers {
         Self { known: issuers.iter().map(known).collect(), outgoing }
     }
 
-    /// The account that a token is for. Its name follows from the issuer and its `sub`, and says neither.
-    pub(crate) async fn account(&self, token: &str, now_ms: u64) -> Option<String> {
+    /// Verifies a token of a configured issuer. The account's name is a hash of `iss` and `sub`.
+    pub(crate) async fn verify(&self, token: &str, now_ms: u64) -> Option<VerifiedToken> {
         let claimed = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
         let Claimed { iss } = serde_json::from_slice(&claimed).ok()?;
         let known = self.known.iter().find(|known| known.issuer.issuer == iss)?;
@@ -113,13 +120,19 @@ impl OutsideIssuers {
         let mut validation = Validation::new(header.alg);
         validation.set_issuer(&[&known.issuer.issuer]);
         validation.set_audience(&[&known.issuer.audience]);
+        // Without this, a claim that is missing or has the wrong type is not checked at all.
+        validation.set_required_spec_claims(&["iss", "aud"]);
         // By our own clock.
         validation.validate_exp = false;
-        let Claims { sub, exp, nbf } =
+        let Claims { sub, exp, nbf, iat } =
             jsonwebtoken::decode::<Claims>(token, &key, &validation).ok()?.claims;
-        let now = now_ms / 1000;
-        let counts = now < exp + LEEWAY_SECONDS && nbf <= now + LEEWAY_SECONDS;
-        counts.then(|| name(&iss, &sub))
+        let now = (now_ms / 1000) as f64;
+        let is_current = nbf.max(iat) <= now + LEEWAY_SECONDS && now < exp + LEEWAY_SECONDS;
+        (is_current && exp <= MAX_EXPIRY && !sub.trim().is_empty()).then(|| VerifiedToken {
+            account: name(&iss, &sub),
+            issued_at: iat as u64,
+            origin: TokenOrigin::External,
+        })
     }
 
     /// The account of whom an issuer knows by this `sub`, which stands behind the issuer's name and a blank where there are

@@ -13,6 +13,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::{
+    revocation,
     rows::{Account, GONE, SERVICE, VirtualNode, account},
     rules::{self, CHALLENGE_TIME},
     token::TOKEN_SECONDS,
@@ -152,7 +153,9 @@ impl Desk {
         if !self.entities.change(&account(&name), once, deadline, sign_in).await? {
             return Err(codes::SIGNATURE_INVALID.into());
         }
-        let token = self.issuer().await?.issue(&name, self.now_ms());
+        let last_deletion =
+            self.entities.read(&account(&name), deadline, revocation::last_deletion).await?;
+        let token = self.issuer().await?.issue(&name, last_deletion, self.now_ms());
         let body = json!({ "token": token, "expires_in": TOKEN_SECONDS, "account": name });
         Ok(answer_json(StatusCode::OK, &body))
     }
@@ -172,11 +175,15 @@ impl Desk {
         Ok(answer_json(StatusCode::OK, &body))
     }
 
-    /// `DELETE account`: forgets it with all that it has, its plan as well.
+    /// `DELETE account`: forgets it with all that it has, its plan as well, and revokes its tokens.
     pub(crate) async fn leave(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
+        let (token, now) = (self.authenticate(call).await?, self.now_ms() / 1000);
+        let delete = |rows: &mut Rows<'_>| {
+            revocation::revoke_all(rows, &token, now)?;
+            messages::forget::leave(rows)
+        };
         let (once, deadline) = (self.entities.once(), self.deadline());
-        self.entities.change(&account(&name), once, deadline, messages::forget::leave).await?;
+        self.entities.change(&account(&token.account), once, deadline, delete).await?;
         Ok(answer_json(StatusCode::OK, &json!({ "success": true })))
     }
 

@@ -10,7 +10,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
-use super::rows::ISSUER;
+use super::{
+    revocation::{TokenOrigin, VerifiedToken},
+    rows::ISSUER,
+};
 
 /// How long a token counts: a browser signs in again by itself.
 pub(crate) const TOKEN_SECONDS: u64 = 24 * 60 * 60;
@@ -38,6 +41,8 @@ struct Claims {
     aud: String,
     sub: String,
     exp: u64,
+    /// See [`TokenOrigin::Cluster`].
+    last_deletion: Option<u64>,
 }
 
 /// Issues tokens, and knows them again.
@@ -76,21 +81,27 @@ impl Issuer {
     }
 
     /// A token for an account.
-    pub(crate) fn issue(&self, account: &str, now_ms: u64) -> String {
+    pub(crate) fn issue(&self, account: &str, last_deletion: u64, now_ms: u64) -> String {
         let claims = Claims {
             iss: NAME.to_owned(),
             aud: NAME.to_owned(),
             sub: account.to_owned(),
             exp: now_ms / 1000 + TOKEN_SECONDS,
+            last_deletion: Some(last_deletion),
         };
         jsonwebtoken::encode(&Header::new(Algorithm::EdDSA), &claims, &self.encoding)
             .expect("the key is one of Ed25519")
     }
 
-    /// The account that a token is for, where it is one of ours and its time is not over.
-    pub(crate) fn account(&self, token: &str, now_ms: u64) -> Option<String> {
+    /// Verifies a token. Returns `None` unless this cluster issued it and it has not expired.
+    pub(crate) fn verify(&self, token: &str, now_ms: u64) -> Option<VerifiedToken> {
         let read = jsonwebtoken::decode::<Claims>(token, &self.decoding, &self.validation).ok()?;
-        (read.claims.exp > now_ms / 1000).then_some(read.claims.sub)
+        let Claims { sub, exp, last_deletion, .. } = read.claims;
+        (exp > now_ms / 1000).then(|| VerifiedToken {
+            account: sub,
+            issued_at: exp.saturating_sub(TOKEN_SECONDS),
+            origin: TokenOrigin::Cluster { last_deletion },
+        })
     }
 }
 
@@ -101,10 +112,10 @@ mod tests {
     #[test]
     fn a_token_is_for_one_account_until_its_time_is_over() {
         let issuer = Issuer::new(&[7; 32]);
-        let token = issuer.issue("alice", 1_000);
-        assert_eq!(issuer.account(&token, 1_000).as_deref(), Some("alice"));
-        assert_eq!(issuer.account(&token, 1_000 + TOKEN_SECONDS * 1000), None);
-        assert_eq!(Issuer::new(&[8; 32]).account(&token, 1_000), None);
-        assert_eq!(issuer.account("x", 1_000), None);
+        let token = issuer.issue("alice", 0, 1_000);
+        assert_eq!(issuer.verify(&token, 1_000).unwrap().account, "alice");
+        assert_eq!(issuer.verify(&token, 1_000 + TOKEN_SECONDS * 1000), None);
+        assert_eq!(Issuer::new(&[8; 32]).verify(&token, 1_000), None);
+        assert_eq!(issuer.verify("x", 1_000), None);
     }
 }

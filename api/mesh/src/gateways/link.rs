@@ -13,6 +13,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use heliograph_contracts::entities::{ChangeError, Rows, Stop, Watch};
+use heliograph_server::Source;
 use metrics::{counter, gauge, histogram};
 use parking_lot::Mutex;
 use tokio::{
@@ -31,7 +32,7 @@ use super::{
 use crate::{
     air::{self, Said, Uplink},
     desk::Desk,
-    metrics::{GATEWAYS, HEARD, QUEUED, TRANSMITTED},
+    metrics::{FAILED_LOGINS, GATEWAYS, HEARD, QUEUED, TRANSMITTED},
     mqtt::{Downlink, Filters, Gatekeeper, Link, Login, Published, Refused},
 };
 
@@ -81,18 +82,10 @@ impl Gatekeeper for Desk {
         Box::pin(async move {
             let number = login.node().ok_or(Refused::BadLogin)?.0;
             let entity = gateway(number);
-            let is_trusted = self.is_trusted(login.source);
+            let is_trusted = self.is_trusted(login.peer.address);
             let given = (!is_trusted).then(|| access(&login.password));
             if let Some(given) = given {
-                let read = |rows: &mut Rows<'_>| rows.get::<Access>("");
-                let known = self.entities.read(&entity, self.deadline(), read).await;
-                let known = known.map_err(|_| Refused::Unavailable)?;
-                // Both are hashes: how long it takes to compare them tells nobody anything.
-                match known {
-                    None => return Err(Refused::NotAuthorized),
-                    Some(known) if known != given => return Err(Refused::BadLogin),
-                    Some(_) => {}
-                }
+                self.check_password(number, given, login.peer.source).await?;
             }
             let watch = self.entities.watch(&entity).map_err(|_| Refused::Unavailable)?;
             let signed_in = self.entities.change(
@@ -120,6 +113,36 @@ impl Gatekeeper for Desk {
 }
 
 impl Desk {
+    /// Checks a gateway's password. An unknown gateway gets the same error as a wrong password.
+    async fn check_password(
+        &self,
+        number: u32,
+        given: Access,
+        source: Source,
+    ) -> Result<(), Refused> {
+        // Phones stop retrying after a login error, so the limit is reported as unavailability.
+        let check_limit = || {
+            if self.mqtt_logins.allows(source, number, Instant::now()) {
+                return Ok(());
+            }
+            counter!(FAILED_LOGINS, "reason" => "rate-limited").increment(1);
+            Err(Refused::Unavailable)
+        };
+        check_limit()?;
+        let read = |rows: &mut Rows<'_>| rows.get::<Access>("");
+        let known = self.entities.read(&gateway(number), self.deadline(), read).await;
+        let known = known.map_err(|_| Refused::Unavailable)?;
+        // Parallel guesses have all passed the first check.
+        check_limit()?;
+        // Both are hashes, so the time that the comparison takes reveals nothing.
+        if known != Some(given) {
+            counter!(FAILED_LOGINS, "reason" => "bad-credentials").increment(1);
+            return Err(self.mqtt_logins.record_failure(source, number, Instant::now()));
+        }
+        self.mqtt_logins.record_success(source, number);
+        Ok(())
+    }
+
     fn is_trusted(&self, source: Option<IpAddr>) -> bool {
         let networks = &self.config.trusted_networks;
         source.is_some_and(|source| networks.iter().any(|network| network.contains(source)))

@@ -2,11 +2,13 @@
 
 mod airtime;
 mod link;
+mod login_limiter;
 mod out;
 mod routes;
 pub(crate) mod rows;
 pub(crate) mod rules;
 mod uplink;
 
+pub(crate) use login_limiter::LoginLimiter;
 pub(crate) use rows::{Job, gateway};
 pub(crate) use rules::{Gateways, List, Told};

@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 
 use super::{forget, routes::describe, rows::Kept, rules, talks};
 use crate::{
-    accounts::{routes::wrong, rows::account},
+    accounts::{VerifiedToken, revocation, routes::wrong, rows::account},
+    codes,
     desk::Desk,
     nodes,
 };
@@ -59,14 +60,19 @@ impl Desk {
     /// Messages that changed after this number, as soon as there are some; none once the poll is over.
     async fn changed(
         &self,
-        name: &str,
+        token: &VerifiedToken,
         watch: &mut Watch,
         after: u64,
         poll: &LongPoll,
     ) -> Result<Messages, Problem> {
         loop {
-            let read = |rows: &mut Rows<'_>| rules::changes(rows, after, MESSAGES_MAX);
-            let messages = self.entities.read(&account(name), self.deadline(), read).await?;
+            let read = |rows: &mut Rows<'_>| match revocation::is_revoked(rows, token)? {
+                true => Ok(None),
+                false => rules::changes(rows, after, MESSAGES_MAX).map(Some),
+            };
+            let messages =
+                self.entities.read(&account(&token.account), self.deadline(), read).await?;
+            let messages = messages.ok_or(codes::SIGN_IN)?;
             let is_over = !messages.is_empty()
                 || tokio::select! {
                     () = watch.changed() => false,
@@ -80,11 +86,11 @@ impl Desk {
 
     /// `GET messages/changes`.
     pub(crate) async fn changes(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
+        let token = self.authenticate(call).await?;
         let [after, wait] = numbers(call, ["after", "wait"])?;
         let poll = &self.departures.long_poll(Duration::from_secs(wait.min(WAIT_MAX)));
-        let mut watch = self.entities.watch(&account(&name))?;
-        let messages = self.changed(&name, &mut watch, after, poll).await?;
+        let mut watch = self.entities.watch(&account(&token.account))?;
+        let messages = self.changed(&token, &mut watch, after, poll).await?;
         let last = messages.last().map_or(after, |(_, kept)| kept.change);
         let messages: Vec<_> = messages.iter().map(|(id, kept)| describe(id, kept)).collect();
         Ok(answer_json(StatusCode::OK, &json!({ "messages": messages, "after": last })))
@@ -92,14 +98,14 @@ impl Desk {
 
     /// `GET inbox`: of the changes, what radios wrote. It is empty only where there is no more.
     pub(crate) async fn inbox(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
+        let token = self.authenticate(call).await?;
         let [mut after, wait] = numbers(call, ["after", "wait"])?;
         let poll = &self.departures.long_poll(Duration::from_secs(wait.min(WAIT_MAX)));
-        let mut watch = self.entities.watch(&account(&name))?;
+        let mut watch = self.entities.watch(&account(&token.account))?;
         let mut messages = Vec::new();
         // Each turn gets further through what the account keeps, which is bounded.
         while messages.is_empty() {
-            let changed = self.changed(&name, &mut watch, after, poll).await?;
+            let changed = self.changed(&token, &mut watch, after, poll).await?;
             let Some((_, last)) = changed.last() else { break };
             after = last.change;
             messages.extend(changed.iter().filter_map(describe_inbound));
@@ -109,7 +115,7 @@ impl Desk {
 
     /// `GET messages/stream`: the changes as Server-Sent Events.
     pub(crate) async fn stream(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
+        let token = self.authenticate(call).await?;
         let after = match call.parts.headers.get("last-event-id") {
             None => 0,
             Some(last) => {
@@ -118,26 +124,26 @@ impl Desk {
                 })?
             }
         };
-        let watch = self.entities.watch(&account(&name))?;
-        Ok(answer_events(self.events(name, watch, after)))
+        let watch = self.entities.watch(&account(&token.account))?;
+        Ok(answer_events(self.events(token, watch, after)))
     }
 
     fn events(
         &self,
-        name: String,
+        token: VerifiedToken,
         watch: Watch,
         after: u64,
     ) -> impl Stream<Item = Result<Bytes, Broken>> + Send + 'static {
         let (desk, whole) = (self.shared(), self.departures.long_poll(STREAM));
         stream::unfold((watch, after, whole), move |(mut watch, after, whole)| {
-            let (desk, name) = (desk.clone(), name.clone());
+            let (desk, token) = (desk.clone(), token.clone());
             async move {
                 if whole.is_over() {
                     return None;
                 }
                 let poll = &desk.departures.long_poll(PULSE);
                 // Whoever asks again may find a node that has an answer.
-                let messages = desk.changed(&name, &mut watch, after, poll).await.ok()?;
+                let messages = desk.changed(&token, &mut watch, after, poll).await.ok()?;
                 let last = messages.last().map_or(after, |(_, kept)| kept.change);
                 let event = |(id, kept): &(String, Kept)| {
                     format!("id: {}\ndata: {}\n\n", kept.change, describe(id, kept))

@@ -170,7 +170,6 @@ impl Codec {
         use {v3::ConnectAckReason as V3, v5::ConnectAckReason as V5};
         let (v3, v5) = match refused {
             Refused::BadLogin => (V3::BadUserNameOrPassword, V5::BadUserNameOrPassword),
-            Refused::NotAuthorized => (V3::NotAuthorized, V5::NotAuthorized),
             Refused::Unavailable => (V3::ServiceUnavailable, V5::ServerUnavailable),
         };
         self.no(v3, v5, out);

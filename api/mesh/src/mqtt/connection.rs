@@ -3,7 +3,6 @@
 use std::{
     future::{Future, poll_fn},
     io,
-    net::IpAddr,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
@@ -22,7 +21,7 @@ use tokio::{
 };
 
 use super::{
-    Downlink, Gates, Link, Login,
+    Downlink, Gates, Link, Login, Peer,
     codec::{Codec, Connect, Reason, UNKNOWN_PROTOCOL, Welcome},
     seats::Seat,
     session::{End, Session, UPLINKS_MAX, Work, keep_alive},
@@ -45,7 +44,7 @@ pub(crate) fn serve(
 ) -> impl Future<Output = ()> + use<> {
     talk(
         stream,
-        Some(visitor.address()),
+        Box::new(Peer { address: Some(visitor.address()), source: visitor.source() }),
         gates,
         visitor.budget().claim(),
         Box::pin(visitor.called()),
@@ -55,7 +54,7 @@ pub(crate) fn serve(
 /// Serves a gateway until it leaves, or `called` is over. No `async fn`: that keeps room for its arguments twice.
 pub(super) fn talk(
     stream: Box<dyn Io>,
-    source: Option<IpAddr>,
+    peer: Box<Peer>,
     gates: Arc<Gates>,
     mut claim: Claim,
     mut called: BoxFuture<'static, ()>,
@@ -70,7 +69,7 @@ pub(super) fn talk(
     async move {
         // In a box: what it needs is needed once.
         let signed_in =
-            Box::pin(timeout(SIGN_IN_TIMEOUT, sign_in(&mut socket, source, &gates))).await;
+            Box::pin(timeout(SIGN_IN_TIMEOUT, sign_in(&mut socket, peer, &gates))).await;
         if let Ok(Ok(Some(mut gateway))) = signed_in
             && let Ok(End::With(reason)) =
                 attend(&mut socket, &mut gateway, &mut claim, &mut called).await
@@ -92,7 +91,7 @@ struct Gateway {
 /// Reads who it is, and lets it in or says why not.
 async fn sign_in(
     socket: &mut Socket,
-    source: Option<IpAddr>,
+    peer: Box<Peer>,
     gates: &Arc<Gates>,
 ) -> io::Result<Option<Box<Gateway>>> {
     let mut input = BytesMut::new();
@@ -120,7 +119,7 @@ async fn sign_in(
     };
     let Connect { client_id, user, password, .. } = &connect;
     let [client_id, user] = [client_id.clone(), user.clone()];
-    let login = Login { client_id, user, password: password.clone(), source };
+    let login = Login { client_id, user, password: password.clone(), peer: *peer };
     let Some(node) = login.node() else {
         codec.refuse_id(&mut socket.out);
         return Ok(None);

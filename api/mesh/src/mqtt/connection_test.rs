@@ -41,7 +41,6 @@ impl Gatekeeper for Desk {
     fn admit(&self, login: Login) -> BoxFuture<'_, Result<Arc<dyn Link>, Refused>> {
         let refused = match login.password.as_str() {
             "" => None,
-            "elsewhere" => Some(Refused::NotAuthorized),
             "later" => Some(Refused::Unavailable),
             _ => Some(Refused::BadLogin),
         };
@@ -99,7 +98,14 @@ impl House {
         let claim = Budget::alone(1 << 20).claim();
         let gates = Arc::clone(&self.gates);
         tokio::spawn(async move {
-            talk(Box::new(server), None, gates, claim, Box::pin(called.notified_owned())).await;
+            talk(
+                Box::new(server),
+                Box::new(super::Peer::loopback()),
+                gates,
+                claim,
+                Box::pin(called.notified_owned()),
+            )
+            .await;
         });
         client
     }
@@ -165,7 +171,6 @@ async fn who_may_not_come_in_is_told_why() {
     };
     for (first, expected) in [
         (hello("!a1b2c3d4", "wrong"), &[0x20, 2, 0, 4][..]),
-        (hello("!a1b2c3d4", "elsewhere"), &[0x20, 2, 0, 5]),
         (hello("!a1b2c3d4", "later"), &[0x20, 2, 0, 3]),
         (hello("thermometer", ""), &[0x20, 2, 0, 2]),
         (b"\x10\x0c\0\x04MQTT\x06\x02\0\0\0\0".to_vec(), &[0x20, 2, 0, 1]),
@@ -239,7 +244,8 @@ async fn what_a_gateway_said_before_it_left_is_heard() {
     drop(node);
     house.hears_all(own.len()).await;
 
-    let mut tunnel = tunnel(Arc::clone(&house.gates), Budget::alone(1 << 20).claim());
+    let mut tunnel =
+        tunnel(Arc::clone(&house.gates), super::Peer::loopback(), Budget::alone(1 << 20).claim());
     tunnel.binary(&said, &mut Outbox::default(), &mut Context::from_waker(Waker::noop()));
     Box::new(tunnel).ended();
     house.hears_all(own.len()).await;
@@ -251,7 +257,13 @@ async fn an_idle_gateway_costs_little() {
     let (_, server) = duplex(64);
     let claim = Budget::alone(0).claim();
     let called = Box::pin(sleep(SOON));
-    let future = talk(Box::new(server), None, Arc::clone(&house.gates), claim, called);
+    let future = talk(
+        Box::new(server),
+        Box::new(super::Peer::loopback()),
+        Arc::clone(&house.gates),
+        claim,
+        called,
+    );
     let bytes = size_of_val(&future);
     assert!(bytes <= 384, "{bytes}");
 }

@@ -23,6 +23,7 @@ use std::{fmt, net::IpAddr, sync::Arc};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use heliograph_mesh_wire::{NodeNumber, documents};
+use heliograph_server::Source;
 use zeroize::Zeroizing;
 
 pub(crate) use connection::serve;
@@ -40,7 +41,24 @@ pub(crate) struct Login {
     /// Empty where none was sent.
     pub(crate) password: Zeroizing<String>,
     /// Where it comes from.
-    pub(crate) source: Option<IpAddr>,
+    pub(crate) peer: Peer,
+}
+
+/// The remote end of an MQTT connection.
+#[derive(Clone, Copy)]
+pub(crate) struct Peer {
+    /// The address to compare with the trusted networks. `None` over WebSocket, which always needs
+    /// a password.
+    pub(crate) address: Option<IpAddr>,
+    /// The client's network, for rate limits.
+    pub(crate) source: Source,
+}
+
+#[cfg(test)]
+impl Peer {
+    fn loopback() -> Self {
+        Self { address: None, source: IpAddr::from([127, 0, 0, 1]).into() }
+    }
 }
 
 impl Login {
@@ -75,9 +93,7 @@ impl fmt::Debug for Login {
 pub(crate) enum Refused {
     /// A wrong name or password. Phones ask their user then, and try no more by themselves.
     BadLogin,
-    /// It may not connect from there.
-    NotAuthorized,
-    /// The cluster cannot tell; nodes come again after half a minute.
+    /// The cluster is unavailable, or too many logins have failed. Radios retry after 30 s.
     Unavailable,
 }
 
@@ -135,8 +151,12 @@ mod tests {
 
     fn node(client_id: &str, user: &str) -> Option<u32> {
         let password = Zeroizing::default();
-        let login =
-            Login { client_id: client_id.into(), user: user.into(), password, source: None };
+        let login = Login {
+            client_id: client_id.into(),
+            user: user.into(),
+            password,
+            peer: Peer::loopback(),
+        };
         login.node().map(|node| node.0)
     }
 

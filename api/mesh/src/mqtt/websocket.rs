@@ -6,7 +6,7 @@ use std::{future::pending, sync::Arc, time::Duration};
 use heliograph_server::{Claim, Problem, Upgrade};
 use heliograph_websocket::{Config, Protocol, Tunnel};
 
-use super::{Gates, connection::talk};
+use super::{Gates, Peer, connection::talk};
 
 /// The sub-protocol's name, and where it is spoken: what phones try by themselves.
 pub(crate) const SUBPROTOCOL: &str = "mqtt";
@@ -29,14 +29,16 @@ pub(crate) fn accept(
     gates: &Arc<Gates>,
     upgrade: Upgrade<'_>,
 ) -> Result<Box<dyn Protocol>, Problem> {
-    Ok(Box::new(tunnel(Arc::clone(gates), upgrade.budget.claim())))
+    let peer = Peer { address: None, source: upgrade.source };
+    Ok(Box::new(tunnel(Arc::clone(gates), peer, upgrade.budget.claim())))
 }
 
-pub(super) fn tunnel(gates: Arc<Gates>, claim: Claim) -> Tunnel {
+pub(super) fn tunnel(gates: Arc<Gates>, peer: Peer, claim: Claim) -> Tunnel {
     let mut held = claim.budget().claim();
+    let peer = Box::new(peer);
     let serve = |pipe| async move {
         // The WebSocket is told when it has to go.
-        talk(Box::new(pipe), None, gates, claim, Box::pin(pending())).await;
+        talk(Box::new(pipe), peer, gates, claim, Box::pin(pending())).await;
     };
     // Packets may begin and end anywhere.
     let whole = |bytes: &[u8]| (!bytes.is_empty()).then_some(bytes.len());

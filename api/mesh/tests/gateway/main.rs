@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod air;
+mod authentication;
 mod billing;
 mod bridge;
 mod documents;

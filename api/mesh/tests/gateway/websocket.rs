@@ -61,7 +61,7 @@ async fn a_radio_behind_a_phone_comes_in_with_its_password() {
     let mut radio =
         heliograph_mesh_radio::start(Config::default(), &seed, vec![address.clone()]).unwrap();
     // Also from a trusted network: a proxy there brings everybody.
-    assert_eq!(first(&mut radio).await, Event::Refused(Refusal::NotAllowed));
+    assert_eq!(first(&mut radio).await, Event::Refused(Refusal::Login));
     let number = radio.numbers()[0];
     drop(radio);
 

@@ -47,8 +47,8 @@ pub(crate) enum Got {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Lost {
     #[error(
-        "the relay does not take the password: `heliograph mesh gateway add` gives a new one, for the file of \
-         --password-file"
+        "the relay rejected the login: the password is wrong or this radio is not registered. Run \
+         `heliograph mesh gateway add` and save the new password in the --password-file"
     )]
     WrongPassword,
     #[error("the relay does not let this radio in: `heliograph mesh gateway add` does that")]

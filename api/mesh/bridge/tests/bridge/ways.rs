@@ -44,7 +44,7 @@ async fn who_is_not_let_in_is_told_what_helps() {
     let (socket, _) = timeout(DEADLINE, relay.0.accept()).await.unwrap().unwrap();
     let mut line = Line::new(socket).await;
     line.answers(ID, ConnectAckReason::BadUserNameOrPassword).await;
-    let hint = bridge.says("the relay does not take the password").await;
+    let hint = bridge.says("the relay rejected the login").await;
     assert!(hint.contains("heliograph mesh gateway add") && !hint.contains("a1b2c3d4"), "{hint}");
     // It tries again: somebody may have changed it.
     drop(line);

@@ -1,0 +1,77 @@
+//! Revocation of an account's tokens when the account is deleted.
+//!
+//! Tokens are self-contained, so a deletion leaves a tombstone that every request is checked
+//! against. The user can sign in again afterwards and gets an empty account.
+
+use std::time::Duration;
+
+use heliograph_contracts::entities::{Row, Rows, Stop};
+use serde::{Deserialize, Serialize};
+
+use super::token::TOKEN_SECONDS;
+use crate::messages::Told;
+
+/// The tombstone's key. It is in the range of used challenges, whose keys are hexadecimal, so that
+/// the timer message that removes those also removes the tombstone. Release 0.2 knows no other.
+const KEY: &str = "s/deleted";
+/// How long the tombstone of an account with our own tokens is kept: twice a token's lifetime,
+/// which leaves a day for differences between the clocks of nodes.
+const RETENTION: Duration = Duration::from_secs(2 * TOKEN_SECONDS);
+
+/// A token with a valid signature and valid claims. It may still have been revoked.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct VerifiedToken {
+    /// The name of the account.
+    pub(crate) account: String,
+    /// When the token was issued, in seconds since the Unix epoch; 0 if the token does not say.
+    pub(crate) issued_at: u64,
+    /// Who issued the token.
+    pub(crate) origin: TokenOrigin,
+}
+
+/// The issuer of a token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TokenOrigin {
+    /// This cluster.
+    Cluster {
+        /// The account's [`last_deletion`] at sign-in. `None` in tokens of release 0.2.
+        last_deletion: Option<u64>,
+    },
+    /// A configured external issuer.
+    External,
+}
+
+/// The record of a deletion.
+#[derive(Serialize, Deserialize)]
+struct Tombstone {
+    /// Seconds since the Unix epoch. Each deletion of an account has a higher value than the last.
+    deleted_at: u64,
+}
+impl Row for Tombstone {}
+
+/// Returns when the account was last deleted, in seconds since the Unix epoch, or 0.
+pub(crate) fn last_deletion(rows: &mut Rows<'_>) -> Result<u64, Stop> {
+    Ok(rows.get::<Tombstone>(KEY)?.map_or(0, |tombstone| tombstone.deleted_at))
+}
+
+/// Returns whether the account was deleted after the token was issued.
+pub(crate) fn is_revoked(rows: &mut Rows<'_>, token: &VerifiedToken) -> Result<bool, Stop> {
+    Ok(match (last_deletion(rows)?, token.origin) {
+        (0, _) => false,
+        // This needs no clock, so a user can sign in again within the second of the deletion.
+        (deleted_at, TokenOrigin::Cluster { last_deletion: Some(seen) }) => seen != deleted_at,
+        (deleted_at, _) => token.issued_at <= deleted_at,
+    })
+}
+
+/// Revokes `token` and all other tokens of its account. `now` is in seconds since the Unix epoch.
+pub(crate) fn revoke_all(rows: &mut Rows<'_>, token: &VerifiedToken, now: u64) -> Result<(), Stop> {
+    // The issuer's clock may be ahead of ours.
+    let deleted_at = now.max(token.issued_at).max(last_deletion(rows)? + 1);
+    rows.put(KEY, &Tombstone { deleted_at });
+    // An external issuer decides how long its tokens are valid, so their tombstone is permanent.
+    if token.origin != TokenOrigin::External {
+        rows.later(KEY, RETENTION, &Told::SignedIn(KEY.trim_start_matches("s/").to_owned()));
+    }
+    Ok(())
+}

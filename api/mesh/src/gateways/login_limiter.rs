@@ -1,0 +1,104 @@
+//! Rate limit for failed MQTT logins.
+//!
+//! Failures are counted per client address, never per gateway: otherwise anyone could lock a
+//! gateway out by guessing its password. An address over the limit is rejected before its password
+//! is checked. A gateway that logs in from the same address as last time also has an allowance of
+//! its own, so a stranger behind the same NAT cannot lock it out by trying other ids.
+
+use std::collections::HashMap;
+
+use heliograph_server::{Rate, RateLimiter, Source};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::mqtt::Refused;
+
+/// Units that one failure costs. With [`RATE`], an address may fail 20 times at once and then once
+/// every 3 s, which is enough for several misconfigured radios that retry every 30 s.
+const FAILURE_COST: u32 = 3;
+const RATE: Rate = Rate { per_second: 1, burst: 20 * FAILURE_COST };
+
+/// Counts the failed logins at one node.
+pub(crate) struct LoginLimiter {
+    by_address: RateLimiter<Source>,
+    /// Failures of each gateway from the address of its last login.
+    by_gateway: RateLimiter<u32>,
+    /// The address of each gateway's last login. Bounded by the passwords that operators issue.
+    last_logins: Mutex<HashMap<u32, Source>>,
+}
+
+impl LoginLimiter {
+    pub(crate) fn new() -> Self {
+        Self {
+            by_address: RateLimiter::new(),
+            by_gateway: RateLimiter::new(),
+            last_logins: Mutex::default(),
+        }
+    }
+
+    /// Returns whether this address may try to log in as this gateway.
+    pub(super) fn allows(&self, source: Source, gateway: u32, now: Instant) -> bool {
+        self.by_address.would_allow(&source, FAILURE_COST, source.rate(RATE), now)
+            || self.is_usual(source, gateway)
+                && self.by_gateway.would_allow(&gateway, FAILURE_COST, RATE, now)
+    }
+
+    /// Records a wrong password or an unknown gateway, and returns the error for the client.
+    ///
+    /// The error depends only on the address, so it does not reveal whether the gateway exists.
+    pub(super) fn record_failure(&self, source: Source, gateway: u32, now: Instant) -> Refused {
+        if self.is_usual(source, gateway) {
+            self.by_gateway.take_some(&gateway, FAILURE_COST, RATE, now);
+        }
+        match self.by_address.take_some(&source, FAILURE_COST, source.rate(RATE), now).check() {
+            Ok(()) => Refused::BadLogin,
+            Err(_) => Refused::Unavailable,
+        }
+    }
+
+    /// Records a correct password.
+    pub(super) fn record_success(&self, source: Source, gateway: u32) {
+        self.last_logins.lock().insert(gateway, source);
+    }
+
+    fn is_usual(&self, source: Source, gateway: u32) -> bool {
+        self.last_logins.lock().get(&gateway) == Some(&source)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{net::IpAddr, time::Duration};
+
+    use super::*;
+
+    fn address(last: u8) -> Source {
+        IpAddr::from([192, 0, 2, last]).into()
+    }
+
+    #[test]
+    fn address_is_blocked_after_20_failures_and_recovers() {
+        let (limiter, now) = (LoginLimiter::new(), Instant::now());
+        for gateway in 0..20 {
+            assert!(limiter.allows(address(1), gateway, now));
+            assert_eq!(limiter.record_failure(address(1), gateway, now), Refused::BadLogin);
+        }
+        assert!(!limiter.allows(address(1), 99, now));
+        assert!(limiter.allows(address(2), 0, now));
+        assert!(limiter.allows(address(1), 99, now + Duration::from_secs(3)));
+    }
+
+    #[test]
+    fn own_allowance_of_a_gateway_is_bounded_and_invisible() {
+        let (limiter, now) = (LoginLimiter::new(), Instant::now());
+        limiter.record_success(address(1), 7);
+        for _ in 0..20 {
+            limiter.record_failure(address(1), 8, now);
+        }
+        for _ in 0..20 {
+            assert!(limiter.allows(address(1), 7, now));
+            assert_eq!(limiter.record_failure(address(1), 7, now), Refused::Unavailable);
+        }
+        assert!(!limiter.allows(address(1), 7, now));
+    }
+}

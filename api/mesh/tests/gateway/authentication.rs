@@ -1,0 +1,196 @@
+//! Tokens and MQTT logins that must be rejected.
+
+use std::{net::SocketAddr, time::Duration};
+
+use futures_util::{SinkExt as _, StreamExt as _};
+use heliograph_contracts::Surroundings;
+use heliograph_mesh::{Config, IssuerKeys, OutsideIssuer};
+use heliograph_mesh_wire::NodeNumber;
+use jsonwebtoken::{EncodingKey, Header};
+use serde_json::{Value, json};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    time::timeout,
+};
+use tokio_tungstenite::tungstenite::{Message, client::IntoClientRequest as _};
+
+use crate::support::{Node, PATIENCE, User, cluster, free};
+
+const ISSUER: &str = "https://id.example.org";
+const SECRET: &str = "a secret that the issuer shares with the relay";
+
+/// CONNACK return codes of MQTT 3.1.1.
+const ACCEPTED: u8 = 0;
+const UNAVAILABLE: u8 = 3;
+const BAD_LOGIN: u8 = 4;
+
+fn node_with_issuer() -> Node {
+    let keys = IssuerKeys::Secret(SECRET.to_owned().into());
+    let issuer = OutsideIssuer { issuer: ISSUER.into(), audience: "heliograph".into(), keys };
+    Node::with(&cluster(), Config { issuers: vec![issuer], ..Config::at(free()) })
+}
+
+fn now() -> u64 {
+    Surroundings::system().clock.wall_ms() / 1000
+}
+
+/// Returns a user whose token is valid except that `claim` is replaced, or removed for `None`.
+fn user_with(node: &Node, claim: &str, value: Option<Value>) -> User {
+    let mut claims = json!({
+        "iss": ISSUER, "aud": "heliograph", "sub": "alice", "iat": now(), "exp": now() + 3600,
+    });
+    let claims = claims.as_object_mut().unwrap();
+    claims.remove(claim);
+    claims.extend(value.map(|value| (claim.to_owned(), value)));
+    let key = EncodingKey::from_secret(SECRET.as_bytes());
+    User { node: node.web, token: jsonwebtoken::encode(&Header::default(), claims, &key).unwrap() }
+}
+
+async fn account_status(user: &User) -> u16 {
+    user.ask("GET", "account", Value::Null).await.0
+}
+
+#[tokio::test]
+async fn external_token_with_an_invalid_claim_is_rejected() {
+    let node = node_with_issuer();
+    for (claim, value) in [
+        ("aud", None),
+        ("aud", Some(Value::Null)),
+        ("aud", Some(json!(7))),
+        ("aud", Some(json!([]))),
+        ("aud", Some(json!([7]))),
+        ("aud", Some(json!({ "heliograph": true }))),
+        ("sub", None),
+        ("sub", Some(json!(""))),
+        ("sub", Some(json!(" "))),
+        ("exp", None),
+        ("exp", Some(json!(u64::MAX))),
+        ("exp", Some(json!(-1))),
+        ("nbf", Some(json!(u64::MAX))),
+        ("nbf", Some(json!("soon"))),
+        ("iat", Some(json!(now() + 3600))),
+    ] {
+        let user = user_with(&node, claim, value.clone());
+        assert_eq!(account_status(&user).await, 401, "{claim}: {value:?}");
+    }
+}
+
+#[tokio::test]
+async fn external_token_in_any_form_of_rfc_7519_is_accepted() {
+    let node = node_with_issuer();
+    for (claim, value) in [
+        ("aud", Some(json!(["another", "heliograph"]))),
+        ("exp", Some(json!(now() as f64 + 3600.5))),
+        ("iat", None),
+    ] {
+        let user = user_with(&node, claim, value.clone());
+        assert_eq!(account_status(&user).await, 200, "{claim}: {value:?}");
+    }
+}
+
+#[tokio::test]
+async fn deleting_an_account_revokes_its_tokens_on_every_node() {
+    let cluster = cluster();
+    let (first, second) = (Node::of(&cluster), Node::of(&cluster));
+    let (laptop, phone) = (User::sign_in(first.web, 1).await, User::sign_in(second.web, 1).await);
+    let stranger = User::sign_in(first.web, 2).await;
+    assert_eq!(laptop.ask("DELETE", "account", Value::Null).await.0, 200);
+    assert_eq!((account_status(&laptop).await, account_status(&phone).await), (401, 401));
+    assert_eq!(account_status(&stranger).await, 200);
+
+    // Signing in again creates a new account, and does not revive the old tokens.
+    let returned = User::sign_in(second.web, 1).await;
+    assert_eq!((account_status(&returned).await, account_status(&phone).await), (200, 401));
+    assert_eq!(returned.ask("DELETE", "account", Value::Null).await.0, 200);
+    assert_eq!(account_status(&returned).await, 401);
+}
+
+#[tokio::test]
+async fn deleting_an_account_revokes_external_tokens_issued_before() {
+    let node = node_with_issuer();
+    let issued_at = |seconds: u64| user_with(&node, "iat", Some(json!(seconds)));
+    // The issuer's clock is 20 s ahead.
+    let (older, current) = (issued_at(now() - 100), issued_at(now() + 20));
+    assert_eq!(current.ask("DELETE", "account", Value::Null).await.0, 200);
+    for revoked in [older, current, user_with(&node, "iat", None)] {
+        assert_eq!(account_status(&revoked).await, 401);
+    }
+    assert_eq!(account_status(&issued_at(now() + 50)).await, 200);
+}
+
+#[tokio::test]
+async fn request_that_completes_after_the_account_is_deleted_is_rejected() {
+    let node = Node::of(&cluster());
+    let user = User::sign_in(node.web, 1).await;
+    let body = r#"{"count":1}"#;
+    let head = format!(
+        "POST /api/v1/mesh/packet-ids HTTP/1.1\r\nhost: localhost\r\nexpect: 100-continue\r\n\
+         authorization: Bearer {}\r\ncontent-length: {}\r\n\r\n",
+        user.token,
+        body.len()
+    );
+    let mut stream = TcpStream::connect(node.web).await.unwrap();
+    stream.write_all(head.as_bytes()).await.unwrap();
+    // The server sends this when it has checked the token and starts to read the body.
+    let mut interim = [0; 25];
+    timeout(PATIENCE, stream.read_exact(&mut interim)).await.unwrap().unwrap();
+    assert_eq!(&interim, b"HTTP/1.1 100 Continue\r\n\r\n");
+
+    assert_eq!(user.ask("DELETE", "account", Value::Null).await.0, 200);
+    stream.write_all(body.as_bytes()).await.unwrap();
+    let mut status = [0; 12];
+    timeout(PATIENCE, stream.read_exact(&mut status)).await.unwrap().unwrap();
+    assert_eq!(std::str::from_utf8(&status), Ok("HTTP/1.1 401"));
+}
+
+#[tokio::test]
+async fn long_poll_ends_when_the_account_is_deleted() {
+    let node = Node::of(&cluster());
+    let user = User::sign_in(node.web, 1).await;
+    let poll = user.ask("GET", "messages/changes?wait=25", Value::Null);
+    let delete = async {
+        // The poll must fail in either order. The delay makes the interesting order likely.
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        user.ask("DELETE", "account", Value::Null).await
+    };
+    let (poll, delete) = tokio::join!(poll, delete);
+    assert_eq!((poll.0, delete.0), (401, 200));
+}
+
+/// Logs in over WebSocket, where a password is always required. Returns the CONNACK code.
+async fn log_in(node: SocketAddr, gateway: u32, password: &str) -> u8 {
+    let field = |text: &str| [&[0, u8::try_from(text.len()).unwrap()], text.as_bytes()].concat();
+    let id = NodeNumber(gateway).to_string();
+    let body = [b"\0\x04MQTT\x04\xc2\0\x0f".to_vec(), field(&id), field(&id), field(password)];
+    let body = body.concat();
+    let connect = [vec![0x10, u8::try_from(body.len()).unwrap()], body].concat();
+    let mut request = format!("ws://{node}/mqtt").into_client_request().unwrap();
+    request.headers_mut().insert("sec-websocket-protocol", "mqtt".parse().unwrap());
+    let (mut socket, _) = tokio_tungstenite::connect_async(request).await.unwrap();
+    socket.send(Message::binary(connect)).await.unwrap();
+    timeout(PATIENCE, socket.next()).await.unwrap().unwrap().unwrap().into_data()[3]
+}
+
+#[tokio::test]
+async fn connack_does_not_reveal_whether_a_gateway_exists() {
+    let node = Node::of(&cluster());
+    node.admit(NodeNumber(100)).await;
+    assert_eq!(log_in(node.web, 100, "wrong").await, BAD_LOGIN);
+    assert_eq!(log_in(node.web, 101, "wrong").await, BAD_LOGIN);
+}
+
+#[tokio::test]
+async fn password_guesses_are_limited_without_locking_out_known_gateways() {
+    let node = Node::of(&cluster());
+    let known = node.admit(NodeNumber(100)).await;
+    node.admit(NodeNumber(101)).await;
+    assert_eq!(log_in(node.web, 100, &known).await, ACCEPTED);
+    let mut codes = Vec::new();
+    for guess in 0..60 {
+        codes.push(log_in(node.web, 101 + guess % 30, "guess").await);
+    }
+    let checked = codes.iter().filter(|code| **code == BAD_LOGIN).count();
+    assert!((20..40).contains(&checked) && codes.contains(&UNAVAILABLE), "{codes:?}");
+    assert_eq!(log_in(node.web, 100, &known).await, ACCEPTED);
+}
