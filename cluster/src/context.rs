@@ -1,7 +1,7 @@
 //! What the parts of one node share.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io,
     sync::{
         Arc, OnceLock,
@@ -77,6 +77,8 @@ pub(crate) struct Context {
     pub(crate) met: Mutex<BTreeMap<NodeId, String>>,
     /// Leaderships this node is handing over.
     pub(crate) transfers: Mutex<BTreeMap<GroupId, Transfer>>,
+    /// Groups whose change of voters waits for a healthy majority. The wait is logged once.
+    pub(crate) postponed: Mutex<BTreeSet<GroupId>>,
     /// How many snapshots may be on their way to peers.
     pub(crate) snapshot_turns: Arc<Semaphore>,
     /// Copies for backups that leaders of this node write.
@@ -165,6 +167,14 @@ impl Context {
     /// Whether the cluster was formed with this node, as far as its configuration tells.
     pub(crate) fn is_first_member(&self) -> bool {
         self.config.members.iter().any(|member| member.id == self.local())
+    }
+
+    /// Returns the number of replicas that each shard should have.
+    pub(crate) fn replicas(&self, topology: &Topology) -> u8 {
+        match topology.settings.replicas {
+            0 => self.config.replicas,
+            replicas => replicas,
+        }
     }
 
     /// How many nodes the cluster has.
@@ -292,6 +302,7 @@ impl Context {
             turns: Arc::clone(&self.snapshot_turns),
             confirmed: Arc::default(),
             reverted: Arc::clone(&self.reverted),
+            disk_stalled: self.fitness.stall_flag(),
         };
         let raft_id = raft_id(self.local(), incarnation);
         let config = Arc::clone(&self.raft_config);

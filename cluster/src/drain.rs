@@ -34,6 +34,7 @@ const TELL_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) fn begin(context: &Context) {
     if !context.is_draining.swap(true, Ordering::Relaxed) {
         tracing::info!("draining: leaderships and clients move to other nodes");
+        crate::health_monitor::warn_if_stop_loses_quorum(context);
         beat::send(context);
     }
 }

@@ -15,7 +15,7 @@
 
 use std::sync::Arc;
 
-use crate::{actors::beat, context::Context, metrics, raft::offload::offload};
+use crate::{actors::beat, context::Context, disk_watchdog, metrics};
 
 /// Looks at the stores; the first failure stops every replica. Answers whether there is one.
 pub(crate) fn look(context: &Arc<Context>) -> bool {
@@ -46,8 +46,7 @@ pub(crate) fn look(context: &Arc<Context>) -> bool {
 
 /// Looks at the free space.
 pub(crate) async fn measure(context: &Arc<Context>) {
-    let host = Arc::clone(&context.config.host);
-    let Some(disk) = offload(move || host.disk()).await else { return };
+    let Some(disk) = disk_watchdog::disk_use(context).await else { return };
     ::metrics::gauge!(metrics::DISK_FREE_BYTES).set(disk.free_bytes as f64);
     context.fitness.note_disk(disk.free_bytes, disk.total_bytes);
     let free_min = context.config.disk_free_min;

@@ -19,6 +19,8 @@ const BLOBS_TIMES: u64 = 3;
 pub(crate) struct Fitness {
     /// Why the disk failed.
     failed: watch::Sender<Option<Arc<str>>>,
+    /// Whether a sync is overdue. Shared with the Raft groups, which pause while it is set.
+    stalled: Arc<AtomicBool>,
     is_short: AtomicBool,
     is_short_for_blobs: AtomicBool,
     /// Bytes that are free, and all that there are; 0 where nobody knows.
@@ -29,6 +31,7 @@ impl Default for Fitness {
     fn default() -> Self {
         Self {
             failed: watch::Sender::new(None),
+            stalled: Arc::default(),
             is_short: AtomicBool::new(false),
             is_short_for_blobs: AtomicBool::new(false),
             disk: Default::default(),
@@ -40,6 +43,26 @@ impl Fitness {
     /// Whether this node's disk failed.
     pub(crate) fn has_failed(&self) -> bool {
         self.failed.borrow().is_some()
+    }
+
+    /// Returns whether the disk is stalled. See [`crate::disk_watchdog`].
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.stalled.load(Ordering::SeqCst)
+    }
+
+    /// Returns whether the disk has neither failed nor stalled.
+    pub(crate) fn disk_works(&self) -> bool {
+        !self.has_failed() && !self.is_stalled()
+    }
+
+    /// Records the start or the end of a disk stall.
+    pub(crate) fn set_stalled(&self, is_stalled: bool) {
+        self.stalled.store(is_stalled, Ordering::SeqCst);
+    }
+
+    /// Returns the flag behind [`Self::is_stalled`].
+    pub(crate) fn stall_flag(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.stalled)
     }
 
     /// Whether this node is short of space.
@@ -54,7 +77,7 @@ impl Fitness {
 
     /// Whether this node should lead nothing.
     pub(crate) fn is_unfit(&self) -> bool {
-        self.has_failed() || self.is_short()
+        !self.disk_works() || self.is_short()
     }
 
     /// Notes that the disk failed; answers whether that is news. The first reason stays.

@@ -24,6 +24,7 @@ mod context;
 mod delivery;
 mod detector;
 mod disk_mark;
+mod disk_watchdog;
 mod drain;
 mod envelope;
 mod fail_safe;
@@ -36,6 +37,8 @@ mod formation;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 mod groups;
+mod health;
+mod health_monitor;
 mod holds;
 mod inspect;
 mod key_retirement;

@@ -32,10 +32,11 @@ use crate::{
     context::Context,
     delivery::Delivery,
     detector::Detector,
-    disk_mark, drain,
+    disk_mark, disk_watchdog, drain,
     failure::NodeFailure,
     features, formation,
     groups::META,
+    health_monitor,
     node_handler::NodeHandler,
     raft::GroupLog,
     readiness,
@@ -45,6 +46,8 @@ use crate::{
 };
 
 const ACTOR_DIED: NodeFailure = NodeFailure::ActorDied("node");
+/// The interval at which [`Node::ready`] polls replica health, which has no change notification.
+const READY_POLL: Duration = Duration::from_millis(50);
 
 /// Why a node did not start.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -115,6 +118,8 @@ impl Node {
         context.network.set_peers(context.peers());
         tasks.spawn(follow_topology(Arc::clone(&context), actor.clone()));
         tasks.spawn(readiness::catch_up(Arc::clone(&context)));
+        tasks.spawn(disk_watchdog::run(Arc::clone(&context)));
+        tasks.spawn(health_monitor::run(Arc::clone(&context)));
         tasks.spawn(drain::end_by_restart(Arc::clone(&context)));
         tasks.spawn(blobs::keep(Arc::clone(&context)));
         let placing = Arc::clone(&context);
@@ -190,6 +195,7 @@ impl Node {
                 changed = topology.changed() => changed,
                 changed = leaders.changed() => changed,
                 changed = caught_up.changed() => changed,
+                () = tokio::time::sleep(READY_POLL) => Ok(()),
             };
             if changed.is_err() {
                 return Err(ACTOR_DIED);
@@ -315,6 +321,7 @@ fn new_context(
         peer_registries: Mutex::default(),
         met: Mutex::default(),
         transfers: Mutex::default(),
+        postponed: Mutex::default(),
         failure: watch::Sender::new(None),
         fitness: Default::default(),
         stopping: CancellationToken::new(),

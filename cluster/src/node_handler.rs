@@ -49,7 +49,8 @@ impl Handler for NodeHandler {
             Some((envelope::ADMIN, body)) => {
                 Box::pin(admin::answer(Arc::clone(&self.context), body, deadline))
             }
-            Some((envelope::BLOBS, body)) => {
+            // On a stalled disk, each request would block another thread.
+            Some((envelope::BLOBS, body)) if !self.context.fitness.is_stalled() => {
                 Box::pin(blobs::serve(Arc::clone(&self.context), body))
             }
             _ => Box::pin(std::future::ready(None)),

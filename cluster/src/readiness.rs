@@ -3,6 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use heliograph_contracts::admin::AlarmKind;
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 use tokio::time::Instant;
@@ -10,6 +11,7 @@ use tokio::time::Instant;
 use crate::{
     context::Context,
     groups::{META, group_of},
+    health::Problem,
     member::MemberState,
     model::ShardId,
     replica::Placement,
@@ -60,7 +62,10 @@ impl Context {
     /// Why this node does not serve; `None` when it does.
     pub(crate) fn not_ready_reason(&self) -> Option<&'static str> {
         let catching_up = || self.is_catching_up().then_some("catching up with the leaders");
-        self.unready_reason().or_else(catching_up)
+        let stalled = self.fitness.is_stalled().then_some(Problem::Alarm(AlarmKind::DiskStalled));
+        let unhealthy = || self.voter_problem().map(Problem::describe);
+        let reason = stalled.map(Problem::describe).or_else(|| self.unready_reason());
+        reason.or_else(catching_up).or_else(unhealthy)
     }
 
     /// Why clients had better go to another node. Past its start that is no lack of a few leaders: all nodes lack them, and
@@ -70,7 +75,13 @@ impl Context {
         let shards = self.topology().map_or(0, |topology| topology.shards().count());
         let serves_some =
             reason == NO_LEADERS && !self.is_catching_up() && self.shards_without_leader() < shards;
-        (!serves_some).then_some(reason)
+        if !serves_some {
+            return Some(reason);
+        }
+        // A replica cannot catch up while its shard has no leader, but other problems still count.
+        self.voter_problem()
+            .filter(|problem| *problem != Problem::CatchingUp)
+            .map(Problem::describe)
     }
 
     /// As [`Self::not_ready_reason`], but for catching up.

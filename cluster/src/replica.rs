@@ -80,6 +80,11 @@ impl Placement {
             && sorted(&self.target) == sorted(&self.held)
     }
 
+    /// Returns whether `node` is a voter in the last reported membership.
+    pub(crate) fn votes(&self, node: NodeId) -> bool {
+        has(&self.held, node)
+    }
+
     /// Whether `node` votes, should vote, or may still be a voter.
     pub fn is_on(&self, node: NodeId) -> bool {
         [&self.target, &self.held, &self.former].into_iter().any(|list| has(list, node))

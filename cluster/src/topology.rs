@@ -102,6 +102,12 @@ impl Topology {
         !self.shards.iter().chain([&self.meta]).all(Placement::is_settled)
     }
 
+    /// Returns every Raft group with its placement, the metadata group first.
+    pub(crate) fn placements(&self) -> impl Iterator<Item = (GroupId, &Placement)> {
+        let shards = self.shards().map(crate::groups::group_of).zip(&self.shards);
+        std::iter::once((META, &self.meta)).chain(shards)
+    }
+
     /// Whether the cluster has switched a feature on.
     pub(crate) fn has(&self, feature: Feature) -> bool {
         self.features & feature.bit() != 0

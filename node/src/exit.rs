@@ -26,6 +26,10 @@ pub(crate) enum Reason {
     Remote = 8,
     /// `verify` found damage.
     Damaged = 9,
+    /// The cluster serves requests, but is not healthy.
+    Degraded = 10,
+    /// At least one Raft group has no leader or no quorum.
+    Unavailable = 11,
     /// Ended at once by a second signal, without a clean shutdown.
     Interrupted = 130,
 }
@@ -127,6 +131,8 @@ mod tests {
             Reason::Failed,
             Reason::Remote,
             Reason::Damaged,
+            Reason::Degraded,
+            Reason::Unavailable,
             Reason::Interrupted,
         ];
         // 0 is success, 2 is clap's.

@@ -124,6 +124,14 @@ pub trait LogStore: Send + Sync + 'static {
         Ok(0)
     }
 
+    /// Checks that the disk completes syncs, without changing the log.
+    ///
+    /// `done` runs after all earlier writes are durable. An idle log syncs a file for the purpose,
+    /// so `done` does not run while the disk is stalled. This call never blocks.
+    fn probe(&self, done: Done) {
+        self.append(GroupId(0), Vec::new(), done);
+    }
+
     /// Whether the store still takes writes.
     fn health(&self) -> Health;
 

@@ -5,7 +5,7 @@
 // `place` on the page.
 
 import { CHOOSING_MAX, away, drained, isChoosing, leaderless } from "./absence.js";
-import { hostOf, short } from "./members.js";
+import { hostOf, isDrained, short } from "./members.js";
 import { backups, certificates, damaged, full, leaving, moving, unready, upgrade, waiting } from "./upkeep.js";
 import { begin, list } from "./words.js";
 
@@ -20,12 +20,24 @@ const FINDERS = [leaderless, away, damaged, full, unready, ...CARE, leaving, dra
 // how long shards have been choosing leaders; both in seconds.
 export function verdict(status, known) {
   const found = FINDERS.flatMap((find) => find(status, known) ?? []);
+  // The cluster decides whether it is healthy. Reasons that no finding explains are shown as given.
+  if (status.reasons?.length && found.every(({ mood }) => mood === "work") && !isPlanned(status)) {
+    const text = status.reasons.map((reason) => `${begin(reason)}.`).join(" ");
+    const ways = [{ say: "Show the details:", command: "heliograph cluster status" }];
+    found.push({ mood: "watch", says: "the cluster is not healthy", text, ways });
+  }
   found.sort((one, other) => MOODS.indexOf(one.mood) - MOODS.indexOf(other.mood));
   if (!found.length) return { mood: "well", sentence: "All is well: messages are accepted and delivered.", found };
   const { mood } = found[0];
   const worst = found.filter((finding) => finding.mood === mood).slice(0, TOLD_MAX);
   const told = worst.map(({ says }) => says).join(", and ");
   return { mood, sentence: `${forUsers(status, known)}; ${told}.`, found };
+}
+
+// Returns whether a drain, a move or an election accounts for the cluster's reduced health.
+function isPlanned(status) {
+  const isBusy = status.moves.length || status.nodes.some(isDrained) || isChoosing(status);
+  return isBusy && !status.alarms?.length;
 }
 
 function forUsers(status, { stuck, choosingFor }) {

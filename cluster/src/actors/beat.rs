@@ -22,9 +22,10 @@ fn measure(context: &Context, leads: usize) {
 /// Tells all peers that this node lives, what it leads and whom it suspects.
 pub(crate) fn send(context: &Context) {
     let mut leads = Vec::new();
+    let disk_works = context.fitness.disk_works();
     for shard in context.shards.all() {
         let leadership = *shard.leadership().borrow();
-        if leadership.role == Role::Acting && !context.fitness.has_failed() {
+        if leadership.role == Role::Acting && disk_works {
             leads.push((shard.id(), leadership.term));
         }
     }
@@ -33,7 +34,7 @@ pub(crate) fn send(context: &Context) {
     // Only who leads nothing may say so: the others elect at once, and two would act.
     let leads_nothing = context.all_groups().iter().all(|group| !group.may_act());
     // A node short of space would be as good as dead by that: it says what it is where it can.
-    let is_unfit = context.fitness.is_unfit() && !context.tells_short();
+    let is_unfit = !disk_works || (context.fitness.is_short() && !context.tells_short());
     if is_unfit && leads_nothing {
         suspects.insert(context.local());
     }

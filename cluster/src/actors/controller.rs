@@ -16,6 +16,7 @@ use tokio::time::{Instant, timeout};
 
 use super::controller_port::ControllerPort;
 use crate::{
+    admin::{VoterChange, safe_changes},
     context::Context,
     groups::META,
     meta::{MetaCommand, MetaOutcome},
@@ -129,6 +130,7 @@ impl ControllerState {
             office.idle_at = Some((topology.version, limits.balancing > 0));
             office.is_prompt &= to_do > 0;
         }
+        let steps = safe_steps(&context, &topology, steps).await;
         let begun = write(&context, &meta, term, &topology, steps).await;
         office.publish(&context.controller, begun, to_do);
     }
@@ -150,10 +152,7 @@ impl ControllerState {
         });
         let heard = heard.collect();
         drop(detector);
-        let replicas = match topology.settings.replicas {
-            0 => context.config.replicas,
-            replicas => replicas,
-        };
+        let replicas = context.replicas(topology);
         placement::observe(topology, &heard, context.config.replace_after, replicas)
     }
 }
@@ -225,6 +224,19 @@ async fn decide(view: View, limits: Limits) -> (Vec<Step>, usize) {
         (steps, placement::steps_to_do(&view))
     })
     .await
+}
+
+/// Leaves out the steps that would leave a group without a healthy majority. The planner proposes
+/// them again on a later tick.
+async fn safe_steps(context: &Arc<Context>, topology: &Topology, steps: Vec<Step>) -> Vec<Step> {
+    let mut changes = Vec::new();
+    for step in &steps {
+        let placement = topology.placement_of(step.group);
+        let placement = placement.expect("the steps were planned for this topology");
+        changes.push(VoterChange { group: step.group, placement, next: &step.target });
+    }
+    let verdicts = safe_changes(context, &changes).await;
+    steps.into_iter().zip(verdicts).filter_map(|(step, is_safe)| is_safe.then_some(step)).collect()
 }
 
 /// Writes what was decided, as long as this node may; answers how many moves have begun.

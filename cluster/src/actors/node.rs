@@ -387,8 +387,17 @@ pub(crate) async fn watch(
     group: Arc<RaftGroup>,
     shard: Option<(ShardId, Arc<dyn ShardObserver>)>,
 ) {
+    let logged_leader = parking_lot::Mutex::new(None);
     group
         .watch_leadership(|leadership| {
+            let leader = leadership.leader.map(|leader| leader.0);
+            if std::mem::replace(&mut *logged_leader.lock(), leader) != leader {
+                let (group, term) = (group.id.0, leadership.term);
+                match leader {
+                    Some(leader) => tracing::info!(group, leader, term, "group has a new leader"),
+                    None => tracing::info!(group, term, "group has lost its leader"),
+                }
+            }
             tracing::debug!(group = group.id.0, ?leadership, "leadership changed");
             let Some((shard, observer)) = &shard else { return };
             if let Some(leader) = leadership.leader {

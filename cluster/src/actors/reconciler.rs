@@ -11,6 +11,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::time::Instant;
 
 use crate::{
+    admin::{VoterChange, safe_changes},
     blobs,
     context::Context,
     features::Feature,
@@ -167,7 +168,15 @@ async fn take(
         Step::AddLearners(ids) => ChangeMembers::AddNodes(nodes(ids)),
         Step::RemoveLearners(ids) => ChangeMembers::RemoveNodes(ids),
         Step::Flatten => ChangeMembers::AddVoterIds(BTreeSet::new()),
-        Step::ChangeVoters(ids) => ChangeMembers::ReplaceAllVoters(ids),
+        Step::ChangeVoters(ids) => {
+            // Replicas may have become unhealthy since the controller chose the target.
+            let next: Vec<_> = ids.iter().copied().map(node_of).collect();
+            let change = VoterChange { group: group.id, placement: wanted, next: &next };
+            if safe_changes(context, &[change]).await != [true] {
+                return false;
+            }
+            ChangeMembers::ReplaceAllVoters(ids)
+        }
     };
     let is_held_by_blobs = group.id != META && context.is_active(Feature::Blobs);
     let _pause = match &change {

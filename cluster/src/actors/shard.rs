@@ -342,6 +342,9 @@ impl ShardPort for RaftShard {
             let error = ProposeError::NotLeader { leader: leadership.leader };
             return Box::pin(std::future::ready(Err(error)));
         }
+        if self.context.fitness.is_stalled() {
+            return Box::pin(std::future::ready(Err(ProposeError::NotLeader { leader: None })));
+        }
         // What is stored makes no room; the rest may.
         let is_storing = match &command {
             Command::Enqueue(_) | Command::EnqueueForNobody(_) | Command::Register(_) => true,

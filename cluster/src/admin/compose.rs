@@ -3,18 +3,20 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use heliograph_contracts::admin::{
-    Alarm, ClusterHealth, ClusterStatus, GroupStatus, Liveness, MoveStatus, NodeState, NodeStatus,
-    Progress, ReplicaLag, ReplicaStatus,
+    ClusterHealth, ClusterStatus, GroupStatus, Liveness, MoveStatus, NodeState, NodeStatus,
+    Progress, ReplicaLag, ReplicaStatus, UnhealthyReplica,
 };
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 
 use super::{
+    reasons::reasons,
     upgrade,
+    voters::{self, Reports},
     wire::{GroupReport, NodeReport},
 };
 use crate::{
-    groups::{META, group_of},
+    groups::META,
     inspect::group_name,
     member::{Member, MemberState},
     raft::{incarnation_of, node_of},
@@ -24,6 +26,9 @@ use crate::{
 
 /// A node that was silent for longer is called gone: longer than a restart takes.
 const GONE_AFTER: Duration = Duration::from_secs(30);
+/// The metadata group needs no more voters than this to be healthy. The controller gives it five
+/// only while five nodes are available.
+const META_VOTERS: u8 = 3;
 
 /// What is known of one node.
 #[derive(Clone, Debug, Default)]
@@ -40,12 +45,19 @@ pub(crate) struct Known<'a> {
     pub(crate) cluster_id: [u8; 16],
     pub(crate) asked: NodeId,
     pub(crate) topology: &'a Topology,
+    /// The configured number of replicas of a shard.
+    pub(crate) replicas: u8,
     pub(crate) heard: BTreeMap<NodeId, Heard>,
 }
 
 /// Composes the status.
 pub(crate) fn compose(known: &Known<'_>) -> ClusterStatus {
-    let groups = groups(known);
+    let responses = known.heard.iter();
+    let responses: Reports<'_> =
+        responses.filter_map(|(node, heard)| Some((*node, heard.report.as_ref()?))).collect();
+    let placements = known.topology.placements();
+    let groups: Vec<_> =
+        placements.map(|(id, placement)| group(known, &responses, id, placement)).collect();
     let members = known.topology.members.iter();
     let mut nodes: Vec<_> = members.map(|member| node(known, member, &groups)).collect();
     // The registry has them as they came.
@@ -53,11 +65,12 @@ pub(crate) fn compose(known: &Known<'_>) -> ClusterStatus {
     let moves: Vec<_> = groups.iter().filter_map(move_of).collect();
     let reports = known.heard.values().filter_map(|heard| heard.report.as_ref());
     let alarms: Vec<_> = reports.flat_map(|report| report.alarms.clone()).collect();
+    let reasons = reasons(&responses, &nodes, &groups, &moves, &alarms);
     ClusterStatus {
         cluster_id: hex::encode(known.cluster_id),
         topology_version: known.topology.version,
         answered_by: known.asked.0,
-        health: health(&nodes, &groups, &moves, &alarms),
+        health: health(&groups, &reasons),
         progress: progress(known, &groups),
         nodes,
         groups,
@@ -65,6 +78,7 @@ pub(crate) fn compose(known: &Known<'_>) -> ClusterStatus {
         settings: known.topology.settings.all(),
         upgrade: upgrade::unfinished(known.topology, &known.heard),
         alarms,
+        reasons,
     }
 }
 
@@ -74,38 +88,22 @@ fn progress(known: &Known<'_>, groups: &[GroupStatus]) -> Option<Progress> {
     known.heard.get(&NodeId(leader))?.report.as_ref()?.progress
 }
 
-fn health(
-    nodes: &[NodeStatus],
-    groups: &[GroupStatus],
-    moves: &[MoveStatus],
-    alarms: &[Alarm],
-) -> ClusterHealth {
+fn health(groups: &[GroupStatus], reasons: &[String]) -> ClusterHealth {
     if groups.iter().any(|group| group.leader.is_none()) {
-        return ClusterHealth::Unavailable;
-    }
-    let is_missed = |node: &NodeStatus| {
-        let is_expected = !matches!(node.state, NodeState::Invited | NodeState::Leaving);
-        is_expected && (node.liveness != Liveness::Live || !node.ready)
-    };
-    let lacks_a_voter = |group: &GroupStatus| group.live.len() < group.held.len();
-    let is_incomplete = nodes.iter().any(is_missed) || groups.iter().any(lacks_a_voter);
-    match is_incomplete || !moves.is_empty() || !alarms.is_empty() {
-        true => ClusterHealth::Degraded,
-        false => ClusterHealth::Healthy,
+        ClusterHealth::Unavailable
+    } else if reasons.is_empty() {
+        ClusterHealth::Healthy
+    } else {
+        ClusterHealth::Degraded
     }
 }
 
-fn groups(known: &Known<'_>) -> Vec<GroupStatus> {
-    let topology = known.topology;
-    let meta = group(known, META, &topology.meta);
-    let shards = topology
-        .shards()
-        .zip(&topology.shards)
-        .map(|(shard, placement)| group(known, group_of(shard), placement));
-    std::iter::once(meta).chain(shards).collect()
-}
-
-fn group(known: &Known<'_>, group: GroupId, placement: &Placement) -> GroupStatus {
+fn group(
+    known: &Known<'_>,
+    responses: &Reports<'_>,
+    group: GroupId,
+    placement: &Placement,
+) -> GroupStatus {
     let (id, name) = (group.0, group_name(group));
     let replicas = |replicas: &[Replica]| -> Vec<ReplicaStatus> {
         let status =
@@ -131,6 +129,12 @@ fn group(known: &Known<'_>, group: GroupId, placement: &Placement) -> GroupStatu
     let is_damaged =
         |heard: &Heard| heard.report.as_ref().is_some_and(|report| report.damaged.contains(&id));
     let damaged = known.heard.iter().filter(|(node, heard)| is_held(**node) && is_damaged(heard));
+    let unhealthy = voters::unhealthy(responses, group, placement).into_iter();
+    let unhealthy = unhealthy.map(|(node, problem)| UnhealthyReplica {
+        node: node.0,
+        reason: problem.describe().to_owned(),
+    });
+    let configured = if group == META { known.replicas.min(META_VOTERS) } else { known.replicas };
     GroupStatus {
         id,
         name,
@@ -142,6 +146,8 @@ fn group(known: &Known<'_>, group: GroupId, placement: &Placement) -> GroupStatu
         commit_index: reports.iter().filter_map(|(_, report)| report.committed).max(),
         live: reports.iter().filter(|(node, _)| is_held(*node)).map(|(node, _)| node.0).collect(),
         damaged: damaged.map(|(node, _)| node.0).collect(),
+        unhealthy: unhealthy.collect(),
+        configured_voters: configured.into(),
         target,
         held,
     }

@@ -1,4 +1,4 @@
-use heliograph_contracts::admin::{AdminError, Upgrade};
+use heliograph_contracts::admin::{AdminError, Alarm, AlarmKind, Upgrade};
 
 use super::*;
 use crate::{raft::raft_id, topology::Settings};
@@ -30,6 +30,7 @@ fn group_report(group: u32, leader: u16, node: u16, term: u64) -> GroupReport {
         last: Some(100),
         learners: Vec::new(),
         voters: Vec::new(),
+        is_catching_up: false,
     }
 }
 
@@ -41,10 +42,30 @@ fn heard(node: u16) -> Heard {
 }
 
 fn status(change: impl FnOnce(&mut BTreeMap<NodeId, Heard>)) -> ClusterStatus {
-    let topology = topology();
+    status_of(topology(), change)
+}
+
+fn report_of(heard: &mut BTreeMap<NodeId, Heard>, node: u16) -> &mut NodeReport {
+    heard.get_mut(&NodeId(node)).unwrap().report.as_mut().unwrap()
+}
+
+fn healthy_voters(status: &ClusterStatus) -> Vec<Vec<u16>> {
+    status.groups.iter().map(|group| group.healthy().collect()).collect()
+}
+
+fn status_of(
+    topology: Topology,
+    change: impl FnOnce(&mut BTreeMap<NodeId, Heard>),
+) -> ClusterStatus {
     let mut heard = (1..=3).map(|node| (NodeId(node), heard(node))).collect();
     change(&mut heard);
-    compose(&Known { cluster_id: [0xAB; 16], asked: NodeId(3), topology: &topology, heard })
+    compose(&Known {
+        cluster_id: [0xAB; 16],
+        asked: NodeId(3),
+        topology: &topology,
+        replicas: 3,
+        heard,
+    })
 }
 
 #[test]
@@ -68,7 +89,7 @@ fn a_whole_cluster_is_healthy() {
 
 #[test]
 fn active_alarm_is_listed_and_degrades_the_cluster() {
-    let kind = heliograph_contracts::admin::AlarmKind::ClockJump;
+    let kind = AlarmKind::ClockJump;
     let alarms = vec![Alarm { node: 2, kind, group: None, detail: "Check the clock.".into() }];
     let status = status(|heard| {
         heard.get_mut(&NodeId(2)).unwrap().report.as_mut().unwrap().alarms = alarms.clone();
@@ -190,4 +211,65 @@ fn an_upgrade_waits_for_who_is_older_or_silent() {
     assert_eq!(judge(&[new, old, old]), (waits(&[2, 3], &[]), Err(AdminError::OlderRelease(2))));
     assert_eq!(judge(&[new, new]), (waits(&[], &[3]), Err(AdminError::UnknownRelease(3))));
     assert_eq!(judge(&[new, new, new]), (waits(&[], &[]), Ok(0b11)));
+}
+
+#[test]
+fn shard_with_fewer_voters_than_configured_is_degraded() {
+    assert_eq!(status(|_| {}).reasons, [""; 0]);
+    let shards = vec![Placement::formed(&[NodeId(2)])];
+    let status = status_of(Topology { shards, ..topology() }, |_| {});
+    assert_eq!(status.health, ClusterHealth::Degraded);
+    assert_eq!(status.reasons, ["only 1 of 3 configured voters exist for shard 0"]);
+}
+
+#[test]
+fn alarm_impairs_only_the_replicas_in_its_scope() {
+    let healthy = |kind, group| {
+        let alarm = Alarm { node: 3, kind, group, detail: String::new() };
+        healthy_voters(&status(|heard| report_of(heard, 3).alarms.push(alarm)))
+    };
+    assert_eq!(healthy(AlarmKind::DiskStalled, None), [[1, 2], [1, 2]]);
+    assert_eq!(healthy(AlarmKind::BlobsMissing, Some(1)), [vec![1, 2, 3], vec![1, 2]]);
+    assert_eq!(healthy(AlarmKind::ConfigDrift, None), [[1, 2, 3], [1, 2, 3]]);
+}
+
+#[test]
+fn responding_node_with_an_unusable_replica_is_named_as_the_reason() {
+    let check = |change: fn(&mut NodeReport), expected: &str| {
+        let status = status(|heard| change(report_of(heard, 3)));
+        assert_eq!(status.health, ClusterHealth::Degraded, "{expected}");
+        assert_eq!(healthy_voters(&status)[1], [1, 2], "{expected}");
+        assert_eq!(status.reasons[0], format!("node 3 is unhealthy in {expected}"));
+    };
+    check(|report| report.disk_failed = true, "meta, shard 0: the disk has failed");
+    check(|report| report.sync_pending = true, "meta, shard 0: a disk sync has not returned yet");
+    check(|report| report.damaged = vec![1], "shard 0: a replica is corrupt");
+    check(|report| report.groups.truncate(1), "shard 0: a replica is not running");
+    check(
+        |report| report.groups[1].is_catching_up = true,
+        "shard 0: a replica is catching up with its leader",
+    );
+    check(
+        |report| report.silent_peers = vec![NodeId(2)],
+        "shard 0: a replica has no connection to its leader",
+    );
+}
+
+#[test]
+fn reseeded_replica_is_unhealthy_until_it_votes() {
+    let mut topology = topology();
+    topology.shards[0].renew(NodeId(3)).unwrap();
+    assert_eq!(healthy_voters(&status_of(topology, |_| {}))[1], [1, 2]);
+}
+
+#[test]
+fn partition_between_two_followers_degrades_the_cluster() {
+    let status = status(|heard| {
+        for node in 1..=3 {
+            report_of(heard, node).groups[0] = group_report(0, 2, node, 3);
+        }
+        report_of(heard, 1).silent_peers = vec![NodeId(3)];
+    });
+    assert_eq!(status.health, ClusterHealth::Degraded);
+    assert_eq!(status.reasons, ["node 1 receives no heartbeats from node 3"]);
 }

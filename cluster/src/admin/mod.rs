@@ -5,6 +5,7 @@
 //! - `rebalance`: has the meta leader even the load out.
 //! - `stuck`: what waits for a person, and what becomes of it.
 //! - `report`: what one node tells of itself; `compose`: the cluster out of all reports, pure.
+//! - `voters`: which voters are healthy; `reasons`: why the cluster is not healthy.
 //! - `upgrade`: whether one can be finished, pure.
 //! - `wire`: what nodes ask each other for it.
 //! - `service`: the node's `ClusterAdmin`.
@@ -14,17 +15,20 @@ mod change;
 mod command;
 mod compose;
 mod copy;
+mod reasons;
 mod rebalance;
 mod report;
 mod service;
 mod stuck;
 mod upgrade;
+mod voters;
 mod wire;
 
 use std::time::Duration;
 
 pub(crate) use copy::Copies;
 pub(crate) use service::{Admin, answer};
+pub(crate) use voters::{VoterChange, safe_changes};
 
 /// The pause before a group's leader is looked for again: an election takes a few of them.
 const LEADER_PAUSE: Duration = Duration::from_millis(100);

@@ -1,13 +1,16 @@
 //! What this node tells of itself.
 
+use std::time::Duration;
+
 use heliograph_transport::NodeId;
 use openraft::async_runtime::WatchReceiver as _;
+use tokio::time::Instant;
 
 use super::wire::{GroupReport, NodeReport};
-use crate::{
-    context::Context,
-    raft::{RaftGroup, offload},
-};
+use crate::{context::Context, disk_watchdog, health_monitor, raft::RaftGroup};
+
+/// A peer is reported as silent after six missed heartbeats.
+const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// What a node without space says of itself. Its clients are served through it: load balancers
 /// (`/readyz`) are told nothing of it, operators are.
@@ -15,10 +18,15 @@ const SHORT: &str = "short of disk space: it takes no new messages and leads not
 
 /// Looks at this node.
 pub(crate) async fn report(context: &Context) -> NodeReport {
-    let host = std::sync::Arc::clone(&context.config.host);
+    let host = &context.config.host;
     let version = host.version().to_owned();
     let certificates = host.certificates();
-    let disk = offload(move || host.disk()).await;
+    let (disk, sync_pending) = futures_util::future::join(
+        disk_watchdog::disk_use(context),
+        disk_watchdog::is_sync_pending(context),
+    )
+    .await;
+    health_monitor::clear_stale_alarm(context);
     let groups = context.all_groups().iter().map(|group| group_report(group)).collect();
     let lacks = context.fitness.is_short().then_some(SHORT);
     let not_ready = context.not_ready_reason().or(lacks).map(str::to_owned);
@@ -36,12 +44,26 @@ pub(crate) async fn report(context: &Context) -> NodeReport {
         progress,
         damaged,
         alarms: context.alarms.list(context.local().0),
+        disk_failed: !context.storage_is_sound(),
+        sync_pending,
+        silent_peers: silent_peers(context),
     }
+}
+
+fn silent_peers(context: &Context) -> Vec<NodeId> {
+    let Some(topology) = context.topology() else { return Vec::new() };
+    let (detector, now) = (context.detector.lock(), Instant::now());
+    let is_silent = |node: &NodeId| {
+        *node != context.local()
+            && detector.silence(*node, now).is_none_or(|silence| silence > SILENCE_MAX)
+    };
+    topology.members.iter().map(|member| member.id).filter(is_silent).collect()
 }
 
 fn group_report(group: &RaftGroup) -> GroupReport {
     let leadership = group.leads();
     let acts = group.acting_term().is_some();
+    let is_catching_up = !group.has_caught_up();
     let metrics = group.raft.data_metrics();
     let metrics = metrics.borrow_watched();
     let voters: Vec<u64> = group.raft.voter_ids().collect();
@@ -58,5 +80,6 @@ fn group_report(group: &RaftGroup) -> GroupReport {
         last: metrics.last_log.as_ref().map(|log_id| log_id.index),
         learners,
         voters,
+        is_catching_up,
     }
 }

@@ -29,6 +29,8 @@ pub(super) const REPORT_DEADLINE: Duration = Duration::from_secs(2);
 /// How long status waits for a group's next leader. Each drain and each node that comes back has leaderships handed
 /// over, in milliseconds: that is no outage.
 const HAND_OVER: Duration = Duration::from_secs(1);
+/// The time that a peer has to compose the status: one handover and one round of reports.
+const PEER_STATUS_TIMEOUT: Duration = HAND_OVER.saturating_add(REPORT_DEADLINE);
 
 /// The node's [`ClusterAdmin`].
 pub(crate) struct Admin {
@@ -40,6 +42,24 @@ impl Admin {
         Self { context: Arc::clone(context) }
     }
 
+    /// Fetches the status from a peer if this node's disk does not work. Such a node applies no
+    /// metadata changes, so its own status would never show a drain or a move completing.
+    async fn status_from_peer(&self, deadline: Instant) -> Option<ClusterStatus> {
+        let context = &self.context;
+        if context.fitness.disk_works() {
+            return None;
+        }
+        let mut peers = context.peers().into_iter().map(|(node, _)| node);
+        let peer = peers.find(|node| context.detector.lock().is_live(*node))?;
+        let deadline = deadline.min(Instant::now() + PEER_STATUS_TIMEOUT);
+        match ask(context, peer, Lane::Urgent, &AdminRequest::Status, deadline).await? {
+            AdminAnswer::Status(status) => {
+                Some(ClusterStatus { answered_by: context.local().0, ..*status })
+            }
+            _ => None,
+        }
+    }
+
     async fn compose_status(&self, deadline: Instant) -> Result<ClusterStatus, AdminError> {
         let context = &self.context;
         let until = deadline.min(Instant::now() + HAND_OVER);
@@ -49,6 +69,7 @@ impl Admin {
                 cluster_id: context.config.cluster_id,
                 asked: context.local(),
                 topology: &topology,
+                replicas: context.replicas(&topology),
                 heard: hear_all(context, &topology, deadline).await,
             });
             if !status.groups.iter().any(is_between_leaders)
@@ -68,7 +89,12 @@ fn is_between_leaders(group: &GroupStatus) -> bool {
 
 impl ClusterAdmin for Admin {
     fn status(&self, deadline: Instant) -> BoxFuture<'_, Result<ClusterStatus, AdminError>> {
-        Box::pin(self.compose_status(deadline))
+        Box::pin(async move {
+            match self.status_from_peer(deadline).await {
+                Some(status) => Ok(status),
+                None => self.compose_status(deadline).await,
+            }
+        })
     }
 
     fn change(
@@ -155,7 +181,12 @@ pub(super) async fn reported(
 
 /// Answers a peer; none for what this build does not know.
 pub(crate) async fn answer(context: Arc<Context>, body: Bytes, deadline: Instant) -> Option<Bytes> {
-    let answer = serve(&context, wire::decode(&body)?, deadline).await?;
+    let answer = match wire::decode(&body)? {
+        AdminRequest::Status => {
+            AdminAnswer::Status(Admin::new(&context).compose_status(deadline).await.ok()?.into())
+        }
+        request => serve(&context, request, deadline).await?,
+    };
     // Peers read answers without an envelope.
     Some(wire::encode(&answer).slice(1..))
 }
@@ -168,6 +199,8 @@ pub(super) async fn serve(
 ) -> Option<AdminAnswer> {
     Some(match request {
         AdminRequest::Report => AdminAnswer::Report(report(context).await),
+        // Only peers send this request, and `answer` handles it.
+        AdminRequest::Status => return None,
         AdminRequest::Rebalance => rebalance::rebalance_here(context),
         AdminRequest::Rest { group } => copy::rest_here(context, group).await,
         AdminRequest::Hold { group } => copy::hold_here(context, group, deadline).await,

@@ -4,7 +4,8 @@
 
 use bytes::Bytes;
 use heliograph_contracts::admin::{
-    Alarm, CertificateEnd, DiskUse, GroupCopy, GroupCut, Progress, Resolution, StuckMessage,
+    Alarm, CertificateEnd, ClusterStatus, DiskUse, GroupCopy, GroupCut, Progress, Resolution,
+    StuckMessage,
 };
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -65,6 +66,8 @@ pub(crate) enum AdminRequest {
         /// What becomes of it.
         how: Resolution,
     },
+    /// Compose the cluster's status. Release 0.2 rejects this request.
+    Status,
 }
 
 /// The answer to an [`AdminRequest`].
@@ -96,6 +99,8 @@ pub(crate) enum AdminAnswer {
     Stuck(NodeStuck),
     /// To [`AdminRequest::Resolve`]: so many messages it was about.
     Resolved(u64),
+    /// The response to [`AdminRequest::Status`].
+    Status(Box<ClusterStatus>),
 }
 
 /// What waits for a person on one node.
@@ -139,6 +144,15 @@ pub(crate) struct NodeReport {
     /// The node's active alarms.
     #[serde(default)]
     pub(crate) alarms: Vec<Alarm>,
+    /// Whether a write or sync has failed.
+    #[serde(default)]
+    pub(crate) disk_failed: bool,
+    /// Whether the sync that was requested for this report did not return in time.
+    #[serde(default)]
+    pub(crate) sync_pending: bool,
+    /// The members from which the node receives no heartbeats.
+    #[serde(default)]
+    pub(crate) silent_peers: Vec<NodeId>,
 }
 
 /// What a node tells of one of its replicas.
@@ -159,6 +173,9 @@ pub(crate) struct GroupReport {
     /// As a leader: the same of those that vote, itself among them.
     #[serde(default)]
     pub(crate) voters: Vec<(u64, Option<u64>)>,
+    /// Whether the replica still lacks entries that it missed during a restart or a disk stall.
+    #[serde(default)]
+    pub(crate) is_catching_up: bool,
 }
 
 /// Encodes with the envelope.

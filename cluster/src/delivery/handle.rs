@@ -381,6 +381,7 @@ impl Relay for ClusterHandle {
             u32::try_from(self.context.shards_without_leader()).unwrap_or(u32::MAX);
         let is_degraded = shards_without_leader > 0
             || !self.context.storage_is_sound()
+            || self.context.fitness.is_stalled()
             || self.router.topology().is_err();
         let condition = if self.context.is_draining() {
             Condition::Draining

@@ -32,6 +32,9 @@ use crate::{
 /// How long a leader's licence lasts after a quorum last answered it (design decision 4).
 const FENCE_LEASE: Duration = Duration::from_secs(1);
 
+/// The catch-up index of a replica that has not received a commit index yet.
+const NO_INDEX: u64 = u64::MAX;
+
 pub(crate) type GroupRaft = Raft<TypeConfig, GroupStateMachine>;
 
 /// The snapshot a peer is sending.
@@ -53,6 +56,10 @@ pub(crate) struct RaftGroup {
     ended_term: AtomicU64,
     /// This node's disk failed: the replica is of no more use.
     is_retired: AtomicBool,
+    /// While this is set, the replica behaves as if it were retired.
+    disk_stalled: Arc<AtomicBool>,
+    /// The first commit index received from a leader since the start or the last disk stall.
+    catch_up_index: AtomicU64,
     is_stopped: AtomicBool,
     /// As the leader: whether blobs have to wait, since the voters are about to change.
     blobs_wait: RwLock<bool>,
@@ -78,6 +85,7 @@ impl RaftGroup {
         core: Arc<GroupCore>,
     ) -> Result<Arc<Self>, io::Error> {
         let snapshots = Arc::clone(&network.snapshots);
+        let disk_stalled = Arc::clone(&network.disk_stalled);
         let machine = GroupStateMachine(Arc::clone(&core));
         let raft = Raft::new(raft_id, config, network, log.clone(), machine).await;
         let raft = raft.map_err(io::Error::other)?;
@@ -91,6 +99,8 @@ impl RaftGroup {
             leadership: watch::Sender::new(Leadership::default()),
             ended_term: AtomicU64::new(0),
             is_retired: AtomicBool::new(false),
+            disk_stalled,
+            catch_up_index: AtomicU64::new(NO_INDEX),
             is_stopped: AtomicBool::new(false),
             blobs_wait: RwLock::new(false),
         }))
@@ -164,6 +174,22 @@ impl RaftGroup {
         }
         let committed = self.raft.data_metrics().borrow_watched().cluster_committed;
         committed.is_some_and(|committed| self.core.applied().index() >= committed.index)
+    }
+
+    /// Returns whether this replica has applied the entries that it missed while the node was down
+    /// or its disk was stalled. Unlike [`Self::is_current`], the result is stable under load.
+    pub(crate) fn has_caught_up(&self) -> bool {
+        let index = self.catch_up_index.load(Ordering::Relaxed);
+        if index == NO_INDEX && self.acting_term().is_some() {
+            self.catch_up_index.store(0, Ordering::Relaxed);
+            return true;
+        }
+        self.core.applied().index() >= index
+    }
+
+    /// Marks this replica as lagging until it has applied the next commit index that it receives.
+    pub(crate) fn restart_catch_up(&self) {
+        self.catch_up_index.store(NO_INDEX, Ordering::Relaxed);
     }
 
     /// Who leads now.
@@ -256,7 +282,9 @@ impl RaftGroup {
     }
 
     fn is_retired(&self) -> bool {
-        self.is_retired.load(Ordering::Relaxed) || !self.log.is_sound()
+        self.is_retired.load(Ordering::Relaxed)
+            || self.disk_stalled.load(Ordering::SeqCst)
+            || !self.log.is_sound()
     }
 
     /// Whether a leader has told this replica what is committed since it started.
@@ -267,6 +295,9 @@ impl RaftGroup {
     /// Puts one entry into the log and answers what applying it gave.
     pub(crate) async fn write(&self, data: Bytes) -> Result<EntryAnswer, ProposeError> {
         use openraft::errors::{ClientWriteError, RaftError};
+        if self.disk_stalled.load(Ordering::SeqCst) {
+            return Err(ProposeError::NotLeader { leader: None });
+        }
         match self.raft.client_write(EntryData(data)).await {
             Ok(response) => Ok(response.data),
             // openraft answers this one only before the entry is appended.
@@ -284,7 +315,12 @@ impl RaftGroup {
         }
         match kind {
             RpcKind::Append => {
-                let answer = self.raft.append_entries(rpc::decode(&body)?).await.ok()?;
+                let request: rpc::AppendRequest = rpc::decode(&body)?;
+                let committed = request.leader_commit.map_or(0, |log_id| log_id.index);
+                let answer = self.raft.append_entries(request).await.ok()?;
+                if !matches!(answer, rpc::AppendAnswer::HigherVote(_)) {
+                    self.catch_up_index.fetch_min(committed, Ordering::Relaxed);
+                }
                 Some(rpc::encode(&answer))
             }
             RpcKind::Vote => Some(rpc::encode(&self.raft.vote(rpc::decode(&body)?).await.ok()?)),

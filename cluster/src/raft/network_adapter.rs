@@ -1,6 +1,13 @@
 //! openraft's network over [`Network`].
 
-use std::{future::Future, sync::Arc, time::Duration};
+use std::{
+    future::Future,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures_util::{Stream, future::BoxFuture, stream::BoxStream};
@@ -50,6 +57,8 @@ pub(crate) struct GroupNetworkFactory {
     pub(crate) turns: Arc<Semaphore>,
     pub(crate) confirmed: Arc<Confirmed>,
     pub(crate) reverted: Arc<Reverted>,
+    /// While this is set, the group neither sends nor serves RPCs.
+    pub(crate) disk_stalled: Arc<AtomicBool>,
 }
 
 impl RaftNetworkFactory<TypeConfig> for GroupNetworkFactory {
@@ -121,6 +130,9 @@ impl GroupClient {
         size_hint: usize,
         ttl: Duration,
     ) -> Result<A, RPCError<TypeConfig>> {
+        if self.factory.disk_stalled.load(Ordering::SeqCst) {
+            return Err(Unreachable::from_string("the local disk is stalled").into());
+        }
         let asked = Asked { group: self.factory.group, incarnation: self.incarnation };
         let request = rpc::encode_request(kind, asked, request, size_hint);
         let deadline = Instant::now() + ttl;

@@ -93,6 +93,7 @@ async fn client(follower: &Arc<Follower>) -> GroupClient {
         turns: Arc::new(Semaphore::new(1)),
         confirmed: Arc::default(),
         reverted: Arc::default(),
+        disk_stalled: Arc::default(),
     };
     factory.new_client(TARGET, &openraft::EmptyNode {}).await
 }

@@ -19,6 +19,8 @@ pub(crate) enum Fault {
     Heal,
     /// A node dies and loses what it did not sync.
     Crash(usize),
+    /// A node's disk completes no sync for this long, or until the node crashes.
+    StallDisk(usize, Duration),
     /// A node is asked to stop, and does.
     Stop(usize),
     /// All nodes die at once.
@@ -53,6 +55,7 @@ pub(crate) async fn install(world: &mut World, fault: Fault) {
         Fault::Isolate(node) => world.fabric.isolate(node_id(node)),
         Fault::Heal => world.fabric.heal(),
         Fault::Crash(node) => world.crash(node),
+        Fault::StallDisk(node, span) => world.stall_disk(node, span),
         Fault::Stop(node) => world.stop(node).await,
         Fault::CrashAll => {
             for node in 0..world.nodes() {

@@ -8,6 +8,7 @@
 
 mod clients;
 mod faults;
+mod health;
 mod ledger;
 mod life;
 mod membership;

@@ -2,6 +2,7 @@
 //! changes who its members are is in `life`, clients at work are in `work`.
 
 mod backup;
+mod health;
 mod life;
 mod work;
 
@@ -97,6 +98,8 @@ struct Live {
     snapshots: Arc<MemorySnapshots>,
     blobs: Arc<MemoryBlobs>,
     syncing: JoinHandle<()>,
+    /// No sync completes before this time.
+    stalled_until: Arc<Mutex<Instant>>,
 }
 
 struct SimClock {
@@ -285,7 +288,9 @@ impl World {
         let keys = Keyring::open_memory(&disk.keys, entropy, clock.wall_ms()).unwrap();
         let snapshots = MemorySnapshots::open_sealed(&disk.snapshots, keys.clone()).unwrap();
         let snapshots = Arc::new(snapshots);
-        let syncing = tokio::spawn(sync(Arc::clone(&log), queued, rng.clone()));
+        let stalled_until = Arc::new(Mutex::new(Instant::now()));
+        let syncing =
+            tokio::spawn(sync(Arc::clone(&log), queued, Arc::clone(&stalled_until), rng.clone()));
         let mut config = self.config(index);
         let surroundings =
             Surroundings { clock: Arc::new(clock), entropy: Arc::new(SimEntropy(Mutex::new(rng))) };
@@ -308,7 +313,8 @@ impl World {
         let node = started.unwrap_or_else(|error| panic!("node {index}: {error}"));
         self.relays.borrow_mut()[index] = Some(node.relay());
         self.doors.borrow_mut()[index] = Some((self.lives, node.entities()));
-        self.live[index] = Some(Live { node, log, state, snapshots, blobs, syncing });
+        self.live[index] =
+            Some(Live { node, log, state, snapshots, blobs, syncing, stalled_until });
     }
 
     /// Ends the node as `kill -9` and a power cut would: what was not synced is lost, but for a
@@ -521,7 +527,12 @@ impl Drop for World {
 }
 
 /// The disk: syncs what is queued after a while, now and then after a long while.
-async fn sync(log: Arc<MemoryLog>, queued: Arc<Notify>, mut rng: SmallRng) {
+async fn sync(
+    log: Arc<MemoryLog>,
+    queued: Arc<Notify>,
+    stalled_until: Arc<Mutex<Instant>>,
+    mut rng: SmallRng,
+) {
     loop {
         queued.notified().await;
         let micros = match rng.random_range(0..100) {
@@ -529,6 +540,10 @@ async fn sync(log: Arc<MemoryLog>, queued: Arc<Notify>, mut rng: SmallRng) {
             _ => rng.random_range(50..1_500),
         };
         tokio::time::sleep(Duration::from_micros(micros)).await;
+        let until = *stalled_until.lock();
+        if until > Instant::now() {
+            tokio::time::sleep_until(until).await;
+        }
         log.sync();
     }
 }

@@ -15,6 +15,16 @@ groups:
           summary: Some mailboxes have no leader, so nothing is accepted for them or delivered from them
           runbook: docs/runbooks.md#heliographshardswithoutleader
           action: Bring the nodes back that are away, with their disks. `heliograph cluster status` names what is missing.
+      # A node that is cut off raises the alarm while the others still have a quorum. The alert
+      # therefore requires the alarm on every node that Prometheus reaches.
+      - alert: HeliographQuorumLost
+        expr: min by (namespace, job) (heliograph_cluster_alarms{kind="quorum-lost"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: A Raft group has lost the majority of its voters and accepts nothing
+          runbook: docs/runbooks.md#heliographquorumlost
+          action: Run `heliograph cluster status` and bring back the nodes that it names.
       # A pod without a place has no address that could fail to answer: of such nodes the others tell.
       - alert: HeliographNodeDown
         expr: >-

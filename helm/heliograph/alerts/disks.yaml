@@ -12,6 +12,14 @@ groups:
           action: >-
             Look at the disk: `dmesg`, free space, whether it can be written to. The node comes back by itself once it is
             well.
+      # A disk that stalls repeatedly may be working at each scrape, so the alert looks back.
+      - alert: HeliographDiskStalled
+        expr: max_over_time(heliograph_cluster_alarms{kind="disk-stalled"}[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A node's disk stopped completing syncs, and other nodes took over its work
+          runbook: docs/runbooks.md#heliographdiskstalled
+          action: Check the volume and the kernel log. Do not stop any other node meanwhile.
       # All nodes hold about as much, so where one is short the others soon are, and then nothing is accepted.
       - alert: HeliographDiskShort
         expr: heliograph_cluster_stuck{reason="disk-space"} > 0

@@ -25,6 +25,8 @@ pub(crate) struct ClusterArgs {
 #[derive(Debug, Subcommand)]
 pub(super) enum ClusterCommand {
     /// Show nodes, shards and what is on its way
+    #[command(after_help = "Exits with 0 if the cluster is healthy, 10 if it is degraded and 11 \
+        if it is unavailable.")]
     Status(StatusArgs),
     /// Let a new node join: names it and prints the one-use token it must bring
     Join(JoinArgs),

@@ -25,7 +25,7 @@ use std::future::Future;
 
 use anyhow::Context as _;
 use heliograph_client::{Changed, NodeChange};
-use heliograph_contracts::admin::{ClusterStatus, DrainEnd, NodeNumber};
+use heliograph_contracts::admin::{ClusterHealth, ClusterStatus, DrainEnd, NodeNumber};
 use serde_json::json;
 
 pub(crate) use self::{
@@ -78,7 +78,13 @@ pub(crate) fn run(args: &ClusterArgs) -> Result<(), Failure> {
 
 async fn status(args: &AdminArgs) -> Result<(), Failure> {
     let status = Target::find(args)?.status().await?;
-    print_status(args.output, &status)
+    print_status(args.output, &status)?;
+    let reason = match status.health {
+        ClusterHealth::Healthy => return Ok(()),
+        ClusterHealth::Degraded => Reason::Degraded,
+        ClusterHealth::Unavailable => Reason::Unavailable,
+    };
+    Err(Failure::new(reason, anyhow::anyhow!("the cluster is {}", status.health)))
 }
 
 fn print_status(output: Output, status: &ClusterStatus) -> Result<(), Failure> {

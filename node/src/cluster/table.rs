@@ -34,6 +34,11 @@ pub(super) fn status(status: &ClusterStatus, now: u64) -> String {
         status.nodes.len(),
         status.groups.len()
     );
+    if !status.reasons.is_empty() {
+        text += "Why the cluster is not healthy:\n";
+        text.extend(status.reasons.iter().map(|reason| format!("  - {reason}\n")));
+        text.push('\n');
+    }
     text += &alarms(status);
     text += &nodes(&status.nodes);
     let obstacles = status.nodes.iter().filter_map(|node| super::goal::obstacle(status, node.id));
@@ -161,7 +166,8 @@ fn is_well(group: &GroupStatus) -> bool {
     // In any order: the preferred leader changes without a move.
     let is_in_place = group.target.len() == group.held.len()
         && group.target.iter().all(|replica| group.held.contains(replica));
-    group.leader.is_some() && group.live.len() == group.held.len() && is_in_place
+    let voters = group.held.len().max(group.configured_voters);
+    group.leader.is_some() && group.healthy().count() == voters && is_in_place
 }
 
 fn groups(groups: &[GroupStatus]) -> String {

@@ -7,10 +7,7 @@ use heliograph_contracts::admin::{ClusterStatus, NodeNumber, NodeState};
 use indicatif::ProgressBar;
 use tokio::time::Instant;
 
-use super::{
-    goal::{Goal, obstacle},
-    target::Target,
-};
+use super::{goal::Goal, target::Target};
 use crate::{
     console,
     exit::{Failure, Reason},
@@ -58,6 +55,7 @@ async fn interrupted(signals: &mut Signals) {
 async fn reach(target: &Target, goal: Goal) -> Result<ClusterStatus, Failure> {
     let bar = console::progress_bar("{spinner} {bar:30} {pos} of {len} {msg} ({elapsed})", 0);
     let (mut heard, mut removal) = (Instant::now(), Removal::default());
+    let mut notice = Notice::default();
     loop {
         match target.status().await {
             Ok(status) => {
@@ -69,8 +67,9 @@ async fn reach(target: &Target, goal: Goal) -> Result<ClusterStatus, Failure> {
                 }
                 show(&bar, distance.left, distance.what);
                 if let Some(node) = goal.leaver() {
-                    removal.follow(&status, node, &bar)?;
+                    removal.follow(&status, node)?;
                 }
+                notice.update(goal.obstacle(&status), &bar);
                 if let Some(node) = goal.to_forget(&status) {
                     // What is in its way is gone; a refusal is asked again.
                     let _ = target.change(node, &NodeChange::Remove).await;
@@ -88,32 +87,37 @@ async fn reach(target: &Target, goal: Goal) -> Result<ClusterStatus, Failure> {
 struct Removal {
     /// The version of the registry in which it was first: another node may answer from an older one.
     since: Option<u64>,
-    /// What stood in its way at the last look, and what was last said to.
-    seen: Option<String>,
-    said: Option<String>,
 }
 
 impl Removal {
-    /// Says what stands in its way once two looks in a row have found it.
-    fn follow(
-        &mut self,
-        status: &ClusterStatus,
-        id: NodeNumber,
-        bar: &ProgressBar,
-    ) -> Result<(), Failure> {
+    /// Fails if the removal was called off.
+    fn follow(&mut self, status: &ClusterStatus, id: NodeNumber) -> Result<(), Failure> {
         if status.nodes.iter().any(|node| node.id == id && node.state == NodeState::Leaving) {
             self.since.get_or_insert(status.topology_version);
         } else if self.since.is_some_and(|since| status.topology_version > since) {
             return Err(Failure::new(Reason::Remote, WaitError::CalledOff(id)));
         }
-        let before = std::mem::replace(&mut self.seen, obstacle(status, id));
+        Ok(())
+    }
+}
+
+/// The obstacle found by the previous poll, and the obstacle that was printed last.
+#[derive(Default)]
+struct Notice {
+    seen: Option<String>,
+    said: Option<String>,
+}
+
+impl Notice {
+    /// Prints an obstacle once, after two consecutive polls have found it.
+    fn update(&mut self, obstacle: Option<String>, bar: &ProgressBar) {
+        let before = std::mem::replace(&mut self.seen, obstacle);
         if let Some(why) = before.filter(|why| self.seen.as_ref() == Some(why))
             && self.said.as_ref() != Some(&why)
         {
             bar.suspend(|| console::aside(format_args!("{why}")));
             self.said = Some(why);
         }
-        Ok(())
     }
 }
 

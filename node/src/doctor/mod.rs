@@ -75,8 +75,10 @@ struct Sick;
 /// Runs the command.
 pub(crate) fn run(args: &DoctorArgs) -> Result<(), Failure> {
     let mut is_sick = false;
+    let mut lacks_quorum = false;
     let mut tell = |finding: Finding| {
         is_sick |= finding.state == State::Wrong;
+        lacks_quorum |= finding.what == network::QUORUM;
         print(args.output, &finding);
     };
     match serve::load_config(&args.config) {
@@ -89,6 +91,9 @@ pub(crate) fn run(args: &DoctorArgs) -> Result<(), Failure> {
         Err(failure) => {
             tell(Finding::wrong("configuration", failure.to_string(), "mend it, then ask again"));
         }
+    }
+    if lacks_quorum {
+        return Err(Failure::new(Reason::Unavailable, Sick));
     }
     if is_sick {
         return Err(Failure::new(Reason::Configuration, Sick));

@@ -2,18 +2,31 @@
 
 use std::{
     io::ErrorKind,
-    net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs as _, UdpSocket},
+    net::{SocketAddr, TcpListener, TcpStream, UdpSocket},
     time::Duration,
 };
 
-use super::Finding;
+use futures_util::future::join_all;
+use heliograph_transport::{
+    Identity, NodeId,
+    quic::{ProbeError, probe},
+};
+
+use super::{Finding, State};
 use crate::{
+    cluster::block_on,
     config::Config,
     data_dir::{DataDir, DataDirError},
+    pki::roster::Roster,
+    serve,
 };
 
 /// How long another node may take to answer.
 const PATIENCE: Duration = Duration::from_secs(2);
+/// The subject of findings about another node.
+const PEER: &str = "peer";
+/// The subject of the finding that most other nodes are unreachable.
+pub(super) const QUORUM: &str = "quorum";
 
 pub(super) fn look(config: &Config, mut tell: impl FnMut(Finding)) {
     let is_running =
@@ -21,8 +34,25 @@ pub(super) fn look(config: &Config, mut tell: impl FnMut(Finding)) {
     for (key, address) in ports(config) {
         tell(if is_running { answers(key, address) } else { is_free(key, address) });
     }
-    for member in config.cluster.members.iter().filter(|member| member.id != config.node.id) {
-        tell(reaches(member.id, &member.address));
+    // An unusable certificate was already reported with the configuration.
+    let Ok(identity) = serve::identity(config) else { return };
+    let cluster_id = Roster::from(config).cluster_id;
+    let members = &config.cluster.members;
+    let peers = members.iter().filter(|member| member.id != config.node.id);
+    let probes = peers.map(|peer| probe_peer(&identity, cluster_id, peer.id, &peer.address));
+    let findings = match block_on(async { Ok(join_all(probes).await) }) {
+        Ok(findings) => findings,
+        Err(failure) => return tell(Finding::wrong(PEER, failure.to_string(), "try again")),
+    };
+    let failed = findings.iter().filter(|finding| finding.state != State::Ok).count();
+    findings.into_iter().for_each(&mut tell);
+    // Before the first start it is normal that the other nodes are down.
+    if is_running && failed * 2 >= members.len() {
+        tell(Finding::wrong(
+            QUORUM,
+            format!("{failed} of the {} nodes in `cluster.members` are unreachable", members.len()),
+            "run `heliograph cluster status` to see which shards are unavailable",
+        ));
     }
 }
 
@@ -75,22 +105,40 @@ fn is_free(key: &str, address: SocketAddr) -> Finding {
     }
 }
 
-fn reaches(node: u16, address: &str) -> Finding {
-    const WHAT: &str = "peer";
-    let found: Vec<_> = match address.to_socket_addrs() {
-        Ok(found) => found.collect(),
+/// Checks both paths to a peer: QUIC for all traffic, and TCP for the tripwire.
+async fn probe_peer(identity: &Identity, cluster_id: [u8; 16], node: u16, name: &str) -> Finding {
+    let addresses = match tokio::net::lookup_host(name).await {
+        Ok(addresses) => addresses,
         Err(error) => {
-            let says = format!("node {node}: {address} is not known here: {error}");
-            return Finding::wrong(WHAT, says, "give it a name in DNS, or in /etc/hosts");
+            let says = format!("node {node}: {name} is not known here: {error}");
+            return Finding::wrong(PEER, says, "give it a name in DNS, or in /etc/hosts");
         }
     };
-    let connect = |address: &SocketAddr| TcpStream::connect_timeout(address, PATIENCE);
-    match found.iter().map(connect).find(Result::is_ok) {
-        Some(_) => Finding::ok(WHAT, format!("node {node} answers at {address}")),
-        None => Finding::warning(
-            WHAT,
-            format!("node {node} does not answer at {address}"),
-            "start it; if it runs let UDP and TCP through to that port, both ways",
+    let mut failure = ProbeError::Timeout;
+    for address in addresses {
+        match probe(identity, cluster_id, NodeId(node), address).await {
+            Ok(()) => return probe_tripwire(node, address).await,
+            // A rejection says more than a timeout at another address of the same name.
+            Err(_) if matches!(failure, ProbeError::Rejected(_)) => {}
+            Err(error) => failure = error,
+        }
+    }
+    let says = format!("node {node}: the QUIC handshake with {name} failed: {failure}");
+    if matches!(failure, ProbeError::Rejected(_)) {
+        let advice = "check the address, and that both nodes have certificates from the same CA";
+        return Finding::wrong(PEER, says, advice);
+    }
+    Finding::warning(PEER, says, "check that the node is running and that UDP reaches this port")
+}
+
+async fn probe_tripwire(node: u16, address: SocketAddr) -> Finding {
+    let says = format!("node {node} completed a QUIC handshake at {address}");
+    match tokio::time::timeout(PATIENCE, tokio::net::TcpStream::connect(address)).await {
+        Ok(Ok(_)) => Finding::ok(PEER, says),
+        _ => Finding::warning(
+            PEER,
+            format!("{says}, but accepts no TCP connection"),
+            "allow TCP to this port; without it, failover after a crash is slower",
         ),
     }
 }

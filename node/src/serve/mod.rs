@@ -25,7 +25,7 @@ mod service;
 pub(crate) use args::ServeArgs;
 pub(crate) use certificates::certificate_files;
 pub(crate) use parts::{
-    check, cluster as cluster_config, data_dir, keyring, keyring_read_only, storages,
+    check, cluster as cluster_config, data_dir, identity, keyring, keyring_read_only, storages,
 };
 pub(crate) use room::places_for_clients;
 

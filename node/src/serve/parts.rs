@@ -33,7 +33,7 @@ pub(crate) fn check(config: &Config) -> Result<(), Failure> {
 }
 
 /// Reads this node's identity and checks that it is this node's.
-pub(super) fn identity(config: &Config) -> Result<Identity, Failure> {
+pub(crate) fn identity(config: &Config) -> Result<Identity, Failure> {
     let read = |key: &str, path: &Path| {
         fs::read(path)
             .with_context(|| format!("`{key}`: cannot read {}", path.display()))

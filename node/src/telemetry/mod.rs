@@ -1,5 +1,6 @@
 //! Logging and the metrics recorder: installed once, before anything else runs. And traces.
 
+mod log_writer;
 pub(crate) mod traces;
 
 use std::{io::IsTerminal as _, time::Duration};
@@ -72,7 +73,8 @@ impl LogLevel {
 pub(crate) fn start_logging(config: &LogSection) -> LogLevel {
     let filter = filter(&config.level).expect("the configuration was checked");
     let (filter, level) = reload::Layer::new(filter);
-    let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
+    let lines = tracing_subscriber::fmt::layer()
+        .with_writer(log_writer::LogWriter::start(std::io::stderr()));
     let lines = match config.format {
         LogFormat::Json => lines.json().boxed(),
         LogFormat::Text => lines.with_ansi(std::io::stderr().is_terminal()).boxed(),

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use crate::support::{self, Dev, GROUPS, HttpNode, text};
+use crate::support::{self, Dev, GROUPS, HttpNode, cluster_json as json, text};
 use serde_json::{Value, json};
 
 /// Runs `heliograph cluster ARGS --data-dir DIR`.
@@ -17,11 +17,6 @@ fn cluster(dir: &Path, args: &[&str]) -> Output {
     all.extend(args);
     all.extend(["--data-dir", dir.to_str().unwrap()]);
     support::heliograph(&all)
-}
-
-fn json(output: &Output) -> Value {
-    assert!(output.status.success(), "{}", text(&output.stderr));
-    serde_json::from_slice(&output.stdout).unwrap()
 }
 
 #[test]
@@ -302,6 +297,7 @@ fn a_sole_survivor_goes_on_after_a_recovery() {
     let args = ["cluster", "status", "--url", &url, "--token-file", token.to_str().unwrap()];
     let status = json(&support::heliograph(&[&args[..], &["--output", "json"]].concat()));
     assert_eq!(status["nodes"].as_array().unwrap().len(), 1, "{status}");
-    assert_eq!(status["health"], "healthy", "{status}");
+    assert_eq!(status["health"], "degraded", "{status}");
+    assert!(status["reasons"].to_string().contains("only 1 of 3 configured voters"), "{status}");
     drop(survivor);
 }

@@ -113,6 +113,46 @@ fn requests_and_submissions_fail_until_the_quorum_is_back() {
 }
 
 #[test]
+fn frozen_majority_shows_in_log_metrics_status_and_doctor() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut dev = Dev::start(dir.path(), 3);
+    let nodes = dev.wait_until_ready();
+    let port = HttpNode::new(&nodes[0].url);
+    let status = || heliograph(&["cluster", "status", "--data-dir", dir.path().to_str().unwrap()]);
+    let doctor = || heliograph(&["doctor", "--config", &nodes[0].config]);
+    let alarms = || metric(&port, "heliograph_cluster_alarms", &["quorum-lost"]);
+    let logs = |level: &str, words: &str| {
+        let log = || fs::read_to_string(dir.path().join("node-1/log")).unwrap();
+        until(words, log, |log| {
+            log.lines().any(|line| line.contains(level) && line.contains(words))
+        });
+    };
+    until("the cluster is healthy", status, |output| output.status.success());
+    let handshakes = |output: &std::process::Output| {
+        text(&output.stdout).matches("completed a QUIC handshake").count()
+    };
+    until("both peers respond", doctor, |output| handshakes(output) == 2);
+    logs("INFO", "group has a new leader");
+
+    nodes[1..].iter().for_each(|node| support::signal(node.pid, Signal::STOP));
+    let diagnosis = doctor();
+    until("the alarm is raised", alarms, |count| *count == 1.0);
+    let frozen = status();
+    logs("WARN", "node is not ready");
+    logs("WARN", "shards have no leader");
+    nodes[1..].iter().for_each(|node| support::signal(node.pid, Signal::CONT));
+
+    logs("WARN", "voters are unavailable");
+    logs("ERROR", "quorum-lost");
+    assert_eq!((diagnosis.status.code(), handshakes(&diagnosis)), (Some(11), 0), "{diagnosis:?}");
+    assert_eq!(frozen.status.code(), Some(11), "{frozen:?}");
+    assert!(text(&frozen.stdout).contains("  - node 2 is unhealthy in "), "{frozen:?}");
+    until("the cluster is healthy again", status, |output| output.status.success());
+    logs("INFO", "node is ready again");
+    logs("INFO", "alarm cleared");
+}
+
+#[test]
 fn a_node_without_files_accepts_again_after_a_restart_with_more() {
     const ERRORS: &str = "heliograph_server_accept_errors_total";
     let node = Alone::start("");

@@ -72,8 +72,7 @@ impl Operator<'_> {
 
     fn json(&self, args: &[&str]) -> Value {
         let output = self.run(&[args, &["--output", "json"]].concat());
-        assert!(output.status.success(), "{}", text(&output.stderr));
-        serde_json::from_slice(&output.stdout).unwrap()
+        support::cluster_json(&output)
     }
 
     /// The token that a change makes, in a file.

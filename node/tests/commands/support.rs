@@ -453,3 +453,17 @@ impl HttpNode {
         tokio::join!(exchange, connection).0
     }
 }
+
+/// Parses the JSON of a `cluster` command. The exit code must be 0, except that `cluster status`
+/// must exit with the code that belongs to the health it prints.
+pub(crate) fn cluster_json(output: &Output) -> serde_json::Value {
+    let json: serde_json::Value = serde_json::from_slice(&output.stdout)
+        .unwrap_or_else(|error| panic!("{error}: {}", text(&output.stderr)));
+    let expected = match json["health"].as_str() {
+        Some("degraded") => 10,
+        Some("unavailable") => 11,
+        _ => 0,
+    };
+    assert_eq!(output.status.code(), Some(expected), "{json} {}", text(&output.stderr));
+    json
+}

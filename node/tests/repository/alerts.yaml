@@ -77,6 +77,23 @@ tests:
         exp_samples:
           - {labels: '{alertname="HeliographShardsWithoutLeader"}', value: 1}
 
+  # Node 3 is cut off for 20 minutes. Later it is the only node left.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_cluster_alarms{instance="1",kind="quorum-lost"}', values: '0x100 stale'}
+      - {series: 'heliograph_cluster_alarms{instance="3",kind="quorum-lost"}', values: '0x50 1x20 0x30 1x30'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 65m, exp_samples: []}
+      - {expr: *firing, eval_time: 115m, exp_samples: [{labels: '{alertname="HeliographQuorumLost"}', value: 1}]}
+  # A disk stalls for two minutes.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_cluster_alarms{instance="1",kind="disk-stalled"}', values: '0x20 1 1 0x40'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 20m, exp_samples: []}
+      - {expr: *firing, eval_time: 25m, exp_samples: [{labels: '{alertname="HeliographDiskStalled"}', value: 1}]}
+      - {expr: *firing, eval_time: 45m, exp_samples: []}
+
   # The node that decides about it changes meanwhile.
   - interval: 5m
     input_series:

@@ -49,6 +49,10 @@ function judge() {
   const sentence = "All is well: messages are accepted and delivered.";
   assert.deepEqual(read(cluster(3)), { mood: "well", sentence, all: "" });
 
+  const undersized = read({ ...cluster(3), reasons: ["only 1 of 3 configured voters exist for meta"] });
+  assert.equal(undersized.sentence, "Messages are accepted and delivered; the cluster is not healthy.");
+  assert.match(undersized.all, /Only 1 of 3 configured voters exist for meta\./);
+
   const backup = (days) => ({ backup: { last: { begun_ms: (NOW - days * DAY) * 1000 } } });
   assert.equal(read(cluster(3), backup(1)).mood, "well");
   assert.match(read(cluster(3), backup(3)).sentence, /; the last backup is 3 days old\.$/);

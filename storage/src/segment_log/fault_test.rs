@@ -207,3 +207,18 @@ fn open_syncs_all_files_before_it_answers() {
     open_files(&disk, &mut settings, expect).map(|_| ()).expect("it opens");
     assert!(disk.syncs() - before > written as u64, "each file and the new one are synced");
 }
+
+#[test]
+fn probe_of_an_idle_log_waits_for_a_sync_and_adds_no_record() {
+    let disk = SimDisk::new(1);
+    let log = opened(&disk);
+    disk.hold_syncs();
+    let (callback, result) = done();
+    log.probe(callback);
+    let early = result.recv_timeout(Duration::from_millis(200));
+    disk.release_syncs();
+    assert!(early.is_err(), "the probe completed although the disk was stalled");
+    result.recv_timeout(DEADLINE).expect("the probe completes").expect("the sync succeeds");
+    log.close();
+    assert_eq!(opened(&disk).groups(), []);
+}

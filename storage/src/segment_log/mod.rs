@@ -295,6 +295,10 @@ impl LogStore for SegmentLog {
         self.outliner.lock().step(&self.shared, bytes_max)
     }
 
+    fn probe(&self, done: Done) {
+        self.shared.probe(done);
+    }
+
     fn health(&self) -> Health {
         self.shared.inner.lock().health()
     }

@@ -14,7 +14,7 @@ use super::{
     body::{self, ENTRIES_HEADER_BYTES, ENTRY_HEADER_BYTES},
     config::SegmentLogConfig,
     disk::DiskFile,
-    format::{RECORD_HEADER_BYTES, padded},
+    format::{LOG_GROUP, RECORD_HEADER_BYTES, padded},
     index::{Slot, Usage, Written},
     note::Note,
     report::Damage,
@@ -37,6 +37,8 @@ pub(super) enum Change {
     Drop,
     /// Nothing to write: its callback keeps its turn.
     Nothing,
+    /// Writes no record, but makes an idle writer sync. See [`crate::LogStore::probe`].
+    Probe,
 }
 
 /// A queued write.
@@ -162,6 +164,19 @@ impl Shared {
             drop(inner);
             self.work.notify_one();
         }
+    }
+
+    /// Queues a probe. It does not wait for room, because a stalled disk never makes any.
+    pub(super) fn probe(&self, done: Done) {
+        let mut inner = self.inner.lock();
+        if let Some(error) = inner.refusal() {
+            drop(inner);
+            return done(Err(error));
+        }
+        let (group, change, number) = (LOG_GROUP, Change::Probe, inner.writes);
+        inner.queue.push_back(Write { group, change, bytes: 0, number, done });
+        drop(inner);
+        self.work.notify_one();
     }
 
     /// What a read of `range` takes, at most about `bytes_max` bytes.
@@ -328,7 +343,7 @@ pub(super) fn record_bytes(change: &Change, overhead: usize) -> usize {
         Change::Vote(vote) => vote.len(),
         Change::Truncate(_) | Change::Purge(_) => 16,
         Change::Drop => 0,
-        Change::Nothing => return 0,
+        Change::Nothing | Change::Probe => return 0,
     };
     RECORD_HEADER_BYTES + padded(body)
 }
@@ -337,7 +352,7 @@ impl Inner {
     /// Enters into the books what was written at `at` of `segment`.
     pub(super) fn apply(&mut self, write: &Write, segment: u64, at: u64, sealer: &Sealer) {
         match write.change {
-            Change::Nothing => return,
+            Change::Nothing | Change::Probe => return,
             Change::Drop => {
                 if let Some(mut written) = self.written.remove(&write.group) {
                     written.clear(&mut self.usage);
@@ -356,7 +371,7 @@ impl Inner {
             Change::Vote(vote) => written.vote = Some(vote.clone()),
             Change::Truncate(last) => written.truncate(*last, &mut self.usage),
             Change::Purge(upto) => written.purge(*upto, &mut self.usage),
-            Change::Drop | Change::Nothing => (),
+            Change::Drop | Change::Nothing | Change::Probe => (),
         }
     }
 }

@@ -1,7 +1,11 @@
 //! The one thread that writes: it takes what is queued, writes it with one write and one sync, and
 //! then runs the callbacks in order.
 
-use std::{collections::BTreeMap, sync::Arc, time::Instant};
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use super::{
     body,
@@ -27,6 +31,9 @@ use crate::{
 const SPACED_WRITES_MIN: usize = 32;
 /// A head record's body.
 const HEAD_BYTES: usize = 8;
+/// A probe causes no sync of its own if another sync began this recently. Probes therefore cost a
+/// busy log nothing, and an idle log at most one sync per second.
+const PROBE_SPACING: Duration = Duration::from_secs(1);
 
 /// The writer's own state.
 pub(super) struct Writer {
@@ -43,6 +50,8 @@ pub(super) struct Writer {
     marked: bool,
     /// What was last noted.
     noted: Synced,
+    /// When a probe last caused a sync.
+    probed_at: Option<Instant>,
 }
 
 enum Next {
@@ -84,6 +93,7 @@ impl Writer {
             last: None,
             marked: false,
             noted,
+            probed_at: None,
         }
     }
 
@@ -170,6 +180,9 @@ impl Writer {
         let sealer = self.shared.config.keys.sealer();
         let tidied = self.tidy().and_then(|tidy| {
             let places = self.write(&tidy, &writes, &sealer)?;
+            if writes.iter().any(|write| matches!(write.change, Change::Probe)) {
+                self.probe()?;
+            }
             Ok((tidy, places))
         });
         let (tidy, (moved, placed)) = match tidied {
@@ -184,6 +197,17 @@ impl Writer {
         self.note().map_err(|error| (error, Vec::new()))?;
         self.remove(&tidy.dead).map_err(|error| (error, Vec::new()))?;
         if idle { self.mark().map_err(|error| (error, Vec::new())) } else { Ok(()) }
+    }
+
+    /// Rewrites and syncs the sync watermark, unless a recent sync shows that the disk works.
+    fn probe(&mut self) -> Result<(), Error> {
+        let latest = self.probed_at.max(self.last.map(|(_, began)| began));
+        if latest.is_some_and(|began| now() < began + PROBE_SPACING) {
+            return Ok(());
+        }
+        self.probed_at = Some(now());
+        self.shared.note.write(self.noted)?;
+        self.shared.note.sync()
     }
 
     fn tidy(&mut self) -> Result<Tidy, Error> {
@@ -305,7 +329,7 @@ impl Writer {
                 self.put(Kind::Purge, group, |out| body::put_position(out, *upto))
             }
             Change::Drop => self.put(Kind::Drop, group, |_| ()),
-            Change::Nothing => 0,
+            Change::Nothing | Change::Probe => 0,
         }
     }
 

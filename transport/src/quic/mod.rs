@@ -13,6 +13,7 @@ mod lane;
 mod link;
 mod peer;
 mod pending;
+mod probe;
 mod reader;
 mod socket;
 mod tls;
@@ -34,6 +35,7 @@ pub use self::config::{BindError, CALLS_PER_PEER_MAX, Limits, QuicConfig};
 pub(crate) use self::hello::fuzz as fuzz_hello;
 #[cfg(test)]
 pub(crate) use self::hello::tests::samples as hello_samples;
+pub use self::probe::{ProbeError, probe};
 pub(crate) use self::{
     close::CloseCode,
     config::{IDLE_TIMEOUT, LANE_FRAMES_MAX},

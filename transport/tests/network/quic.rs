@@ -198,3 +198,24 @@ async fn a_connection_with_much_to_say_goes_on() {
         assert_eq!(call.await.unwrap().unwrap().len(), BYTES);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn probe_verifies_both_certificates_and_keeps_existing_connections() {
+    use heliograph_transport::quic::{ProbeError, probe};
+
+    let mut harness = QuicHarness::new(10);
+    let (one, mut two) = pair(&mut harness).await;
+    let address = harness.socket_address(two.id);
+    let identity = harness.authority().node(one.id, CLUSTER);
+    probe(&identity, CLUSTER, two.id, address).await.unwrap();
+
+    let wrong_node = probe(&identity, CLUSTER, NodeId(9), address).await;
+    assert!(matches!(wrong_node, Err(ProbeError::Rejected(_))), "{wrong_node:?}");
+    // This client trusts the peer, so only the peer can object.
+    let foreign = Identity { roots: identity.roots, ..Authority::new().node(one.id, CLUSTER) };
+    let untrusted = probe(&foreign, CLUSTER, two.id, address).await;
+    assert!(matches!(untrusted, Err(ProbeError::Rejected(_))), "{untrusted:?}");
+
+    assert!(one.network.is_connected(two.id));
+    assert!(two.seen.try_recv().is_err(), "the peer saw a connection change");
+}

@@ -37,6 +37,9 @@ pub struct ClusterStatus {
     /// The active alarms of all nodes that responded.
     #[serde(default)]
     pub alarms: Vec<Alarm>,
+    /// Why the cluster is not healthy, one cause per entry. Empty if it is healthy.
+    #[serde(default)]
+    pub reasons: Vec<String>,
 }
 
 /// An upgrade that its operator has not declared finished: nodes may go back to the release before.
@@ -52,7 +55,7 @@ pub struct Upgrade {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ClusterHealth {
-    /// Every group has a leader and all its replicas.
+    /// Every group has a leader and its configured number of voters, and all voters are healthy.
     Healthy,
     /// Every group has a leader, but a replica or node is missing or an alarm is active.
     Degraded,
@@ -219,6 +222,32 @@ pub struct GroupStatus {
     /// Voters whose replica is damaged: they have no say until it has begun anew.
     #[serde(default)]
     pub damaged: Vec<NodeNumber>,
+    /// Voters that do not count toward a healthy majority.
+    #[serde(default)]
+    pub unhealthy: Vec<UnhealthyReplica>,
+    /// The number of voters that the group should have at least. 0 if the responding node runs a
+    /// release that does not report it.
+    #[serde(default)]
+    pub configured_voters: usize,
+}
+
+impl GroupStatus {
+    /// Returns the nodes whose voting replica is healthy.
+    pub fn healthy(&self) -> impl Iterator<Item = NodeNumber> {
+        // Release 0.2 reports only `live` and `damaged`.
+        self.live.iter().copied().filter(|node| {
+            !self.damaged.contains(node) && self.unhealthy.iter().all(|other| other.node != *node)
+        })
+    }
+}
+
+/// A voting replica that cannot be relied on as a durable copy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnhealthyReplica {
+    /// The node that holds the replica.
+    pub node: NodeNumber,
+    /// A description of the replica's problem.
+    pub reason: String,
 }
 
 /// One replica.

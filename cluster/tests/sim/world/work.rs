@@ -39,7 +39,7 @@ impl World {
         self.clients.run_until(tokio::time::sleep_until(end)).await;
     }
 
-    fn start_clients(&mut self, end: Instant) {
+    pub(super) fn start_clients(&mut self, end: Instant) {
         let end_of_listening = end + PATIENCE;
         for name in 0..SENDERS {
             let rng = SmallRng::seed_from_u64(self.rng.random());

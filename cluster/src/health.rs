@@ -1,0 +1,108 @@
+//! The definition of a healthy replica.
+//!
+//! Readiness, the cluster's status, `drain --wait` and changes of placement all use
+//! [`ReplicaFacts::problem`]. Readiness applies it to the node's own state. The others apply it to
+//! the reports of the nodes, and add what a node cannot know about itself (see `admin::voters`).
+
+use heliograph_contracts::admin::{Alarm, AlarmKind};
+use heliograph_storage::GroupId;
+
+use crate::context::Context;
+
+/// Why a replica does not count toward a healthy majority. The most serious problem is the lowest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Problem {
+    Unreachable,
+    DiskFailed,
+    Alarm(AlarmKind),
+    SyncPending,
+    Damaged,
+    Reseeding,
+    NotRunning,
+    CutOffFromLeader,
+    CatchingUp,
+}
+
+impl Problem {
+    /// Returns the explanation that operators see.
+    pub(crate) fn describe(self) -> &'static str {
+        match self {
+            Self::Unreachable => "the node does not respond",
+            Self::DiskFailed => "the disk has failed",
+            Self::Alarm(AlarmKind::DiskStalled) => "the disk is stalled",
+            Self::Alarm(AlarmKind::DiskRollback) => "the disk was rolled back to an older state",
+            Self::Alarm(AlarmKind::BlobsMissing) => "a replica is missing blobs",
+            Self::Alarm(_) => "an active alarm affects a replica",
+            Self::SyncPending => "a disk sync has not returned yet",
+            Self::Damaged => "a replica is corrupt",
+            Self::Reseeding => "a replica is being re-seeded",
+            Self::NotRunning => "a replica is not running",
+            Self::CutOffFromLeader => "a replica has no connection to its leader",
+            Self::CatchingUp => "a replica is catching up with its leader",
+        }
+    }
+}
+
+/// A node's condition, as the node itself knows it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct NodeFacts<'a> {
+    pub(crate) disk_failed: bool,
+    /// Whether a sync that was requested just now did not return in time.
+    pub(crate) sync_pending: bool,
+    pub(crate) alarms: &'a [Alarm],
+}
+
+impl NodeFacts<'_> {
+    /// Returns the problem that affects every replica on the node, if there is one.
+    pub(crate) fn problem(&self) -> Option<Problem> {
+        let failed = self.disk_failed.then_some(Problem::DiskFailed);
+        failed.or(self.alarm(None)).or(self.sync_pending.then_some(Problem::SyncPending))
+    }
+
+    fn alarm(&self, group: Option<u32>) -> Option<Problem> {
+        let impairs = |alarm: &&Alarm| alarm.group == group && alarm.kind.impairs_replica();
+        self.alarms.iter().find(impairs).map(|alarm| Problem::Alarm(alarm.kind))
+    }
+}
+
+/// A replica's condition, as its node knows it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReplicaFacts<'a> {
+    pub(crate) node: NodeFacts<'a>,
+    pub(crate) group: GroupId,
+    pub(crate) is_damaged: bool,
+    /// `None` if the replica is not running.
+    pub(crate) has_caught_up: Option<bool>,
+}
+
+impl ReplicaFacts<'_> {
+    /// Returns why the replica is unhealthy, or `None` if it is healthy.
+    pub(crate) fn problem(&self) -> Option<Problem> {
+        let progress = match self.has_caught_up {
+            None => Some(Problem::NotRunning),
+            Some(false) => Some(Problem::CatchingUp),
+            Some(true) => None,
+        };
+        let alarm = self.node.alarm(Some(self.group.0));
+        self.node.problem().or(alarm).or(self.is_damaged.then_some(Problem::Damaged)).or(progress)
+    }
+}
+
+impl Context {
+    /// Returns the most serious problem among this node's voting replicas.
+    ///
+    /// Learners are ignored: no majority depends on them, and they lack data by definition.
+    pub(crate) fn voter_problem(&self) -> Option<Problem> {
+        let topology = self.topology()?;
+        let alarms = self.alarms.list(self.local().0);
+        let disk_failed = !self.storage_is_sound();
+        let node = NodeFacts { disk_failed, sync_pending: false, alarms: &alarms };
+        let voting = topology.placements().filter(|(_, placement)| placement.votes(self.local()));
+        let problems = voting.filter_map(|(group, _)| {
+            let is_damaged = self.damaged.lock().contains_key(&group);
+            let has_caught_up = self.group(group).map(|replica| replica.has_caught_up());
+            ReplicaFacts { node, group, is_damaged, has_caught_up }.problem()
+        });
+        problems.chain(node.problem()).min()
+    }
+}

@@ -1,0 +1,75 @@
+//! Checks from outside a running node that a peer completes a QUIC handshake.
+//!
+//! The probe uses a socket of its own and never sends the first frame of the node protocol. The
+//! peer therefore does not take it for the node whose certificate it presents, and keeps its
+//! connections to that node.
+
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use quinn::{ConnectionError, Endpoint};
+use tokio::time::timeout;
+
+use super::{BindError, CloseCode, HANDSHAKE_TIMEOUT, Limits, close::is_disagreement, tls};
+use crate::{
+    identity::{Identity, node_dns_name},
+    network::NodeId,
+    protocol::Announcement,
+};
+
+/// Why a probe failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ProbeError {
+    /// The local certificate or socket is unusable.
+    #[error(transparent)]
+    Local(#[from] BindError),
+    /// The address is not one that QUIC can connect to.
+    #[error(transparent)]
+    Address(#[from] quinn::ConnectError),
+    /// The peer is down, frozen or behind a firewall.
+    #[error("no response over UDP within {HANDSHAKE_TIMEOUT:?}")]
+    Timeout,
+    /// The peer responded, but does not accept connections at the moment.
+    #[error(transparent)]
+    Unavailable(ConnectionError),
+    /// One side rejected the other's certificate or protocol. Retrying does not help.
+    #[error(transparent)]
+    Rejected(ConnectionError),
+}
+
+/// Completes a handshake with mutual TLS with the node `peer` at `address`.
+///
+/// # Errors
+/// Returns a [`ProbeError`] unless both sides accepted each other's certificate within 3 s.
+pub async fn probe(
+    identity: &Identity,
+    cluster_id: [u8; 16],
+    peer: NodeId,
+    address: SocketAddr,
+) -> Result<(), ProbeError> {
+    let protocols = Announcement::new(0, 0).protocols;
+    let client = tls::settings(identity, &Limits::default(), protocols)?.client;
+    let local = match address {
+        SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
+        SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
+    };
+    let endpoint = Endpoint::client(local)
+        .map_err(|source| BindError::Socket { operation: "bind the UDP socket", source })?;
+    let connecting = endpoint.connect_with(client, address, &node_dns_name(peer, cluster_id))?;
+    // In TLS 1.3 the client finishes before the server has checked the client's certificate. The
+    // proof of acceptance is that the peer goes on to read an empty stream, and objects to it.
+    let exchange = async {
+        let connection = connecting.await?;
+        drop(connection.open_bi().await?);
+        Ok(connection.closed().await)
+    };
+    let ended = timeout(HANDSHAKE_TIMEOUT, exchange).await.map_err(|_| ProbeError::Timeout)?;
+    let (Ok(reason) | Err(reason)) = ended;
+    if CloseCode::BadHandshake.is_in(&reason) {
+        Ok(())
+    } else if is_disagreement(&reason) && !CloseCode::Shutdown.is_in(&reason) {
+        Err(ProbeError::Rejected(reason))
+    } else {
+        Err(ProbeError::Unavailable(reason))
+    }
+}
