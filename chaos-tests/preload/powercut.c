@@ -40,6 +40,7 @@
  *         EFFECT      EIO, ENOSPC, EROFS or EDQUOT: the call fails so, and does nothing. The first
  *                     write that a rule with ENOSPC meets is cut short instead, as on a full disk
  *                     delay=MS: the call takes so much longer
+ *                     stall: the call blocks until the rules are replaced, as after fsfreeze
  *                     free=BYTES: with `space`, what statvfs tells is free
  *         after, count, chance: the first N calls pass; only N calls are hit; so many in a hundred
  *     for example: sync log/[0-9]* EIO count=1

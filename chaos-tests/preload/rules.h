@@ -25,6 +25,7 @@ struct rule {
     char pattern[PATTERN_MAX];
     int error;
     long delay_ms;
+    int stalls;
     long long free_bytes;
     long after, count, chance;
     long met;
@@ -32,6 +33,8 @@ struct rule {
 
 static struct rule rules[RULES_MAX];
 static int rule_count;
+/* Counts how often the control file was read. */
+static long rules_version;
 static char control[PATH_MAX], met_path[PATH_MAX + 8];
 static struct stat control_seen;
 static uint64_t fault_random;
@@ -67,6 +70,7 @@ static void read_effect(struct rule *rule, const char *word) {
     };
     long long value;
     if (sscanf(word, "delay=%lld", &value) == 1) rule->delay_ms = value;
+    else if (strcmp(word, "stall") == 0) rule->stalls = 1;
     else if (sscanf(word, "free=%lld", &value) == 1) rule->free_bytes = value;
     else if (sscanf(word, "after=%lld", &value) == 1) rule->after = value;
     else if (sscanf(word, "count=%lld", &value) == 1) rule->count = value;
@@ -104,6 +108,7 @@ static void refresh_rules(void) {
         && now.st_mtim.tv_nsec == control_seen.st_mtim.tv_nsec)
         return;
     control_seen = now;
+    rules_version++;
     rule_count = 0;
     FILE *file = fopen(control, "re");
     char line[PATTERN_MAX + 128];
@@ -140,6 +145,14 @@ static int fault(enum operation operation, const char *name, int *is_first) {
     int error = rule ? rule->error : 0;
     long delay_ms = rule ? rule->delay_ms : 0;
     if (is_first) *is_first = rule && rule->met - rule->after == 1;
+    /* A stalled call waits, without the lock, until the control file is replaced. */
+    long stalled_version = rule && rule->stalls ? rules_version : -1;
+    while (rules_version == stalled_version) {
+        pthread_mutex_unlock(&lock);
+        usleep(20 * 1000);
+        pthread_mutex_lock(&lock);
+        refresh_rules();
+    }
     pthread_mutex_unlock(&lock);
     if (delay_ms > 0) usleep(delay_ms * 1000);
     return error;

@@ -185,6 +185,17 @@ pub enum Operation {
         /// Group and term.
         groups: Vec<(u32, u64)>,
     },
+    /// A node reported the cluster's health (always *ok*).
+    Health {
+        /// The node that responded.
+        node: u16,
+        /// When the request was sent, on the same clock as `at`.
+        asked: Duration,
+        /// Whether the status was `healthy`.
+        is_healthy: bool,
+        /// The distinct sets of voters among all groups.
+        voters: Vec<Vec<u16>>,
+    },
     /// What a replica holds when all had caught up (always *ok*).
     Replica {
         /// On which node.

@@ -8,6 +8,7 @@
 //! * [`liveness`]: how long traffic stood still after a fault, and whether remedies worked.
 //! * [`answered`]: every message was accepted or refused before its sender gave up.
 //! * [`owner`]: no node acts as leader after another did in a newer term.
+//! * [`health`]: status says `healthy` only while any one node could be lost.
 //! * [`replicas`]: all replicas of a group hold the same.
 //! * [`live`]: frames of live streams come as they were sent, to whom they were sent.
 //! * [`registration`]: a key that was given out is taken everywhere.
@@ -24,6 +25,7 @@
 pub mod answered;
 pub mod coverage;
 mod expectation;
+pub mod health;
 pub mod live;
 pub mod liveness;
 pub mod logs;
@@ -86,6 +88,7 @@ pub fn check(history: &History, expectation: &Expectation) -> Verdict {
     let further = [
         answered::check(history),
         owner::check(history),
+        health::check(history),
         replicas::check(history),
         live::check(history),
         registration::check(kept),

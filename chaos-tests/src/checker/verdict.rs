@@ -177,6 +177,15 @@ pub enum Finding {
         /// The newer one.
         newer: u64,
     },
+    /// Status said `healthy` although the loss of one node would have stopped a group.
+    FalselyHealthy {
+        /// The node that reported the status.
+        node: u16,
+        /// When the status was requested.
+        asked: Duration,
+        /// The node whose loss would have stopped the group.
+        critical: u16,
+    },
     /// Two replicas of one group hold different things.
     ReplicasDiffer {
         /// Of which group.

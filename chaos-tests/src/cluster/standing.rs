@@ -1,6 +1,6 @@
 //! What nodes say of themselves on their admin ports.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use hyper::StatusCode;
@@ -28,6 +28,8 @@ pub struct Standing {
     pub health: String,
     /// How many groups move, or are to move.
     pub moving: u32,
+    /// The distinct sets of voters among all groups.
+    pub voters: Vec<Vec<u16>>,
 }
 
 /// An operator's requests to the node whose admin port this is.
@@ -62,7 +64,13 @@ impl Standing {
         let under_way = u32::try_from(status["moves"].as_array()?.len()).ok()?;
         let mut nodes: Vec<Hit> = nodes.collect::<Option<_>>()?;
         nodes.sort_by_key(|hit| hit.node);
+        let voters = status["groups"].as_array()?.iter().filter_map(|group| {
+            let held = group["held"].as_array()?.iter();
+            held.map(|replica| number(&replica["node"])).collect::<Option<BTreeSet<u16>>>()
+        });
+        let voters: BTreeSet<_> = voters.collect();
         Some(Self {
+            voters: voters.into_iter().map(Vec::from_iter).collect(),
             moving: under_way + to_do,
             answered_by: number(&status["answered_by"])?,
             nodes,
@@ -140,10 +148,11 @@ mod tests {
             "progress": {"under_way": 0, "done": 0, "to_do": 0},
             "nodes": [{"id": 1, "leads": 0, "holds": 17}, {"id": 2, "leads": 2, "holds": 17}],
             "groups": [{"id": 0, "leader": 2, "acting_term": 3}, {"id": 1, "leader": null},
-                {"id": 2, "leader": 1, "acting_term": 4}]});
+                {"id": 2, "leader": 1, "acting_term": 4, "held": [{"node": 2}, {"node": 1}]}]});
         let standing = Standing::read(&status).unwrap();
         assert_eq!(standing.nodes[1], Hit { node: 2, leads: 2, holds: 17 });
         assert_eq!((standing.meta_leader(), standing.own()), (Some(2), vec![(0, 3)]));
+        assert_eq!(standing.voters, [[1, 2]]);
         assert_eq!(standing.leaders, [(0, 2, 3), (2, 1, 4)]);
         assert_eq!((standing.held_by(1), standing.held_by(3)), (Some(17), None));
         assert!(standing.is_whole(&[1, 2]) && !standing.is_whole(&[1, 2, 3]));

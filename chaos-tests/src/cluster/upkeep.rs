@@ -69,12 +69,20 @@ impl LocalCluster {
 
     /// Runs `heliograph cluster` with these words.
     async fn operate(&self, words: &[&str]) -> Result<()> {
+        finish(self.cluster_command(words)?).await
+    }
+
+    /// Returns the command `heliograph cluster` with these arguments, directed at this cluster.
+    ///
+    /// # Errors
+    /// Fails if the binary cannot be found.
+    pub fn cluster_command(&self, words: &[&str]) -> Result<Command> {
         let admins = self.nodes().iter().filter_map(|node| node.admin);
         let urls: Vec<String> = admins.map(|admin| format!("http://{admin}")).collect();
         let mut command = Command::new(self.first_build()?);
         command.arg("cluster").args(words).args(["--url", &urls.join(","), "--token-file"]);
         command.arg(self.layout.token_file());
-        finish(command).await
+        Ok(command)
     }
 
     async fn leads(&self, id: u16) -> Result<u64> {

@@ -44,6 +44,8 @@ const QUIET: Duration = Duration::from_secs(2);
 const RECOVERY: Duration = Duration::from_secs(60);
 /// For how long no message may get through after a pod's end, of an unoptimised build on a busy machine.
 const PAUSE_MAX: Duration = Duration::from_secs(15);
+/// The number of status requests, one per second, after which the cluster must be healthy.
+const STATUS_ATTEMPTS: u32 = 60;
 
 /// Runs the chart's pods of a build, and judges what clients saw. The nodes' logs go to `folder`. With `kubeconfig`
 /// a real control plane decides which pods there are.
@@ -245,7 +247,17 @@ impl<W: Watcher> Drive<'_, W> {
 
     /// The cluster knows each node's zone, and a scheduler has put it there.
     async fn check_zones(&mut self) -> Result<()> {
-        let status = self.pods.heliograph(1, &["cluster", "status", "--output=json"]).await?;
+        // The command fails until replicas have stopped moving to the new nodes.
+        self.pods.heliograph(1, &["cluster", "rebalance", "--wait"]).await?;
+        let mut status = Err(anyhow::anyhow!("status was not requested"));
+        for _ in 0..STATUS_ATTEMPTS {
+            status = self.pods.heliograph(1, &["cluster", "status", "--output=json"]).await;
+            if status.is_ok() {
+                break;
+            }
+            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        }
+        let status = status?;
         let status: Value = serde_json::from_str(&status)?;
         for number in FOUNDERS.chain(NEWCOMERS) {
             let (node, wanted) = (&status["nodes"][usize::from(number - 1)], zone(number));

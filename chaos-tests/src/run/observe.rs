@@ -66,6 +66,9 @@ async fn look(admin: SocketAddr, recorder: Recorder, started: Instant) {
         let groups = standing.own();
         let acts = Operation::Acts { node: standing.answered_by, asked, groups };
         recorder.record(OBSERVER, Phase::Ok, acts);
+        let (node, is_healthy) = (standing.answered_by, standing.health == "healthy");
+        let health = Operation::Health { node, asked, is_healthy, voters: standing.voters };
+        recorder.record(OBSERVER, Phase::Ok, health);
     }
 }
 
@@ -151,6 +154,10 @@ pub(super) fn log(
         if is_bad(line) {
             let meets = expected.iter().find(|expected| line.contains(&expected.contains));
             let expected = meets.map(|expected| expected.because.clone());
+            // Most faults can cost a node its quorum. The liveness check decides
+            // whether the cluster was unavailable when it should not have been.
+            let is_quorum_alarm = line.contains("kind=quorum-lost");
+            let expected = expected.or(is_quorum_alarm.then(|| "nodes were taken down".to_owned()));
             let line = line.chars().take(LINE_BYTES_MAX).collect();
             recorder.record(OBSERVER, Phase::Ok, Operation::Logged { node, line, expected });
         }

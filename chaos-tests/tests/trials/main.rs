@@ -14,6 +14,7 @@ mod log_end;
 mod low_space;
 mod mesh;
 mod rolling;
+mod stall;
 mod subscribers;
 #[path = "../support/mod.rs"]
 mod support;
