@@ -115,7 +115,7 @@ impl PublicKey {
 /// Bytes in hex where all of it is hex, else in Base64: no key or signature has 32 characters or more that happen
 /// to be digits of hex.
 pub(crate) fn decode(text: &str) -> Option<Vec<u8>> {
-    let text: String = text.split_whitespace().collect();
+    let text = text.replace(['\r', '\n'], "");
     hex::decode(&text).ok().or_else(|| base64::decode(&text).ok())
 }
 
@@ -159,6 +159,13 @@ mod tests {
         for wrong in ["", "00", "no key", &weak, "-----BEGIN PUBLIC KEY-----", &"ab".repeat(33)] {
             assert_eq!(PublicKey::parse(wrong), None, "{wrong}");
         }
+    }
+
+    #[test]
+    fn key_with_a_space_is_rejected() {
+        let key = STANDARD.encode(ed25519_dalek::SigningKey::from_bytes(&[7; 32]).verifying_key());
+        assert!(PublicKey::parse(&format!("{}\r\n{}\n", &key[..8], &key[8..])).is_some());
+        assert_eq!(PublicKey::parse(&format!("{} {}", &key[..8], &key[8..])), None);
     }
 
     /// Made by OpenSSL: no library here makes such keys.

@@ -120,11 +120,11 @@ enum ContentError {
 
 fn content(object: &Object<'_>, bytes_max: usize) -> Result<Bytes, ContentError> {
     let text = object.required_text("content").map_err(ContentError::Field)?;
-    if text.is_empty() {
-        return Err(ContentError::Field(field("content", "invalid", "must not be empty")));
-    }
     let content = base64::decode(&text)
         .map_err(|error| ContentError::Field(field("content", "invalid", error.to_string())))?;
+    if content.is_empty() {
+        return Err(ContentError::Field(field("content", "invalid", "must not be empty")));
+    }
     if content.len() > bytes_max {
         return Err(ContentError::TooLarge);
     }

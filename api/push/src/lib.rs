@@ -10,7 +10,6 @@ mod identity;
 
 use std::{fmt, time::Duration};
 
-use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use heliograph_outgoing::{Bounds, Unanswered};
 use http::{HeaderValue, Method, Request, StatusCode, Uri, header};
 use http_body_util::Full;
@@ -78,10 +77,7 @@ impl Target {
         if !is_web || endpoint.len() > ENDPOINT_BYTES_MAX {
             return Err(NotATarget::Endpoint);
         }
-        let bytes = |text: &str| {
-            let text: String = text.chars().filter(|one| *one != '=').collect();
-            URL_SAFE_NO_PAD.decode(text.replace('+', "-").replace('/', "_")).ok()
-        };
+        let bytes = |text: &str| heliograph_contracts::base64::decode(text).ok();
         let is_point = |key: &Vec<u8>| key.len() == content::POINT_BYTES && key[0] == 4;
         let key = bytes(key).filter(is_point).ok_or(NotATarget::Key)?;
         let secret = bytes(secret).filter(|secret| secret.len() == 16).ok_or(NotATarget::Secret)?;
@@ -166,6 +162,8 @@ impl Pusher {
 
 #[cfg(test)]
 mod tests {
+    use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+
     use super::*;
 
     #[test]
@@ -181,5 +179,15 @@ mod tests {
         let compressed = URL_SAFE_NO_PAD.encode([2; 33]);
         assert_eq!(target("https://push.example", &compressed, secret), Err(NotATarget::Key));
         assert_eq!(target("https://push.example", &key, "AA"), Err(NotATarget::Secret));
+    }
+
+    #[test]
+    fn secret_may_contain_line_breaks_but_no_other_stray_characters() {
+        let key = URL_SAFE_NO_PAD.encode([4; 65]);
+        let target = |secret| Target::new("https://push.example", &key, secret);
+        assert!(target("AAAAAAAAAAAAAAAAAAAAAA==\n").is_ok());
+        for secret in ["AAAAAAAAAAA=AAAAAAAAAAA", "AAAAAAAAAAA AAAAAAAAAAA"] {
+            assert_eq!(target(secret), Err(NotATarget::Secret), "{secret}");
+        }
     }
 }

@@ -9,6 +9,7 @@
 //! - [`twins`]: all of it in memory, for tests.
 
 pub mod admin;
+pub mod base64;
 pub mod blobs;
 mod cluster;
 pub mod entities;

@@ -37,8 +37,7 @@ pub(crate) fn wrong(
 
 /// Bytes of Base64 in either alphabet, padded or not.
 pub(crate) fn from_base64(text: &str) -> Option<Vec<u8>> {
-    let text = text.trim_end_matches('=').replace('+', "-").replace('/', "_");
-    URL_SAFE_NO_PAD.decode(text).ok()
+    heliograph_contracts::base64::decode(text).ok()
 }
 
 fn key(field: &'static str, text: &str) -> Result<[u8; 32], Problem> {

@@ -91,15 +91,22 @@ impl Events {
             return None;
         }
         self.handed = Some(place);
-        let mut event = format!("id: {}\ndata: ", self.cursor.text()).into_bytes();
-        write_message(&mut event, message, &self.principal.device, &self.address);
-        event.extend_from_slice(b"\n\n");
-        Some(event.into())
+        let mut json = Vec::new();
+        write_message(&mut json, message, &self.principal.device, &self.address);
+        Some(event(format!("id: {}\n", self.cursor.text()).into_bytes(), &json))
     }
 }
 
-fn event(frame: &[u8]) -> Bytes {
-    [b"data: ", frame, b"\n\n"].concat().into()
+/// Completes an event with `json` as its data, after the fields in `event`.
+///
+/// Fields that are passed through from the sender keep their formatting, so they may contain line
+/// breaks. A line break would end the data field and truncate the message. JSON allows raw
+/// line breaks only between tokens, where a space means the same.
+fn event(mut event: Vec<u8>, json: &[u8]) -> Bytes {
+    event.extend_from_slice(b"data: ");
+    event.extend(json.iter().map(|&byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte }));
+    event.extend_from_slice(b"\n\n");
+    event.into()
 }
 
 impl Stream for Events {
@@ -119,9 +126,9 @@ impl Stream for Events {
                 Next::Message(message) => self.message(&message),
                 Next::Skipped(priority, [from, to], reason) => {
                     self.cursor.take(priority, to, 0);
-                    Some(event(&frames::skipped(priority, from, to, reason, None)))
+                    Some(event(Vec::new(), &frames::skipped(priority, from, to, reason, None)))
                 }
-                Next::Live(frame) => Some(event(&frame)),
+                Next::Live(frame) => Some(event(Vec::new(), &frame)),
             };
             if let Some(event) = event {
                 return Poll::Ready(Some(Ok(event)));

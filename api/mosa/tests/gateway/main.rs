@@ -5,6 +5,7 @@
 mod attached;
 mod client;
 mod contacts;
+mod content;
 mod devices;
 mod drain;
 mod exhaustion;

@@ -11,6 +11,7 @@ use super::support::{
     Rig,
     http::{get, post, request},
     within,
+    ws::Ws,
 };
 
 /// An open feed.
@@ -109,4 +110,19 @@ async fn a_long_poll_goes_on_from_the_same_cursor() {
     send(&rig, &bob, "5", "low").await;
     poll(&cursor, 0, &["5"]).await;
     assert_eq!(Feed::open(&rig, &bob, &cursor).await.event().await.1["message_id"], "5");
+}
+
+#[tokio::test]
+async fn line_breaks_in_forwarded_fields_do_not_split_an_event() {
+    let rig = Rig::start();
+    let bob = rig.relay.device("bob");
+    let mut feed = Feed::open(&rig, &bob, "").await;
+    let mut alice = Ws::open(rig.address, &rig.relay.device("alice")).await;
+    for kind in ["message", "video_signal"] {
+        let extra = json!({"lines": ["a\nb", 2]});
+        let frame = json!({"type": kind, "recipient_id": "bob", "content": "aGk=", "extra": extra});
+        alice.raw(format!("{frame:#}").replace('\n', "\r\n").into()).await;
+        let (_, event) = feed.event().await;
+        assert_eq!((&event["type"], &event["extra"]), (&json!(kind), &extra));
+    }
 }
