@@ -211,11 +211,11 @@ impl Gateway {
     }
 
     pub(crate) async fn revoke(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let principal = self.authorize(call).await?;
-        let scope = if call.has_body() {
-            parse_scope(&Object::parse(&self.owners_body(call).await?)?)?
+        let (principal, scope) = if call.has_body() {
+            let (principal, body) = self.authorize_body(call).await?;
+            (principal, parse_scope(&Object::parse(&body)?)?)
         } else {
-            RevokeScope::EveryKey
+            (self.authorize(call).await?, RevokeScope::EveryKey)
         };
         self.relay.revoke(&principal, scope, self.deadline()).await?;
         if scope == RevokeScope::EveryKey {

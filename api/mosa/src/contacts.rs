@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::{
     fields::{self, Object, field},
-    gateway::{Gateway, body},
+    gateway::Gateway,
 };
 
 /// Stands for all of whom nothing is said.
@@ -21,9 +21,8 @@ const AT_ONCE: usize = 16;
 impl Gateway {
     /// `PUT contacts/policy` with `accept`, or `PUT contacts/{device}` with `state`: also of a device called `policy`.
     pub(crate) async fn set_contact(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let owner = self.authorize(call).await?;
+        let (owner, body) = self.authorize_body(call).await?;
         let contact = contact(call)?;
-        let body = body(call).await?;
         let object = Object::parse(&body)?;
         let (change, answer) = if contact.as_str() == POLICY && !object.has("state") {
             let accepts = accepts(&object)?;

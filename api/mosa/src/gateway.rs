@@ -130,27 +130,43 @@ impl Gateway {
         self.identify(call).await
     }
 
-    /// The body of a call that changes something for good, if its API key still counts once all of it has come.
-    pub(crate) async fn owners_body(&self, call: &mut Call) -> Result<Bytes, Problem> {
-        let body = body(call).await?;
-        self.relay.authenticate(&call.bearer()?, self.deadline()).await?;
-        Ok(body)
+    /// Authorizes a request that has a body, and returns the caller and the body.
+    pub(crate) async fn authorize_body(
+        &self,
+        call: &mut Call,
+    ) -> Result<(Principal, Bytes), Problem> {
+        self.authorize(call).await?;
+        self.read_body(call, call.body_bytes_max()).await
     }
 
-    /// As [`Self::authorize`], for a file on its way in, whose body may be larger than others.
+    /// Reads the body of an authorized request, then checks the API key again.
+    ///
+    /// The client decides how long the body takes, so the key may have been revoked since the
+    /// headers arrived. Every route that requires an API key must read its body here.
+    async fn read_body(
+        &self,
+        call: &mut Call,
+        bytes_max: usize,
+    ) -> Result<(Principal, Bytes), Problem> {
+        let body = call.body(bytes_max).await?;
+        let principal = self.relay.authenticate(&call.bearer()?, self.deadline()).await?;
+        Ok((principal, body))
+    }
+
+    /// Like [`Self::authorize_body`], for a file upload, which has its own size limit.
     pub(crate) async fn authorize_upload(
         &self,
         call: &mut Call,
         bytes_max: usize,
-    ) -> Result<Principal, Problem> {
+    ) -> Result<(Principal, Bytes), Problem> {
         self.check_headers(call, bytes_max)?;
-        let principal = self.identify(call).await?;
+        self.identify(call).await?;
         if !self.relay.terms().files {
             let detail = "This gateway takes no files: send messages.";
             return Err(Problem::from(codes::SWITCHED_OFF).detail(detail));
         }
         match self.entities.has(Feature::Annexes) {
-            true => Ok(principal),
+            true => self.read_body(call, bytes_max).await,
             false => Err(Problem::from(codes::UNAVAILABLE)
                 .detail("The gateway takes files once all its nodes are upgraded.")),
         }
@@ -218,9 +234,4 @@ impl Gateway {
             self.registrations.take(&source, source.rate(REGISTRATIONS), Instant::now());
         allowance.check().inspect_err(|_| call.note_refused())
     }
-}
-
-/// Reads the body of a call that needs one.
-pub(crate) async fn body(call: &mut Call) -> Result<Bytes, Problem> {
-    call.body(call.body_bytes_max()).await
 }

@@ -17,7 +17,7 @@ use serde_json::json;
 use crate::{
     annex, codes,
     fields::{self, Object, field},
-    gateway::{Gateway, body},
+    gateway::Gateway,
 };
 
 /// A code that a device shows; its key is the code's hash.
@@ -94,8 +94,8 @@ impl Gateway {
     /// `POST devices/link`: shows a code, or takes the one that another device shows. An API key that somebody has for a
     /// moment is not enough: copies would go on to come.
     pub(crate) async fn link(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let device = self.authorize(call).await?.device;
-        let body = body(call).await?;
+        let (principal, body) = self.authorize_body(call).await?;
+        let device = principal.device;
         let object = Object::parse(&body)?;
         let text = |name| object.text(name).map_err(|error| vec![error]);
         let (code, told) = (text("code")?, text("keys")?.unwrap_or_default());

@@ -16,7 +16,7 @@ use crate::{
     codes,
     cursor::Cursor,
     fields::{self, Gather, Object, field, missing, parse_priority},
-    gateway::{Gateway, body},
+    gateway::Gateway,
     wire::{MessageRequest, parse_acknowledgement, write_message},
 };
 
@@ -35,8 +35,7 @@ const LOOK_AHEAD_EVERY: Duration = Duration::from_secs(1);
 
 impl Gateway {
     pub(crate) async fn send(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let sender = self.authorize(call).await?;
-        let body = body(call).await?;
+        let (sender, body) = self.authorize_body(call).await?;
         let object = Object::parse(&body)?;
         let request = MessageRequest::parse(&object, &self.relay.terms())?;
         let Some(message_id) = request.message_id.clone() else {
@@ -130,8 +129,8 @@ impl Gateway {
     }
 
     pub(crate) async fn acknowledge(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let device = self.authorize(call).await?.device;
-        let body = body(call).await?;
+        let (principal, body) = self.authorize_body(call).await?;
+        let device = principal.device;
         let items = parse_acknowledgement(&Object::parse(&body)?)?;
         let acknowledged = if items.is_empty() {
             0

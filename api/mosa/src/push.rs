@@ -87,9 +87,8 @@ impl Gateway {
 
     /// `PUT push`: wakes the device from now on.
     pub(crate) async fn set_push(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let owner = self.authorize(call).await?;
+        let (owner, body) = self.authorize_body(call).await?;
         let push = self.wakes()?;
-        let body = self.owners_body(call).await?;
         let wanted = parse(&Object::parse(&body)?)?;
         if !push.pusher.reaches(&wanted) {
             let text = "must be an https:// address of the Internet";

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::{
     codes,
     fields::{Gather, Object, field, missing},
-    gateway::{Gateway, body},
+    gateway::Gateway,
 };
 
 /// Codes of one device that one address may try. Nobody guesses 128 bits; this keeps what is tried in vain cheap, and
@@ -32,8 +32,8 @@ pub(crate) fn code(
 impl Gateway {
     /// `PUT auth/recovery`: another code counts from now on.
     pub(crate) async fn set_recovery(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let device = self.authorize(call).await?.device;
-        let body = body(call).await?;
+        let (principal, body) = self.authorize_body(call).await?;
+        let device = principal.device;
         let object = Object::parse(&body)?;
         let mut errors = Gather::default();
         let new = code(&object, "new_code").and_then(|new| new.ok_or(missing("new_code")));

@@ -58,6 +58,9 @@ impl Session for LiveSession {
     }
 
     fn acknowledge(&self, items: &[AckItem]) -> u32 {
+        if self.entry.is_revoked.load(Ordering::Relaxed) {
+            return 0;
+        }
         if let Some(device) = &self.entry.device {
             let context = self.owner.router().context();
             let names = self.entry.with(|core| core.names(items));

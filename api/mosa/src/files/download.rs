@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use heliograph_contracts::{
-    Feature,
+    Feature, Principal,
     blobs::BlobError,
     entities::{EntityId, Rows},
     model::{Blob, DeviceId, PIECE_BYTES},
@@ -35,16 +35,16 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 impl Gateway {
     pub(crate) async fn fetch_file(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let device = self.identify(call).await?.device;
+        let principal = self.identify(call).await?;
+        let device = &principal.device;
         let unknown = || {
             Problem::from(codes::NOT_FOUND)
                 .detail("There is no such file for this device: it is over, or not whole yet.")
         };
         let holder = call.parameter("file").and_then(rows::file).ok_or_else(unknown)?;
-        let found =
-            self.entities.read(&holder, self.deadline(), |rows| find(rows, &device)).await?;
+        let found = self.entities.read(&holder, self.deadline(), |rows| find(rows, device)).await?;
         let found = match found {
-            None => self.find_for_linked(&holder, &device).await?,
+            None => self.find_for_linked(&holder, device).await?,
             found => found,
         };
         let (file, is_new) = found.ok_or_else(unknown)?;
@@ -72,14 +72,14 @@ impl Gateway {
             true => Arc::default(),
             false => self.store.blobs_of(&holder, &file).await?,
         };
-        let source = Source {
+        let source = Arc::new(Source {
             store: self.store.clone(),
-            reader: is_new.then_some(device),
+            reader: is_new.then(|| device.clone()),
+            principal,
             start: range.start,
             holder,
             end: AtomicU64::new(range.start),
-        };
-        let source = Arc::new(source);
+        });
         // One at a time: whoever reads slowly holds up nobody else.
         let pieces = stream::iter(parts(blobs, range.clone()))
             .then(move |(blob, part, end)| Arc::clone(&source).piece(blob, part, end));
@@ -183,6 +183,8 @@ fn parts(blobs: Arc<[Blob]>, range: Range<u64>) -> impl Iterator<Item = (Blob, R
 /// Where the pieces of an answer come from.
 struct Source {
     store: Store,
+    /// The caller, whose API key must stay valid during the download.
+    principal: Principal,
     holder: EntityId,
     /// Who is sent them, unless it has all of the file.
     reader: Option<DeviceId>,
@@ -201,6 +203,8 @@ impl Source {
         end: u64,
     ) -> Result<Bytes, Broken> {
         let deadline = Instant::now() + PATIENCE;
+        // A slow download can outlive its API key by hours.
+        self.store.relay.confirm(&self.principal, deadline).await.map_err(|_| Broken)?;
         loop {
             match self.store.blobs.read(&self.holder, &blob, part.clone(), deadline).await {
                 Ok(piece) => {

@@ -34,8 +34,7 @@ const TEXT_BYTES_MAX: usize = 1024;
 impl Gateway {
     /// A file that comes at once.
     pub(crate) async fn send_file(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let principal = self.authorize_upload(call, BODY_BYTES_MAX).await?;
-        let body = call.body(BODY_BYTES_MAX).await?;
+        let (principal, body) = self.authorize_upload(call, BODY_BYTES_MAX).await?;
         let object = Object::parse(&body)?;
         let mut errors = Gather::default();
         let recipient = errors.take(object.device("recipient_id"));
@@ -75,8 +74,7 @@ impl Gateway {
 
     /// A chunk of a file.
     pub(crate) async fn send_chunk(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let principal = self.authorize_upload(call, BODY_BYTES_MAX).await?;
-        let body = call.body(BODY_BYTES_MAX).await?;
+        let (principal, body) = self.authorize_upload(call, BODY_BYTES_MAX).await?;
         let object = Object::parse(&body)?;
         let mut errors = Gather::default();
         let total = errors.take(number(&object, "total_chunks", 1, CHUNKS_MAX));

@@ -22,6 +22,7 @@ mod push;
 mod recovery;
 mod registration;
 mod rest;
+mod revocation;
 mod settings;
 mod socket;
 mod socket_end;

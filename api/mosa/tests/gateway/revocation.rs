@@ -1,0 +1,130 @@
+//! A request that is in flight when its API key is revoked has no effect.
+
+use std::sync::atomic::Ordering;
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use heliograph_contracts::ApiKey;
+use heliograph_websocket::codec::Opcode;
+use serde_json::json;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpSocket, TcpStream},
+};
+
+use super::{
+    socket::message,
+    support::{
+        Rig,
+        http::{get, post, read_response, request},
+        within,
+        ws::{Bare, Got},
+    },
+};
+
+async fn revoke(rig: &Rig, key: &ApiKey) {
+    let request = post("/api/v1/auth/revoke", &json!({"scope": "key"})).key(key);
+    assert_eq!(request.send(rig.address).await.status, 200);
+}
+
+async fn send_to_alice(rig: &Rig) {
+    let request = post("/api/v1/messages/send", &message("alice", "m"));
+    assert_eq!(request.key(&rig.relay.device("bob")).send(rig.address).await.status, 202);
+}
+
+#[tokio::test]
+async fn key_revoked_while_the_body_is_in_flight_is_rejected_on_every_route() {
+    let rig = Rig::start();
+    send_to_alice(&rig).await;
+    let body = json!({
+        "recipient_id": "bob", "message_id": "m", "content": "aGk=", "file_data": "aGk=",
+        "chunk_data": "aGk=", "chunk_index": 0, "total_chunks": 1, "state": "blocked",
+    });
+    let routes = [
+        ("POST", "messages/send"),
+        ("POST", "messages/acknowledge"),
+        ("POST", "files/send"),
+        ("POST", "files/chunk"),
+        ("POST", "auth/revoke"),
+        ("POST", "devices/link"),
+        ("PUT", "auth/recovery"),
+        ("PUT", "contacts/bob"),
+        ("PUT", "push"),
+    ];
+    for (method, route) in routes {
+        let key = rig.relay.device("alice");
+        let bytes = request(method, &format!("/api/v1/{route}"))
+            .header("content-type", "application/json")
+            .header("expect", "100-continue")
+            .key(&key)
+            .body(body.to_string())
+            .bytes();
+        let (head, rest) = bytes.split_at(bytes.len() - body.to_string().len());
+        let mut stream = TcpStream::connect(rig.address).await.unwrap();
+        stream.write_all(head).await.unwrap();
+        // The server asks for the body only after it has accepted the key.
+        assert_eq!(within(read_response(&mut stream)).await.unwrap().status, 100, "{route}");
+        revoke(&rig, &key).await;
+        stream.write_all(rest).await.unwrap();
+        let response = within(read_response(&mut stream)).await.unwrap();
+        assert_eq!(response.status, 401, "{route}");
+        assert_eq!(response.problem(), "token_invalid", "{route}");
+    }
+    assert_eq!((rig.relay.pending("alice"), rig.relay.pending("bob")), (1, 0));
+}
+
+#[tokio::test]
+async fn websocket_frame_completed_after_revocation_is_ignored() {
+    let rig = Rig::start();
+    let key = rig.relay.device("alice");
+    let mut socket = Bare::open(rig.address, &key).await;
+    let frame = message("bob", "m").to_string();
+    socket.begin(Opcode::Text, &frame.as_bytes()[..1]).await;
+    revoke(&rig, &key).await;
+    socket.try_send(Opcode::Continuation, &frame.as_bytes()[1..]).await;
+    assert!(matches!(socket.next().await, Got::Close(Some(4401))));
+    assert_eq!(rig.relay.sends_begun.load(Ordering::SeqCst), 0);
+}
+
+#[tokio::test]
+async fn event_stream_ends_when_its_key_is_revoked() {
+    let rig = Rig::start();
+    let key = rig.relay.device("alice");
+    let (events, ()) =
+        tokio::join!(get("/api/v1/messages/stream").key(&key).text(rig.address), async {
+            rig.relay.until(|relay| relay.sessions("alice").len() == 1).await;
+            revoke(&rig, &key).await;
+            send_to_alice(&rig).await;
+        });
+    assert!(events.starts_with("HTTP/1.1 200") && !events.contains("data:"), "{events}");
+}
+
+#[tokio::test]
+async fn download_stops_when_its_key_is_revoked() {
+    // The file must be larger than the socket buffers and the server's read-ahead together.
+    const CHUNKS: usize = 4;
+    const CHUNK_BYTES: usize = 3 << 20;
+    let rig = Rig::start();
+    let key = rig.relay.device("alice");
+    let data = STANDARD.encode(vec![0; CHUNK_BYTES]);
+    let mut path = String::new();
+    for index in 0..CHUNKS {
+        let chunk = json!({
+            "recipient_id": "alice", "message_id": "m", "chunk_index": index,
+            "total_chunks": CHUNKS, "chunk_data": data,
+        });
+        let response = post("/api/v1/files/chunk", &chunk).key(&key).send(rig.address).await;
+        path = format!("/api/v1/files/{}", response.json()["file_id"].as_str().unwrap());
+    }
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_recv_buffer_size(64 << 10).unwrap();
+    let mut stream = socket.connect(rig.address).await.unwrap();
+    stream.write_all(&get(&path).header("connection", "close").key(&key).bytes()).await.unwrap();
+    let mut status = [0; 12];
+    within(stream.read_exact(&mut status)).await.unwrap();
+    assert_eq!(&status, b"HTTP/1.1 200");
+    revoke(&rig, &key).await;
+    let mut rest = Vec::new();
+    // The server may end the connection with a reset.
+    let _ = within(stream.read_to_end(&mut rest)).await;
+    assert!(rest.len() < CHUNKS * CHUNK_BYTES, "the whole file was sent");
+}
