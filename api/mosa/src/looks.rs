@@ -1,6 +1,8 @@
 //! Ids that look alike: whoever comes first under `alice` is no longer passed for by `Alice`, `a1ice` or letters of
 //! other scripts. Each look is an entity that knows whose it is.
 
+use std::iter::once;
+
 use heliograph_contracts::{
     Feature,
     entities::{EntityId, EntityKind, Row, Rows, Stop},
@@ -9,6 +11,7 @@ use heliograph_contracts::{
 use heliograph_server::Problem;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
+use unicode_normalization::UnicodeNormalization as _;
 use unicode_security::skeleton;
 
 use crate::{fields::field, gateway::Gateway};
@@ -17,6 +20,13 @@ use crate::{fields::field, gateway::Gateway};
 pub(crate) const LOOK: EntityKind = EntityKind(15);
 /// For so long a look stays with a device that has not registered: many times what a registration may take.
 const HELD_MS: u64 = 60_000;
+/// Small capitals and the letters that readers take them for. UTS 39 treats most of them as
+/// distinct from ASCII, and uses them as the prototypes of many Cyrillic, Greek and Cherokee
+/// letters.
+const SMALL_CAPITALS: (&str, &str) = ("ᴀʙᴄᴅᴇꜰɢʜɪᴊᴋĸʟᴍɴᴏᴘꞯʀꜱᴛᴜᴠᴡʏᴢ", "abcdefghIjkklmnopqrstuvwyz");
+/// The letter A of each enclosed alphabet that has no compatibility decomposition: negative
+/// circled, negative squared and regional indicator. B to Z follow in order.
+const ENCLOSED_ALPHABETS: [char; 3] = ['\u{1f150}', '\u{1f170}', '\u{1f1e6}'];
 
 /// The device that has a look.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,6 +88,57 @@ fn in_latin(device: &DeviceId) -> String {
     latin.replace("i\u{307}", "i").replace("j\u{307}", "j")
 }
 
+/// Returns the id with every character replaced by the ASCII text that it resembles, if any.
+///
+/// This catches more than [`in_latin`]: compatibility forms (superscripts, ligatures, circled
+/// letters), small capitals, and look-alikes that carry an accent. Accents themselves are kept.
+fn fold_to_ascii(device: &DeviceId) -> String {
+    let mut folded = String::new();
+    for character in device.as_str().nfkd() {
+        // Ids are compared without case, so the other case of a letter counts as well.
+        let ascii = || {
+            let cases = character.to_uppercase().chain(character.to_lowercase());
+            once(character).chain(cases).find_map(ascii_look_alike)
+        };
+        match (!character.is_ascii()).then(ascii).flatten() {
+            Some(ascii) => folded.push_str(&ascii),
+            None => folded.push(character),
+        }
+    }
+    folded.replace("i\u{307}", "i").replace("j\u{307}", "j").nfc().collect()
+}
+
+/// Returns the ASCII text that a character resembles.
+fn ascii_look_alike(character: char) -> Option<String> {
+    if let Some(letter) = plain_letter(character) {
+        return Some(letter.into());
+    }
+    let prototype: String = skeleton(character.encode_utf8(&mut [0; 4]))
+        .map(|part| plain_letter(part).unwrap_or(part))
+        .collect();
+    match prototype.as_str() {
+        // UTS 39 uses "rn" as the prototype of m, and "l" as the prototype of I.
+        "rn" => Some("m".to_owned()),
+        "l" if character.is_uppercase() => Some("I".to_owned()),
+        _ => (!prototype.is_empty() && prototype.is_ascii()).then_some(prototype),
+    }
+}
+
+/// Returns the ASCII letter for a small capital or an enclosed letter.
+fn plain_letter(character: char) -> Option<char> {
+    let capitals = SMALL_CAPITALS.0.chars().zip(SMALL_CAPITALS.1.chars());
+    let enclosed = ENCLOSED_ALPHABETS.into_iter().flat_map(|first| (first..).zip('a'..='z'));
+    capitals.chain(enclosed).find_map(|(variant, letter)| (variant == character).then_some(letter))
+}
+
+/// Returns the spellings under which an id is compared with other ids.
+///
+/// Release 0.2 stored only the looks of [`in_latin`]. They are still used, so that the ids that it
+/// registered stay protected.
+fn spellings(device: &DeviceId) -> [String; 2] {
+    [in_latin(device), fold_to_ascii(device)]
+}
+
 /// How an id looks to somebody who reads it in a hurry: in small letters, digits as the letters that they are taken for.
 /// Numbers, and what programs draw in hexadecimal, stay as different as they are.
 fn look(latin: &str) -> String {
@@ -93,8 +154,8 @@ fn look(latin: &str) -> String {
 /// Where the looks of an id are kept. With a capital I it has two: that is read as i and as l, which nobody takes for
 /// each other. What is longer than a key can be is no name that somebody knows by heart.
 fn entities(device: &DeviceId) -> Vec<EntityId> {
-    let latin = in_latin(device);
-    let mut looks = vec![look(&latin), look(&latin.replace('I', "l"))];
+    let readings = |latin: String| [look(&latin), look(&latin.replace('I', "l"))];
+    let mut looks: Vec<_> = spellings(device).into_iter().flat_map(readings).collect();
     // All take them in one order: else two could get one each.
     looks.sort();
     looks.dedup();
@@ -115,11 +176,12 @@ impl Gateway {
             return Ok(None);
         }
         // Who came before looks were kept.
-        let plain = DeviceId::new(&in_latin(device)).ok().filter(|plain| plain != device);
-        if let Some(plain) = plain
-            && self.relay.device(&plain, deadline).await?.is_some()
-        {
-            return Err(taken());
+        for spelling in spellings(device) {
+            if let Some(plain) = DeviceId::new(&spelling).ok().filter(|plain| plain != device)
+                && self.relay.device(&plain, deadline).await?.is_some()
+            {
+                return Err(taken());
+            }
         }
         let mut gone = Vec::new();
         for entity in entities(device) {
@@ -195,6 +257,43 @@ mod tests {
             ("Маша", "Миша"),
         ] {
             assert!(!are_alike(one, other), "{one} {other}");
+        }
+    }
+
+    #[test]
+    fn look_alikes_that_the_skeleton_misses_are_detected() {
+        for (imitation, original) in [
+            ("ᴀlice", "alice"),
+            ("ᴀʙᴄᴅᴇꜰɢʜɪᴊᴋʟᴍɴᴏᴘꞯʀꜱᴛᴜᴠᴡxʏᴢ", "abcdefghijklmnopqrstuvwxyz"),
+            ("aɪice", "alice"),
+            ("ᵃlice", "alice"),
+            ("ⓐlice", "alice"),
+            ("\u{1f150}lice", "alice"),
+            ("\u{1f170}lice", "alice"),
+            ("\u{1f1ff}oe", "zoe"),
+            ("\u{ab7a}lice", "alice"),
+            ("\u{ff4d}allory", "mallory"),
+            ("\u{1d426}allory", "mallory"),
+            ("so\u{fb01}a", "sofia"),
+            ("\u{43c}ar\u{43a}", "mark"),
+            ("\u{432}o\u{432}", "bob"),
+            ("zo\u{451}", "zoë"),
+            ("гриша", "Гриша"),
+        ] {
+            assert!(are_alike(imitation, original), "{imitation} {original}");
+        }
+        for (one, other) in [("zoë", "zoe"), ("Вера", "Лера"), ("민수", "민서"), ("ガス", "カス")]
+        {
+            assert!(!are_alike(one, other), "{one} {other}");
+        }
+    }
+
+    #[test]
+    fn looks_stored_by_release_0_2_are_still_checked() {
+        for (device, stored) in [("Alice", "alice"), ("ᴀlice", "ᴀlice"), ("Иван", "ивaн")]
+        {
+            let stored = EntityId::new(LOOK, stored).unwrap();
+            assert!(entities(&id(device)).contains(&stored), "{device}");
         }
     }
 

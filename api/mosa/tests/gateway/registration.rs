@@ -3,8 +3,9 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use ed25519_dalek::{Signer as _, SigningKey};
 use heliograph_client::{Client, ClientConfig, DeviceKey, SealingKey};
-use heliograph_contracts::{Admission, ApiKey, model::DeviceId};
+use heliograph_contracts::{Admission, ApiKey, Proof, Registration, Relay as _, model::DeviceId};
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use super::support::{
     Rig, config,
@@ -247,6 +248,7 @@ async fn nobody_passes_for_another_device_by_letters_that_look_alike() {
         "\u{430}lice",
         "\u{ff41}lice",
         "\u{3b1}lice",
+        "\u{1d00}lice",
         "Alice",
         "a1ice",
         "aIice",
@@ -328,4 +330,21 @@ async fn a_key_that_signs_nothing_opens_what_is_sealed_for_it() {
     assert_eq!(register(&rig, &body(public, &opened)).await, refused("signature_invalid"), "once");
     let none = get("/api/v1/auth/challenge?device_id=bob&public_key=").send(rig.address).await;
     assert_eq!(none.fields(), ["public_key"]);
+}
+
+#[tokio::test]
+async fn look_alike_id_that_is_already_registered_keeps_working() {
+    let rig = Rig::start();
+    assert!(register(&rig, &unsigned("alice", &key(1))).await.is_ok());
+    // The relay is called directly, because release 0.2 accepted this id.
+    let registration = Registration {
+        device: DeviceId::new("\u{1d00}lice").unwrap(),
+        public_key: key(2).verifying_key().to_bytes(),
+        proof: Proof::None,
+    };
+    let api_key = rig.relay.register(registration, Instant::now()).await.unwrap();
+    let receive = get("/api/v1/messages/receive/%E1%B4%80lice").key(&api_key);
+    assert_eq!(receive.send(rig.address).await.status, 200);
+    let again = post(REGISTER, &unsigned("\u{1d00}lice", &key(2))).key(&api_key);
+    assert_eq!(again.send(rig.address).await.status, 200);
 }
