@@ -26,6 +26,8 @@ pub enum Feature {
     NewOwners,
     /// Files for an id that nobody registered are counted together.
     AwaitedFiles,
+    /// The sender shares of a mailbox also apply while its id is not registered.
+    UnregisteredShares,
 }
 
 impl Feature {
@@ -43,6 +45,7 @@ impl Feature {
             Self::SeveralNews => 2048,
             Self::NewOwners => 4096,
             Self::AwaitedFiles => 8192,
+            Self::UnregisteredShares => 1 << 23,
         }
     }
 }
@@ -58,4 +61,5 @@ pub const FEATURES_KNOWN: u64 = Feature::BeatsTellRegistry.bit()
     | Feature::Shaping.bit()
     | Feature::SeveralNews.bit()
     | Feature::NewOwners.bit()
+    | Feature::UnregisteredShares.bit()
     | Feature::AwaitedFiles.bit();

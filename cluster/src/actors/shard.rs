@@ -347,7 +347,10 @@ impl ShardPort for RaftShard {
         }
         // What is stored makes no room; the rest may.
         let is_storing = match &command {
-            Command::Enqueue(_) | Command::EnqueueForNobody(_) | Command::Register(_) => true,
+            Command::Enqueue(_)
+            | Command::EnqueueForNobody(_)
+            | Command::EnqueueUnregistered(_)
+            | Command::Register(_) => true,
             Command::Entities(command) => command.is_storing(),
             _ => false,
         };

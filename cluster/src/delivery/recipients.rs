@@ -40,12 +40,15 @@ impl Service {
     /// How a message is stored, at the leader of its mailbox.
     pub(super) fn storing(&self, enqueue: Enqueue) -> Command {
         let topology = self.parts.topology.borrow().clone();
+        let has_shares =
+            topology.as_ref().is_some_and(|topology| topology.has(Feature::UnregisteredShares));
         let bounded = topology.filter(|topology| topology.has(Feature::FirstUse));
         let shard = bounded.map(|topology| topology.shard_of(enqueue.mailbox.slot()));
         let Some(shard) = shard.and_then(|shard| self.parts.shards.get(shard)) else {
             return Command::Enqueue(enqueue);
         };
         match self.recipients.has(&shard, &enqueue.mailbox) {
+            Ok(false) if has_shares => Command::EnqueueUnregistered(enqueue.into()),
             Ok(false) => Command::EnqueueForNobody(enqueue.into()),
             // What cannot be read shows elsewhere.
             Ok(true) | Err(_) => Command::Enqueue(enqueue),

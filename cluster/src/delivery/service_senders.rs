@@ -88,7 +88,9 @@ impl Service {
         let (shard, _) = self.acting_for(deposit.mailbox.slot())?;
         let topology = self.parts.topology.borrow().clone().ok_or(Failure::NotActing)?;
         let limits = &topology.settings.limits;
-        let judged = shard.read(|rows| deposit.judge(rows, limits)).map_err(unreadable)?;
+        let has_shares = topology.has(Feature::UnregisteredShares);
+        let judged =
+            shard.read(|rows| deposit.judge(rows, limits, has_shares)).map_err(unreadable)?;
         Ok(judged.map_or_else(RelayAnswer::Done, RelayAnswer::MayKeep))
     }
 

@@ -87,6 +87,9 @@ pub enum Command {
     Rooms(Box<Rooms>),
     /// A device gets a side of a link, or loses it.
     Link(Box<LinkCommand>),
+    /// Like [`Command::EnqueueForNobody`], but each sender may fill only its share of the mailbox.
+    /// Requires the feature `UnregisteredShares`.
+    EnqueueUnregistered(Box<Enqueue>),
 }
 
 impl Command {
@@ -94,7 +97,9 @@ impl Command {
     pub fn holds_blob(&self) -> bool {
         match self {
             Self::Enqueue(enqueue) => enqueue.blob.is_some(),
-            Self::EnqueueForNobody(enqueue) => enqueue.blob.is_some(),
+            Self::EnqueueForNobody(enqueue) | Self::EnqueueUnregistered(enqueue) => {
+                enqueue.blob.is_some()
+            }
             Self::Entities(command) => match &**command {
                 EntityCommand::Change(change) => !change.blobs.is_empty(),
                 EntityCommand::Arrive { parcels, .. } => {
@@ -110,7 +115,9 @@ impl Command {
     pub fn content_bytes(&self) -> usize {
         match self {
             Self::Enqueue(enqueue) => enqueue.content.len(),
-            Self::EnqueueForNobody(enqueue) => enqueue.content.len(),
+            Self::EnqueueForNobody(enqueue) | Self::EnqueueUnregistered(enqueue) => {
+                enqueue.content.len()
+            }
             Self::Acknowledge { items, .. } => items.len() * 10,
             Self::Entities(command) => command.content_bytes(),
             Self::Register(_)

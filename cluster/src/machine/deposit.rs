@@ -26,12 +26,15 @@ pub struct Deposit {
 impl Deposit {
     /// How long it may stay, in milliseconds, or as what a message would be refused.
     ///
+    /// `unregistered_shares` says whether the feature `UnregisteredShares` is enabled.
+    ///
     /// # Errors
     /// When rows cannot be read or are damaged.
     pub fn judge(
         &self,
         rows: &(impl RowsRead + ?Sized),
         limits: &Limits,
+        unregistered_shares: bool,
     ) -> Result<Result<u64, Outcome>, storage::Error> {
         let mut row = mailboxes::read(rows, &self.mailbox)?;
         let senders = row.senders.as_deref();
@@ -42,14 +45,17 @@ impl Deposit {
         let bounds = Bounds::read(rows, limits)?;
         // A device's mailbox has to take the message that tells of it; an id that is nobody's gets no more than it may in
         // messages.
-        let (room, bytes) = match devices::read(rows, &self.mailbox)? {
+        let room = match devices::read(rows, &self.mailbox)? {
             Some(_) => {
                 let own = Rooms::read(rows)?.0.get(&self.mailbox).copied();
-                (Room::of_device(&bounds, limits).or_own(own), 0)
+                Room::of_device(&bounds, limits).or_own(own)
             }
-            None => (Room::of_nobody(&bounds), self.bytes),
+            None => Room::of_nobody(&bounds, unregistered_shares),
         };
-        let taken = room.takes(&mut row, (self.sender, self.origin, bytes), welcome);
+        if !room.has_owner && row.bytes.saturating_add(self.bytes) > room.bytes {
+            return Ok(Err(Outcome::MailboxFull));
+        }
+        let taken = room.takes(&mut row, (self.sender, self.origin, 0), welcome);
         Ok(taken.map(|_| room.ttl_ms).ok_or(Outcome::MailboxFull))
     }
 }
@@ -76,7 +82,7 @@ mod tests {
                 origin: Origin::Settled,
                 bytes,
             };
-            deposit.judge(&bench.current(), &limits).unwrap()
+            deposit.judge(&bench.current(), &limits, true).unwrap()
         };
         assert_eq!(judge(&bench, 1 << 20), Ok(DAY_MS), "nobody has this id");
         assert_eq!(judge(&bench, (1 << 20) + 1), Err(Outcome::MailboxFull));

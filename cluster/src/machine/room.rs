@@ -13,6 +13,8 @@ pub(super) struct Room {
     pub(super) ttl_ms: u64,
     /// How much of it may be filled by whom.
     pub(super) shares: Shares,
+    /// Whether the mailbox has a registered device, which can approve senders.
+    pub(super) has_owner: bool,
 }
 
 impl Room {
@@ -23,6 +25,7 @@ impl Room {
             bytes: bounds.mailbox_bytes_max,
             ttl_ms: limits.ttl_max_ms,
             shares: bounds.shares,
+            has_owner: true,
         }
     }
 
@@ -32,12 +35,15 @@ impl Room {
     }
 
     /// That of an id that nobody registered: enough for who is about to.
-    pub(super) fn of_nobody(bounds: &Bounds) -> Self {
+    ///
+    /// `has_shares` is false until the feature `UnregisteredShares` is enabled.
+    pub(super) fn of_nobody(bounds: &Bounds, has_shares: bool) -> Self {
         Self {
             messages: bounds.unregistered_messages_max,
             bytes: bounds.unregistered_bytes_max,
             ttl_ms: UNREGISTERED_TTL_MS,
-            shares: Shares::ALL,
+            shares: if has_shares { bounds.shares } else { Shares::ALL },
+            has_owner: false,
         }
     }
 
@@ -50,7 +56,7 @@ impl Room {
         welcome: Welcome,
     ) -> Option<bool> {
         let is_counted = origin.is_counted();
-        let room = match is_counted && !welcome.is_approved {
+        let room = match is_counted && self.has_owner && !welcome.is_approved {
             true => self.for_strangers(),
             false => *self,
         };

@@ -274,11 +274,12 @@ impl ShardMachine {
             Command::Enqueue(enqueue) => {
                 self.take_turn(target, enqueue, &self.room(&enqueue.mailbox))
             }
-            Command::EnqueueForNobody(enqueue) => {
+            Command::EnqueueForNobody(enqueue) | Command::EnqueueUnregistered(enqueue) => {
                 // Somebody may have come since the leader looked, and an elected one knows not all that there is.
                 let is_nobody = super::devices::read(target.rows, &enqueue.mailbox)?.is_none();
+                let has_shares = matches!(command, Command::EnqueueUnregistered(_));
                 let room = match is_nobody {
-                    true => Room::of_nobody(&self.bounds),
+                    true => Room::of_nobody(&self.bounds, has_shares),
                     false => self.room(&enqueue.mailbox),
                 };
                 self.take_turn(target, enqueue, &room)

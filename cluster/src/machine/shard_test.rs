@@ -686,6 +686,21 @@ fn for_an_id_that_nobody_registered_little_waits_and_for_a_day() {
 }
 
 #[test]
+fn senders_and_new_devices_fill_only_their_share_of_an_unregistered_mailbox() {
+    let mut bench = Bench::new(Limits::default());
+    let mut flood = |sender: &str, origin| {
+        let accepted = (0..40).take_while(|number| {
+            let message =
+                Enqueue { origin, ..message(1, sender, &format!("{sender}{number}"), "x") };
+            bench.one(Command::EnqueueUnregistered(message.into())) != Outcome::MailboxFull
+        });
+        accepted.count()
+    };
+    assert_eq!(["a", "b", "c"].map(|sender| flood(sender, Origin::Newcomer)), [8, 8, 0]);
+    assert_eq!(["d", "e", "f"].map(|sender| flood(sender, Origin::Settled)), [8, 8, 0]);
+}
+
+#[test]
 fn key_id_of_another_device_is_not_overwritten() {
     let mut bench = Bench::new(Limits::default());
     bench.one(Command::Register(register(1, 7, 100)));

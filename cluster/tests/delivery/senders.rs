@@ -3,9 +3,9 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use heliograph_contracts::{
-    Accepts, ContactChange, ContactState, Fate, LiveFrame, LiveOutcome, MessageRef, Push,
+    Accepts, ContactChange, ContactState, Deposit, Fate, LiveFrame, LiveOutcome, MessageRef, Push,
     RelayError,
-    model::{MessageId, Priority},
+    model::{DeviceId, MessageId, Priority},
 };
 
 use crate::{
@@ -254,5 +254,30 @@ fn sim_nobody_keeps_a_message_back_by_its_id() {
         assert_eq!(bob.acknowledge(&cluster, 0, &[shown.as_str()]).await, 1);
         assert_eq!(alice.fate(&cluster, 0, &bob, "1").await, Some(Fate::Acknowledged));
         assert_eq!(ids(&bob.receive(&cluster, 0, Duration::ZERO).await).len(), 12);
+    });
+}
+
+#[test]
+fn sim_one_sender_cannot_fill_the_mailbox_of_an_unregistered_id() {
+    simulate(1, |seed| async move {
+        let cluster = Cluster::start_latest(seed).await;
+        let stranger = Device::register(&cluster, 0, "stranger").await;
+        let friend = Device::register(&cluster, 0, "friend").await;
+        let bob = Device { id: DeviceId::new("bob").unwrap(), key: friend.key.clone() };
+        for number in 0..32 {
+            let sent = stranger.send(&cluster, 0, &bob, &format!("junk-{number}")).await;
+            assert_eq!(sent.err(), (number >= 8).then_some(RelayError::MailboxFull), "{number}");
+        }
+        let file = |sender: &Device| Deposit {
+            sender: sender.id.clone(),
+            is_newcomer: false,
+            recipient: Some(bob.id.clone()),
+            bytes: 500_000,
+            lasts: false,
+        };
+        let relay = cluster.relay(1);
+        assert_eq!(relay.may_keep(file(&stranger), deadline()).await, Err(RelayError::MailboxFull));
+        friend.send(&cluster, 1, &bob, "welcome").await.unwrap();
+        relay.may_keep(file(&friend), deadline()).await.unwrap();
     });
 }

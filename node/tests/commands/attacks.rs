@@ -147,9 +147,9 @@ fn fill_the_cluster(town: &Town) {
         let (status, answer) = town.send(sent, &hoarder, [to, &format!("hoard {sent}"), &content]);
         (status, answer["code"].clone())
     };
-    let to_one = [(); 4].map(|()| send("nobody"));
-    assert_eq!(to_one[2].0, 202, "there is room for who is about to register");
-    assert_eq!(to_one[3], (429, json!("mailbox_full")));
+    let to_one = [(); 2].map(|()| send("nobody"));
+    assert_eq!(to_one[0].0, 202, "there is room for who is about to register");
+    assert_eq!(to_one[1], (429, json!("mailbox_full")), "one sender gets only its share");
     let mut others = 0;
     support::within(20, || {
         others += 1;
