@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use heliograph_contracts::{
-    Acknowledgement, Admission, Quota, Setting, SettingError, Subnet, Terms,
+    Acknowledgement, Admission, Feature, Quota, Setting, SettingError, Subnet, Terms,
 };
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +16,8 @@ use crate::{
 
 /// Devices with a quota of their own: each takes some 40 bytes of the registry, which all nodes hold.
 pub(crate) const QUOTAS_MAX: usize = 1_000;
+/// The default of `pong-retention`: 24 hours, in which most users open the app again.
+const PONG_RETENTION_DEFAULT_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// See the module. New fields go at the end; what is missing in a registry is as here by default.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,6 +67,10 @@ pub struct Shape {
     pub stun_urls: Option<Vec<String>>,
     /// The same.
     pub turn_urls: Option<Vec<String>>,
+    /// The retention time of messages after an early Pong. The field is omitted until an operator
+    /// sets it, because release 0.2 cannot read it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pong_retention_ms: Option<u64>,
 }
 
 impl Default for Shape {
@@ -92,6 +98,7 @@ impl Default for Shape {
             acknowledgement: None,
             stun_urls: None,
             turn_urls: None,
+            pong_retention_ms: None,
         }
     }
 }
@@ -100,6 +107,11 @@ impl Shape {
     /// Whether it says nothing: then the release before reads the registry.
     pub(crate) fn is_default(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// Returns how long a message is retained after an early Pong.
+    pub(crate) fn pong_retention_ms(&self) -> u64 {
+        self.pong_retention_ms.unwrap_or(PONG_RETENTION_DEFAULT_MS)
     }
 
     /// How far the time may be off that a client sends.
@@ -157,6 +169,7 @@ impl Settings {
             Setting::Acknowledgement(what) => shape.acknowledgement = Some(what),
             Setting::StunUrls(urls) => shape.stun_urls = Some(urls),
             Setting::TurnUrls(urls) => shape.turn_urls = Some(urls),
+            Setting::PongRetentionMs(ms) => shape.pong_retention_ms = Some(ms),
         }
     }
 
@@ -194,6 +207,7 @@ impl Settings {
             Setting::Acknowledgement(shape.acknowledgement.unwrap_or_default()),
             Setting::StunUrls(shape.stun_urls.clone().unwrap_or_default()),
             Setting::TurnUrls(shape.turn_urls.clone().unwrap_or_default()),
+            Setting::PongRetentionMs(shape.pong_retention_ms()),
         ]
     }
 }
@@ -224,6 +238,24 @@ pub(crate) fn check(quota: &Quota) -> Result<(), SettingError> {
 }
 
 impl Topology {
+    /// Returns whether the feature that a setting requires is enabled.
+    pub(crate) fn supports(&self, setting: &Setting) -> bool {
+        match setting {
+            Setting::PongRetentionMs(_) => self.has(Feature::RetainedMessages),
+            _ => is_former(setting) || self.has(Feature::Shaping),
+        }
+    }
+
+    /// Returns the settings for the cluster status.
+    ///
+    /// `pong-retention` is left out until it is in force, because the command line of release 0.2
+    /// rejects a status with a setting that it does not know.
+    pub(crate) fn visible_settings(&self) -> Vec<Setting> {
+        let mut all = self.settings.all();
+        all.retain(|one| !matches!(one, Setting::PongRetentionMs(_)) || self.supports(one));
+        all
+    }
+
     /// The mailboxes of a shard that have a size of their own.
     pub(crate) fn rooms(&self, shard: ShardId) -> Rooms {
         let bounds = self.settings.bounds();
@@ -241,7 +273,7 @@ impl Topology {
 }
 
 /// Whether nodes of the release before know the setting.
-pub(crate) fn is_former(setting: &Setting) -> bool {
+fn is_former(setting: &Setting) -> bool {
     matches!(
         setting,
         Setting::MessageBytes(_)
@@ -292,6 +324,7 @@ mod tests {
             ("acknowledgement", "explicit"),
             ("stun-urls", "stun:a.example:1,stuns:b.example"),
             ("turn-urls", "turn:a.example:1"),
+            ("pong-retention", "2h"),
         ] {
             settings.set(Setting::parse(name, text).unwrap().unwrap());
             let is_shown = |one: &Setting| (one.name(), one.text().as_str()) == (name, text);

@@ -18,6 +18,7 @@ const PER_SECOND: (&str, &str) = ("requests-per-second", "from 1 to 1000000");
 const BURST: (&str, &str) = ("requests-burst", "from 1 to 1000000");
 const REGISTRATIONS_BURST: (&str, &str) = ("registrations-burst", "from 1 to 1000000");
 const TIMESTAMP_SKEW: (&str, &str) = ("timestamp-skew", "from 1s to 1day");
+const PONG_RETENTION: (&str, &str) = ("pong-retention", "from 1s to 366days");
 const STUN_URLS: (&str, &str) = ("stun-urls", "addresses such as stun:turn.example.org:3478");
 const TURN_URLS: (&str, &str) = ("turn-urls", "addresses such as turn:turn.example.org:3478");
 const BANNED_NETWORKS: (&str, &str) = ("banned-networks", "at most 1000 networks");
@@ -94,7 +95,7 @@ impl Settings {
         let bounds = self.bounds();
         // Where 0 bounds nothing it is as good as the most.
         let rate = |bytes: u64| if bytes == 0 { u64::MAX } else { bytes };
-        let checks: [((&str, &str), u64, u64, u64); 26] = [
+        let checks: [((&str, &str), u64, u64, u64); 27] = [
             (MESSAGE_SIZE, allowed.message_bytes, KIB, CONTENT_BYTES_MAX as u64),
             (("ttl-max", "from 1m to 366days"), allowed.ttl_ms, MINUTE_MS, limits.ttl_max_ms),
             (("ttl-default", "from 1s to `ttl-max`"), self.ttl_default_ms, 1000, allowed.ttl_ms),
@@ -144,6 +145,7 @@ impl Settings {
             (SHARED_NETWORKS, shape.shared_networks.len() as u64, 0, 100),
             (BANNED_NETWORKS, shape.banned_networks.len() as u64, 0, 1_000),
             (TIMESTAMP_SKEW, shape.timestamp_skew_ms(), 1000, 24 * 60 * MINUTE_MS),
+            (PONG_RETENTION, shape.pong_retention_ms(), 1000, limits.ttl_max_ms),
             (STUN_URLS, strange_urls(shape.stun_urls.as_deref(), ["stun:", "stuns:"]), 0, 0),
             (TURN_URLS, strange_urls(shape.turn_urls.as_deref(), ["turn:", "turns:"]), 0, 0),
             // More are more than a port has.

@@ -16,7 +16,8 @@ use crate::FileNotice;
 /// What tells a gateway that a message has arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Acknowledgement {
-    /// That it was read from the socket.
+    /// That it was read from the socket. Messages from a connection's backlog and first 10 seconds
+    /// are not pushed again, but REST returns them until they are acknowledged.
     Pong,
     /// What the application acknowledges.
     Explicit,

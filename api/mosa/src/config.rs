@@ -62,6 +62,9 @@ pub struct SocketConfig {
     pub websocket: websocket::Config,
     /// How long a client may take to send `auth`.
     pub auth_timeout: Duration,
+    /// The time after authentication in which the application may not be listening yet. A Pong is
+    /// final only for messages that were accepted later. Earlier messages are retained.
+    pub pong_grace: Duration,
     /// Messages and live frames of one connection under way at once; more wait in its socket.
     pub in_flight_max: usize,
     /// Messages the cluster may push ahead of the socket. On busy nodes it hears some 10 ms later that
@@ -76,6 +79,8 @@ impl Default for SocketConfig {
         Self {
             websocket: websocket::Config::default(),
             auth_timeout: Duration::from_secs(10),
+            // An app subscribes within milliseconds, or within seconds during a cold start.
+            pong_grace: Duration::from_secs(10),
             in_flight_max: 256,
             window_messages: 1024,
             window_bytes: 1024 * 1024,

@@ -68,6 +68,11 @@ impl Progress {
         });
     }
 
+    /// Returns whether the recipient has seen the message.
+    pub(super) fn was_seen(&self, message: MessageNumber) -> bool {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).seen.contains(&message)
+    }
+
     pub(super) fn refused(&self, answer: String) {
         self.with(|state| {
             if state.refused.len() < REFUSED_KEPT_MAX {

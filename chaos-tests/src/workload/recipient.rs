@@ -35,13 +35,17 @@ const ACK_BATCH_MAX: u32 = 16;
 pub(super) const SILENCE: Duration = Duration::from_secs(10);
 /// Before the next node is tried.
 const BACK_OFF: Duration = Duration::from_millis(30);
+/// The interval at which a stock client acknowledges its retained messages. It is long enough for
+/// faults to hit retained messages, and short enough not to delay the end of a run.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How a recipient reads and acknowledges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Manner {
     /// WebSocket, `ack` frames.
     Explicit,
-    /// WebSocket, a stock client that only answers Pings.
+    /// WebSocket, a stock client that only answers Pings, and acknowledges retained messages over
+    /// REST.
     Stock,
     /// REST: receive, acknowledge, again.
     Polling,
@@ -77,6 +81,39 @@ pub(super) struct Recipient {
 impl Recipient {
     /// Reads until told to stop.
     pub(super) async fn run(self, stop: CancellationToken) {
+        if self.manner == Manner::Stock {
+            tokio::join!(self.read(&stop), stop.run_until_cancelled(self.sweep_retained()));
+        } else {
+            self.read(&stop).await;
+        }
+    }
+
+    /// Acknowledges the messages that REST still returns after an early Pong.
+    ///
+    /// Only messages that arrived over WebSocket are acknowledged, so a message that is never
+    /// pushed is still reported as lost.
+    async fn sweep_retained(&self) {
+        for node in self.nodes.iter().cycle() {
+            sleep(SWEEP_INTERVAL).await;
+            let mut rest = self.device.rest(*node);
+            // After a failure, the next round uses the next node.
+            while let Ok(mut messages) = pending(&mut rest, &self.device.id, 0).await {
+                let is_last_page = messages.len() < POLL_LIMIT;
+                messages.retain(|message| {
+                    let number = self.letters.number(&message.message_id);
+                    number.is_some_and(|number| self.progress.was_seen(number))
+                });
+                if messages.is_empty()
+                    || self.acknowledge_rest(&mut rest, &messages).await.is_err()
+                    || is_last_page
+                {
+                    break;
+                }
+            }
+        }
+    }
+
+    async fn read(&self, stop: &CancellationToken) {
         let start = self.process as usize;
         for at in start.. {
             let node = self.nodes[at % self.nodes.len()];

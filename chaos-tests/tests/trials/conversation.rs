@@ -161,21 +161,13 @@ async fn listening_devices_hear_each_other_at_once_and_live_frames_pass() -> Res
         let got = next_message(&mut at_b).await?;
         ensure!(got.message_id == id && got.seq == i + 1, "{got:?}");
     }
-    // While he reads on, his Pongs acknowledge.
-    let answers = async {
-        let mut other = bob.rest(nodes[0]);
-        loop {
-            let reply = other.get("/api/v1/messages/receive/bob", DEADLINE).await?;
-            if reply.body.as_array().is_some_and(Vec::is_empty) {
-                return Ok::<_, anyhow::Error>(());
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::select! {
-        settled = timeout(DEADLINE, answers) => settled.context("Pongs do not acknowledge")??,
-        frame = at_b.next() => bail!("unexpected {frame:?}"),
-    }
+    // Early Pongs do not delete messages: REST returns them until Bob acknowledges them.
+    let ids: Vec<_> =
+        pending(nodes[0], &bob, 0).await?.into_iter().map(|one| one.message_id).collect();
+    ensure!(ids.first().is_some_and(|id| id == "to-bob-0"), "{ids:?}");
+    let body = json!({"message_ids": ids});
+    bob.rest(nodes[1]).post("/api/v1/messages/acknowledge", &body, DEADLINE).await?;
+    ensure!(pending(nodes[2], &bob, 0).await?.is_empty());
     for kind in ["audio_stream", "video_signal"] {
         at_a.send(&json!({"type": kind, "recipient_id": "bob", "data": "AAEC", "n": 7})).await?;
         let Frame::Other(frame) = timeout(DEADLINE, at_b.next()).await?? else {
@@ -238,5 +230,36 @@ async fn a_device_moves_from_node_to_node_and_finds_its_backlog() -> Result<()> 
         let left = pending(node, &to, 0).await?;
         ensure!(left.len() == 1 && left[0].message_id == "last" && left[0].seq == 31, "{left:?}");
     }
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backlog_that_only_the_websocket_library_saw_is_still_returned_by_rest() -> Result<()> {
+    let mut cluster = LocalCluster::start(Options::three("early-pong")).await?;
+    let nodes = cluster.addresses();
+    let (alice, bob) = (device(nodes[0], "alice").await?, device(nodes[0], "bob").await?);
+    for number in 1..=5 {
+        send(Road::Rest, nodes[0], &alice, &bob, &format!("m{number}")).await?;
+    }
+    // Each connection discards what it reads and answers Pings, until nothing is pushed anymore.
+    let discard = async {
+        for node in nodes.iter().cycle() {
+            let dial = Dial::to(*node, DEADLINE);
+            let mut socket = Socket::connect(dial, &bob.key, AckMode::Pong).await?;
+            let mut frames = 0;
+            while let Ok(frame) = timeout(Duration::from_secs(1), socket.next()).await {
+                frame?;
+                frames += 1;
+            }
+            if frames == 0 {
+                break;
+            }
+        }
+        anyhow::Ok(())
+    };
+    timeout(DEADLINE, discard).await.context("the backlog is pushed again and again")??;
+    let retained = pending(nodes[1], &bob, 0).await?;
+    let ids: Vec<_> = retained.iter().map(|message| message.message_id.as_str()).collect();
+    assert_eq!(ids, ["m1", "m2", "m3", "m4", "m5"]);
     cluster.stop().await
 }

@@ -28,6 +28,8 @@ pub enum Feature {
     AwaitedFiles,
     /// The sender shares of a mailbox also apply while its id is not registered.
     UnregisteredShares,
+    /// Shards retain messages that were confirmed only by an early WebSocket Pong.
+    RetainedMessages,
 }
 
 impl Feature {
@@ -45,6 +47,7 @@ impl Feature {
             Self::SeveralNews => 2048,
             Self::NewOwners => 4096,
             Self::AwaitedFiles => 8192,
+            Self::RetainedMessages => 1 << 22,
             Self::UnregisteredShares => 1 << 23,
         }
     }
@@ -61,5 +64,6 @@ pub const FEATURES_KNOWN: u64 = Feature::BeatsTellRegistry.bit()
     | Feature::Shaping.bit()
     | Feature::SeveralNews.bit()
     | Feature::NewOwners.bit()
+    | Feature::RetainedMessages.bit()
     | Feature::UnregisteredShares.bit()
     | Feature::AwaitedFiles.bit();

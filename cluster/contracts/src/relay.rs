@@ -149,6 +149,17 @@ pub trait Session: Send + Sync + 'static {
     /// how many were taken up.
     fn acknowledge(&self, items: &[AckItem]) -> u32;
 
+    /// Reports that the device's WebSocket library has these messages, although the application
+    /// may have missed them.
+    ///
+    /// The messages become *retained*. They are not pushed again and no longer count against their
+    /// senders' quotas, but [`Relay::receive`] returns them until they are acknowledged, until the
+    /// `pong-retention` setting has passed, or until the mailbox needs the space. While the feature
+    /// `RetainedMessages` is disabled, they stay pending instead.
+    ///
+    /// Returns at once. The session retries until the change is committed.
+    fn retain(&self, items: &[(Priority, u64)]);
+
     /// After so long the connection has room for what it handed back, and for what follows.
     fn go_on(&self, pause: Duration);
 

@@ -141,6 +141,8 @@ settings! {
     StunUrls(Vec<String>) = "stun-urls" in urls;
     /// TURN servers, which carry calls where there is none
     TurnUrls(Vec<String>) = "turn-urls" in urls;
+    /// Time for which REST still returns a message that only an early WebSocket Pong confirmed
+    PongRetentionMs(u64) = "pong-retention" in time;
 }
 
 mod size {

@@ -260,7 +260,7 @@ impl MailboxState {
                     let _ = answer.send(Err(UpdateResult::Unknown));
                     return Ok(());
                 }
-                let mut passed = Vec::new();
+                let mut passed = self.retained_among(id, &acked)?;
                 if !written.is_empty() {
                     passed.extend(self.feed(Input::Written { id, items: written })?);
                 }
@@ -282,6 +282,28 @@ impl MailboxState {
                 Ok(())
             }
         }
+    }
+
+    /// Returns the retained messages among those that a connection acknowledged.
+    ///
+    /// A client's library often sends its Pong before the application sends its first `ack`. By
+    /// then the subscription has forgotten the message.
+    fn retained_among(
+        &mut self,
+        id: SubscriptionId,
+        acked: &[Place],
+    ) -> Result<Vec<Place>, MailboxFailure> {
+        let (mailbox, mut retained) = (self.handle.mailbox, Vec::new());
+        for &(priority, seq) in acked {
+            if self.delivery()?.is_unacknowledged(id, (priority, seq)) {
+                continue;
+            }
+            let found = self.shard.read(|rows| queries::find(rows, &mailbox, priority, seq))?;
+            if found.is_some_and(|found| found.is_retained) {
+                retained.push((priority, seq));
+            }
+        }
+        Ok(retained)
     }
 
     /// The mailbox's delivery; made when first needed.

@@ -18,7 +18,7 @@ use crate::{
     member::MemberState,
     meta::MetaOutcome,
     registry::{self, Told},
-    shape::{self, is_former},
+    shape,
     topology::Topology,
 };
 
@@ -39,7 +39,7 @@ pub(super) async fn change(
         let mut settings = topology.settings.clone();
         settings.set(setting.clone());
         settings.check().map_err(AdminError::Setting)?;
-        if !is_former(setting) && !topology.has(Feature::Shaping) {
+        if !topology.supports(setting) {
             return Err(AdminError::OldNodes);
         }
     }

@@ -75,7 +75,7 @@ pub(crate) fn compose(known: &Known<'_>) -> ClusterStatus {
         nodes,
         groups,
         moves,
-        settings: known.topology.settings.all(),
+        settings: known.topology.visible_settings(),
         upgrade: upgrade::unfinished(known.topology, &known.heard),
         alarms,
         reasons,

@@ -451,6 +451,8 @@ impl Session for Refused {
         0
     }
 
+    fn retain(&self, _items: &[(Priority, u64)]) {}
+
     fn go_on(&self, _pause: Duration) {}
 
     fn send(

@@ -73,6 +73,13 @@ impl Session for LiveSession {
         count
     }
 
+    fn retain(&self, items: &[(Priority, u64)]) {
+        let is_revoked = self.entry.is_revoked.load(Ordering::Relaxed);
+        if !is_revoked && self.entry.with(|core| core.retain(items)) {
+            self.entry.link.mark_dirty(self.entry.number);
+        }
+    }
+
     fn go_on(&self, pause: Duration) {
         let entry = Arc::clone(&self.entry);
         self.owner.spawn(async move {

@@ -152,6 +152,7 @@ impl Service {
     }
 
     /// Answers `request` of `from`, which may be this node.
+    #[expect(clippy::too_many_lines, reason = "one match arm for each request type")]
     pub(crate) async fn serve(
         self: &Arc<Self>,
         from: NodeId,
@@ -169,6 +170,14 @@ impl Service {
             }
             RelayRequest::Acknowledge { mailbox, items } => {
                 Box::pin(self.acknowledge(mailbox, items, deadline)).await
+            }
+            RelayRequest::Retain { mailbox, items } => {
+                Box::pin(self.propose(
+                    mailbox.slot(),
+                    self.retain_command(mailbox, items),
+                    deadline,
+                ))
+                .await
             }
             RelayRequest::Receive { mailbox, limit, wait_ms, after } => {
                 Box::pin(self.receive(mailbox, limit, wait_ms, after, deadline)).await

@@ -129,7 +129,7 @@ impl Service {
         }
         if let Some(waiting) = waiting {
             let place = (waiting.priority, waiting.seq);
-            if self.is_delivered(&mailbox, place, deadline).await {
+            if waiting.is_retained || self.is_delivered(&mailbox, place, deadline).await {
                 return Ok(RelayAnswer::Fate(Some(Fate::Delivered)));
             }
             if !cancels {

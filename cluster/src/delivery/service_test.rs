@@ -282,7 +282,13 @@ impl Bench {
     /// The connection writes and acknowledges messages.
     async fn update(&self, generation: u32, seqs: &[u64]) -> UpdateResult {
         let places: Vec<_> = seqs.iter().map(|seq| (Priority::Normal, *seq)).collect();
-        let entry = UpdateEntry { number: 1, generation, written: places.clone(), acked: places };
+        let entry = UpdateEntry {
+            number: 1,
+            generation,
+            written: places.clone(),
+            acked: places,
+            retained: Vec::new(),
+        };
         let request =
             RelayRequest::Update { shard: SHARD, entries: vec![entry], ended: Vec::new() };
         match self.ask(request).await {

@@ -12,28 +12,36 @@ use crate::{
     actors::mailbox_handle::MailboxEvent,
     machine::{Command, Outcome, SubscriptionId},
     model::{MailboxKey, ShardId},
+    shape::Shape,
 };
 
 /// What becomes of one entry of an update.
 enum Settling {
     Done(UpdateResult),
-    /// Its acknowledgements are in the shard's queue.
-    Proposed(BoxFuture<'static, Result<Outcome, ProposeError>>),
+    /// Its acknowledgements and its messages to retain are in the shard's queue.
+    Proposed([Option<Proposal>; 2]),
 }
+
+type Proposal = BoxFuture<'static, Result<Outcome, ProposeError>>;
 
 impl Settling {
     async fn result(self) -> UpdateResult {
         match self {
             Self::Done(result) => result,
-            Self::Proposed(outcome) => match outcome.await {
-                Ok(_) => UpdateResult::Confirmed,
-                Err(_) => UpdateResult::Unconfirmed,
-            },
+            Self::Proposed(proposals) => {
+                for proposal in proposals.into_iter().flatten() {
+                    if proposal.await.is_err() {
+                        return UpdateResult::Unconfirmed;
+                    }
+                }
+                UpdateResult::Confirmed
+            }
         }
     }
 }
 
-type Noted = Option<(MailboxKey, oneshot::Receiver<Result<Vec<Place>, UpdateResult>>)>;
+/// The mailbox, the messages to retain, and the acknowledgements that the actor lets pass.
+type Noted = Option<(MailboxKey, Vec<Place>, oneshot::Receiver<Result<Vec<Place>, UpdateResult>>)>;
 
 impl Service {
     pub(super) async fn update(
@@ -63,28 +71,40 @@ impl Service {
 
     /// Hands an update to its mailbox's actor.
     fn note(&self, from: NodeId, entry: UpdateEntry) -> Noted {
-        let UpdateEntry { number, generation, written, acked } = entry;
+        let UpdateEntry { number, generation, written, acked, retained } = entry;
         let id = SubscriptionId { node: from.0, number };
         let mailbox = self.leases.lock().holds(id, generation)?;
         let handle = self.mailboxes.find(&mailbox)?;
         let (answer, passed) = oneshot::channel();
         let event = MailboxEvent::Update { id, generation, written, acked, answer };
         handle.push(event).ok()?;
-        Some((mailbox, passed))
+        Some((mailbox, retained, passed))
     }
 
     /// Proposes the acknowledgements that passed.
     async fn settle(&self, shard: &ShardHandle, noted: Noted, deadline: Instant) -> Settling {
-        let Some((mailbox, passed)) = noted else { return Settling::Done(UpdateResult::Unknown) };
+        let Some((mailbox, retained, passed)) = noted else {
+            return Settling::Done(UpdateResult::Unknown);
+        };
         let items = match tokio::time::timeout_at(deadline, passed).await {
             Ok(Ok(Ok(items))) => items,
             Ok(Ok(Err(result))) => return Settling::Done(result),
             Ok(Err(_)) => return Settling::Done(UpdateResult::Unknown),
             Err(_) => return Settling::Done(UpdateResult::Unconfirmed),
         };
-        if items.is_empty() {
-            return Settling::Done(UpdateResult::Confirmed);
-        }
-        Settling::Proposed(shard.propose(Command::Acknowledge { mailbox, items }, deadline))
+        let acknowledge = (!items.is_empty()).then_some(Command::Acknowledge { mailbox, items });
+        let retain = (!retained.is_empty()).then(|| self.retain_command(mailbox, retained));
+        let propose = |command: Option<Command>| Some(shard.propose(command?, deadline));
+        Settling::Proposed([acknowledge, retain].map(propose))
+    }
+
+    /// Returns the command that retains `items` for the current `pong-retention`.
+    pub(super) fn retain_command(&self, mailbox: MailboxKey, items: Vec<Place>) -> Command {
+        let topology = self.parts.topology.borrow();
+        let retention_ms = topology.as_ref().map_or_else(
+            || Shape::default().pong_retention_ms(),
+            |topology| topology.settings.shape.pong_retention_ms(),
+        );
+        Command::Retain { mailbox, items, retention_ms }
     }
 }

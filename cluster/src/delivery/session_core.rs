@@ -23,6 +23,10 @@ enum Stage {
     Delivered,
     /// Acknowledged by the device, not confirmed by the shard.
     Acknowledged,
+    /// Confirmed by an early Pong, but not yet retained by the shard.
+    Retaining,
+    /// Retained by the shard. The session remembers it because the device may still acknowledge it.
+    Retained,
 }
 
 #[derive(Debug)]
@@ -61,6 +65,9 @@ pub(crate) struct SessionCore {
     /// To be told to the leader.
     written: Vec<Place>,
     acked: Vec<Place>,
+    to_retain: Vec<Place>,
+    /// Whether any item may be in [`Stage::Retained`].
+    has_retained: bool,
 }
 
 impl SessionCore {
@@ -83,11 +90,13 @@ impl SessionCore {
         self.term = 0;
         self.written.clear();
         self.acked.clear();
+        self.to_retain.clear();
         entry.generation = self.generation;
         for (place, item) in &self.items {
             match item.stage {
                 Stage::InFlight(bytes) => entry.in_flight.push((place.0, place.1, bytes)),
-                Stage::Delivered => entry.delivered.push(*place),
+                Stage::Delivered | Stage::Retaining => entry.delivered.push(*place),
+                Stage::Retained => {}
                 Stage::Acknowledged => entry.unconfirmed.push(*place),
             }
         }
@@ -101,7 +110,20 @@ impl SessionCore {
         self.is_attached = true;
         // The subscription presented them; they are confirmed by an update.
         self.acked = self.unconfirmed();
+        self.retry_retaining()
+    }
+
+    /// Queues all messages again that the shard has yet to retain. Returns whether there is an
+    /// update to send.
+    pub(crate) fn retry_retaining(&mut self) -> bool {
+        self.to_retain = self.retaining();
         self.has_news()
+    }
+
+    /// Returns the messages that an early Pong confirmed and that the shard has yet to retain.
+    pub(crate) fn retaining(&self) -> Vec<Place> {
+        let retaining = self.items.iter().filter(|(_, item)| item.stage == Stage::Retaining);
+        retaining.map(|(place, _)| *place).collect()
     }
 
     /// The subscription is void; whatever still comes of it is dropped.
@@ -241,6 +263,21 @@ impl SessionCore {
         (count, self.has_news())
     }
 
+    /// Records an early Pong for these messages. Returns whether there is an update to send.
+    pub(crate) fn retain(&mut self, items: &[Place]) -> bool {
+        // The Pong may be processed before the connection reports the write.
+        self.written(items);
+        for place in items {
+            if let Some(item) = self.items.get_mut(place)
+                && item.stage == Stage::Delivered
+            {
+                item.stage = Stage::Retaining;
+                self.to_retain.push(*place);
+            }
+        }
+        self.has_news()
+    }
+
     /// What is known as these.
     pub(crate) fn names(&self, items: &[AckItem]) -> Vec<MessageId> {
         let names = items.iter().filter_map(|item| match item {
@@ -257,7 +294,8 @@ impl SessionCore {
         }
         // What is acknowledged was written.
         let is_delivered = |place: &Place| {
-            self.items.get(place).is_some_and(|item| item.stage == Stage::Delivered)
+            let stage = self.items.get(place).map(|item| item.stage);
+            matches!(stage, Some(Stage::Delivered | Stage::Retaining))
         };
         let mut written = std::mem::take(&mut self.written);
         written.retain(is_delivered);
@@ -266,6 +304,7 @@ impl SessionCore {
             generation: self.generation,
             written,
             acked: std::mem::take(&mut self.acked),
+            retained: std::mem::take(&mut self.to_retain),
         })
     }
 
@@ -276,6 +315,14 @@ impl SessionCore {
             for place in &update.acked {
                 self.forget(place);
             }
+            for place in &update.retained {
+                if let Some(item) = self.items.get_mut(place)
+                    && item.stage == Stage::Retaining
+                {
+                    item.stage = Stage::Retained;
+                    self.has_retained = true;
+                }
+            }
         }
         if update.generation != self.generation || !self.is_attached {
             // A later subscription has presented, or will present, everything.
@@ -285,6 +332,7 @@ impl SessionCore {
             UpdateResult::Confirmed => (false, self.has_news()),
             UpdateResult::Unconfirmed => {
                 self.acked.extend(update.acked);
+                self.to_retain.extend(update.retained);
                 (false, self.has_news())
             }
             UpdateResult::Unknown => (true, false),
@@ -292,7 +340,8 @@ impl SessionCore {
     }
 
     fn has_news(&self) -> bool {
-        self.is_attached && !(self.written.is_empty() && self.acked.is_empty())
+        self.is_attached
+            && !(self.written.is_empty() && self.acked.is_empty() && self.to_retain.is_empty())
     }
 
     fn forget(&mut self, place: &Place) {
@@ -304,8 +353,15 @@ impl SessionCore {
     }
 
     fn shed(&mut self) {
+        // Retained messages are forgotten first, because no delivery depends on them.
+        if self.items.len() > REMEMBERED_MAX && std::mem::take(&mut self.has_retained) {
+            self.items.retain(|_, item| item.stage != Stage::Retained);
+            self.by_id.retain(|_, place| self.items.contains_key(place));
+        }
         while self.items.len() > REMEMBERED_MAX {
-            let settled = self.items.iter().find(|(_, item)| item.stage == Stage::Delivered);
+            let is_written =
+                |item: &Item| matches!(item.stage, Stage::Delivered | Stage::Retaining);
+            let settled = self.items.iter().find(|(_, item)| is_written(item));
             let Some(place) = settled.map(|(place, _)| *place) else { return };
             self.forget(&place);
         }

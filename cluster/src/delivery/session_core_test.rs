@@ -207,3 +207,33 @@ fn memory_is_bounded_and_keeps_what_is_not_settled() {
     assert_eq!(core.acknowledge(&[AckItem::Seq(NORMAL, 2)]).0, 0, "the oldest settled one went");
     assert_eq!(core.acknowledge(&[AckItem::Seq(NORMAL, 3)]).0, 1);
 }
+
+#[test]
+fn early_pong_is_repeated_until_confirmed_and_an_acknowledgement_overrides_it() {
+    let mut core = subscribed();
+    deliver(&mut core, 1, &[1, 2]);
+    let both = [(NORMAL, 1), (NORMAL, 2)];
+    assert!(core.retain(&both));
+    let update = core.take_update(1).unwrap();
+    assert_eq!(core.updated(update, UpdateResult::Unconfirmed), (false, true));
+    let update = core.take_update(1).unwrap();
+    assert_eq!((&update.retained[..], &update.acked[..]), (&both[..], &[][..]));
+    core.acknowledge(&[AckItem::Seq(NORMAL, 1)]);
+    core.updated(update, UpdateResult::Confirmed);
+    assert_eq!((core.unconfirmed(), core.retaining()), (vec![(NORMAL, 1)], vec![]));
+}
+
+#[test]
+fn full_session_forgets_retained_messages_before_unacknowledged_ones() {
+    let mut core = subscribed();
+    let seqs: Vec<_> = (1..=REMEMBERED_MAX as u64).collect();
+    deliver(&mut core, 1, &seqs);
+    let places: Vec<_> = seqs.iter().map(|seq| (NORMAL, *seq)).collect();
+    core.written(&places);
+    core.retain(&places[1..]);
+    let update = core.take_update(1).unwrap();
+    core.updated(update, UpdateResult::Confirmed);
+    deliver(&mut core, 2, &[REMEMBERED_MAX as u64 + 1]);
+    assert_eq!(core.remembered(), 2);
+    assert_eq!(core.acknowledge(&[AckItem::Seq(NORMAL, 1)]).0, 1);
+}

@@ -11,7 +11,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use heliograph_contracts::{AckItem, CloseReason, Principal, Push, PushSink, Session, Window};
+use heliograph_contracts::{
+    AckItem, CloseReason, Feature, Principal, Push, PushSink, Session, Window,
+};
 use heliograph_transport::NodeId;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
@@ -99,6 +101,11 @@ impl Sessions {
 
     pub(crate) fn router(&self) -> &Arc<Router> {
         &self.parts.router
+    }
+
+    /// Returns whether all nodes support retained messages.
+    pub(super) fn can_retain(&self) -> bool {
+        self.parts.router.topology().is_ok_and(|topology| topology.has(Feature::RetainedMessages))
     }
 
     /// Runs a task until it or the node ends.
@@ -227,10 +234,16 @@ impl Sessions {
     pub(crate) async fn renew(sessions: Weak<Self>) {
         let mut ticks = tokio::time::interval(RENEW);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut can_retain = false;
         loop {
             ticks.tick().await;
             let Some(owner) = sessions.upgrade() else { return };
             owner.close_again();
+            if !can_retain && owner.can_retain() {
+                can_retain = true;
+                let links: Vec<_> = owner.shards.read().values().cloned().collect();
+                links.iter().for_each(|link| link.retry_retaining());
+            }
             let due = owner.links.lock().to_renew();
             for Renewal { node, lease, shards } in due {
                 if owner.renewing.lock().insert(node) {
@@ -386,7 +399,9 @@ impl Sessions {
     pub(super) fn end(&self, entry: &Arc<SessionEntry>) {
         self.forget(entry);
         let places = entry.with(|core| core.unconfirmed());
-        if places.is_empty() {
+        let retained =
+            if self.can_retain() { entry.with(|core| core.retaining()) } else { Vec::new() };
+        if places.is_empty() && retained.is_empty() {
             entry.link.remove(entry.number);
             return;
         }
@@ -399,6 +414,10 @@ impl Sessions {
                 let items = places.iter().map(|(priority, seq)| AckItem::Seq(*priority, *seq));
                 let request = RelayRequest::Acknowledge { mailbox, items: items.collect() };
                 // If it fails the messages are offered again, as after any lost acknowledgement.
+                let _ = router.ask(&mailbox, Kind::Prompt, &request, deadline).await;
+            }
+            for items in retained.chunks(ACK_ITEMS_MAX) {
+                let request = RelayRequest::Retain { mailbox, items: items.to_vec() };
                 let _ = router.ask(&mailbox, Kind::Prompt, &request, deadline).await;
             }
             entry.link.remove(entry.number);

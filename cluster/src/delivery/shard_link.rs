@@ -17,6 +17,7 @@ use tokio::{
 use super::{
     links::Grant,
     router::{Kind, Routed},
+    session_core::SessionCore,
     session_entry::SessionEntry,
     sessions::Sessions,
     wire::{RelayAnswer, RelayRequest, SubscribeEntry, SubscribeResult, UpdateEntry, UpdateResult},
@@ -105,6 +106,17 @@ impl ShardLink {
     /// A session has something to tell the leader.
     pub(crate) fn mark_dirty(&self, number: u64) {
         self.state.lock().dirty.insert(number);
+        self.wake.notify_one();
+    }
+
+    /// Sends the messages to retain that were held back while the feature was disabled.
+    pub(crate) fn retry_retaining(&self) {
+        let mut state = self.state.lock();
+        let State { sessions, dirty, .. } = &mut *state;
+        let waiting =
+            sessions.values().filter(|session| session.with(SessionCore::retry_retaining));
+        dirty.extend(waiting.map(|session| session.number));
+        drop(state);
         self.wake.notify_one();
     }
 
@@ -285,11 +297,17 @@ impl ShardLink {
         let mut state = self.state.lock();
         let Some(grant) = state.grant else { return };
         let mut updates = Vec::new();
+        // Read under the lock, so that `retry_retaining` cannot run between this check and its use.
+        let can_retain = owner.can_retain();
         while updates.len() < UPDATE_MAX
             && let Some(number) = state.dirty.pop_first()
         {
             let Some(session) = state.sessions.get(&number) else { continue };
-            let Some(update) = session.with(|core| core.take_update(number)) else { continue };
+            let Some(mut update) = session.with(|core| core.take_update(number)) else { continue };
+            if !can_retain {
+                // The messages stay pending: a duplicate is better than a loss.
+                update.retained.clear();
+            }
             updates.push((Arc::clone(session), update));
         }
         let ended: Vec<_> = std::mem::take(&mut state.ended).into_iter().collect();

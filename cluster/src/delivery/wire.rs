@@ -209,6 +209,14 @@ pub(crate) enum RelayRequest {
         /// The hashes of their ids.
         senders: Vec<u64>,
     },
+    /// Retains messages for a connection that has closed. The response is [`RelayAnswer::Done`].
+    /// Requires the feature `RetainedMessages`.
+    Retain {
+        /// The mailbox.
+        mailbox: MailboxKey,
+        /// The messages that an early Pong confirmed.
+        items: Vec<Place>,
+    },
 }
 
 /// See [`RelayRequest::Fate`].
@@ -277,6 +285,9 @@ pub(crate) struct UpdateEntry {
     pub(crate) written: Vec<Place>,
     /// Acknowledged by its device.
     pub(crate) acked: Vec<Place>,
+    /// Confirmed by an early Pong. Empty unless the feature `RetainedMessages` is enabled.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) retained: Vec<Place>,
 }
 
 /// What became of a [`SubscribeEntry`].

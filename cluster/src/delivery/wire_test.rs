@@ -138,6 +138,7 @@ pub(crate) fn requests() -> Vec<RelayRequest> {
         generation: 2,
         written: vec![(Priority::Low, 3)],
         acked: vec![(Priority::Low, 4)],
+        retained: Vec::new(),
     };
     let id = AckItem::Id(MessageId::new("m").unwrap());
     let register = register();

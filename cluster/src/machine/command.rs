@@ -90,6 +90,16 @@ pub enum Command {
     /// Like [`Command::EnqueueForNobody`], but each sender may fill only its share of the mailbox.
     /// Requires the feature `UnregisteredShares`.
     EnqueueUnregistered(Box<Enqueue>),
+    /// Retains pending messages that an early Pong confirmed (idempotent). Requires the feature
+    /// `RetainedMessages`.
+    Retain {
+        /// The recipient's mailbox.
+        mailbox: MailboxKey,
+        /// The priority and sequence number of each message.
+        items: Vec<(Priority, u64)>,
+        /// The retention time, in milliseconds of shard time.
+        retention_ms: u64,
+    },
 }
 
 impl Command {
@@ -118,7 +128,7 @@ impl Command {
             Self::EnqueueForNobody(enqueue) | Self::EnqueueUnregistered(enqueue) => {
                 enqueue.content.len()
             }
-            Self::Acknowledge { items, .. } => items.len() * 10,
+            Self::Acknowledge { items, .. } | Self::Retain { items, .. } => items.len() * 10,
             Self::Entities(command) => command.content_bytes(),
             Self::Register(_)
             | Self::RevokeKey { .. }

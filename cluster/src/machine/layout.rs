@@ -18,6 +18,7 @@ const GAPS: u8 = 5;
 const ID: u8 = 6;
 const CONTACT: u8 = 7;
 const RECEIPT: u8 = 8;
+const RETAINED: u8 = 22;
 
 const EXPIRY: u8 = 1;
 const DEDUP: u8 = 2;
@@ -157,6 +158,16 @@ pub(super) fn message(mailbox: &MailboxKey, priority: Priority, seq: u64) -> [u8
 /// The first key after every message of a mailbox.
 pub(super) fn messages_end(mailbox: &MailboxKey) -> [u8; 29] {
     fixed(&[&message(mailbox, Priority::Low, u64::MAX), &[0]])
+}
+
+/// Returns the key of a retained message. It differs from [`message`] only in the kind.
+pub(super) fn retained(mailbox: &MailboxKey, (priority, seq): (Priority, u64)) -> [u8; 28] {
+    fixed(&[&of_mailbox(RETAINED, mailbox), &[255 - priority.level()], &seq.to_be_bytes()])
+}
+
+/// Returns the first key after the retained messages of one priority.
+pub(super) fn retained_end(mailbox: &MailboxKey, priority: Priority) -> [u8; 29] {
+    fixed(&[&retained(mailbox, (priority, u64::MAX)), &[0]])
 }
 
 /// The place of a message by its key.
@@ -350,7 +361,7 @@ pub fn row_kind(key: &[u8]) -> Option<RowKind> {
         (SHARD_WIDE, _) => None,
         (_, DEVICE) => Some(RowKind::Device),
         (_, KEY) => Some(RowKind::ApiKey),
-        (_, MESSAGE) => Some(RowKind::Message),
+        (_, MESSAGE | RETAINED) => Some(RowKind::Message),
         _ => None,
     }
 }

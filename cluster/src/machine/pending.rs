@@ -69,4 +69,6 @@ pub struct Found {
     pub message_id: MessageId,
     /// Shard time of acceptance.
     pub accepted_ms: u64,
+    /// Whether the message is retained after an early Pong.
+    pub is_retained: bool,
 }

@@ -3,7 +3,7 @@
 //! Each reads little more than it returns: rows are scanned in pages sized by what was found so
 //! far.
 
-use std::sync::Arc;
+use std::{cmp::Reverse, collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
 use heliograph_contracts::{Accepts, ContactState};
@@ -23,7 +23,7 @@ const PAGE_MAX: usize = 128;
 
 /// Pending messages in the order of delivery (highest priority first, then the oldest) after
 /// `after`: at most `limit`, at most `bytes_max` bytes of rows and blobs but at least one message. What is
-/// due at `now_ms` is hidden.
+/// due at `now_ms` is hidden. Retained messages are included.
 ///
 /// # Errors
 /// When rows cannot be read or are damaged.
@@ -35,29 +35,68 @@ pub fn mailbox_pending(
     bytes_max: usize,
     now_ms: u64,
 ) -> Result<Vec<Arc<Message>>, storage::Error> {
-    let from = match after {
-        Some((priority, seq)) => after_key(&layout::message(mailbox, priority, seq)),
-        None => layout::message(mailbox, Priority::Urgent, 0).to_vec(),
-    };
-    let mut pages = Pages::new(from, layout::messages_end(mailbox).to_vec());
+    let (priority, seq) = after.unwrap_or((Priority::Urgent, 0));
+    let scan = |before: &[u8], end: &[u8]| Scan::new(Pages::new(after_key(before), end.to_vec()));
+    let mut scans = [
+        scan(&layout::message(mailbox, priority, seq), &layout::messages_end(mailbox)),
+        scan(
+            &layout::retained(mailbox, (priority, seq)),
+            &layout::retained_end(mailbox, Priority::Low),
+        ),
+    ];
     let mut found = Vec::new();
     let mut bytes = 0;
-    loop {
-        let page = pages.read(rows, limit - found.len(), bytes_max.saturating_sub(bytes))?;
-        for (key, value) in &page.rows {
-            let (place, row) = decode(key, value)?;
-            if row.expires_ms <= now_ms {
-                continue;
-            }
-            if !found.is_empty() && bytes + row.bytes(value) > bytes_max {
-                return Ok(found);
-            }
-            bytes += row.bytes(value);
-            found.push(row.message(place, value)?);
+    while found.len() < limit {
+        for scan in &mut scans {
+            scan.refill(rows, limit - found.len(), bytes_max.saturating_sub(bytes))?;
         }
-        if page.last || found.len() >= limit {
-            return Ok(found);
+        let next = scans.iter_mut().filter_map(|scan| Some((scan.next_position()?, scan)));
+        let next = next.min_by_key(|(position, _)| *position);
+        let Some((key, value)) = next.and_then(|(_, scan)| scan.rows.pop_front()) else { break };
+        let (place, row) = decode(&key, &value)?;
+        if row.expires_ms <= now_ms {
+            continue;
         }
+        if !found.is_empty() && bytes + row.bytes(&value) > bytes_max {
+            break;
+        }
+        bytes += row.bytes(&value);
+        found.push(row.message(place, &value)?);
+    }
+    Ok(found)
+}
+
+/// A scan of message rows that can be merged with another one.
+struct Scan {
+    pages: Pages,
+    rows: VecDeque<(Bytes, Bytes)>,
+    is_exhausted: bool,
+}
+
+impl Scan {
+    fn new(pages: Pages) -> Self {
+        Self { pages, rows: VecDeque::new(), is_exhausted: false }
+    }
+
+    /// Reads the next page if the current one is used up.
+    fn refill(
+        &mut self,
+        source: &(impl RowsRead + ?Sized),
+        limit: usize,
+        bytes_max: usize,
+    ) -> Result<(), storage::Error> {
+        if self.rows.is_empty() && !self.is_exhausted {
+            let page = self.pages.read(source, limit, bytes_max)?;
+            (self.rows, self.is_exhausted) = (page.rows.into(), page.last);
+        }
+        Ok(())
+    }
+
+    /// Returns a value that sorts the next row in delivery order, or `None` at the end. A corrupt
+    /// key sorts first, so that the caller decodes it and reports the error.
+    fn next_position(&self) -> Option<Option<(Reverse<Priority>, u64)>> {
+        let (key, _) = self.rows.front()?;
+        Some(layout::message_place(key).map(|(priority, seq)| (Reverse(priority), seq)))
     }
 }
 
@@ -176,11 +215,11 @@ fn find_indexed(
     let mut found = Vec::new();
     for (key, _) in rows.scan(&from, &to, COPIES_MAX)? {
         let place = layout::id_place(&key).ok_or(rows::damage("id key"))?;
-        let value = rows.get(&layout::message(mailbox, place.0, place.1))?;
-        let value = value.ok_or(rows::damage("id entry without a message"))?;
+        let stored = message_value(rows, mailbox, place)?;
+        let (value, is_retained) = stored.ok_or(rows::damage("id entry without a message"))?;
         let row: MessageRow<'_> = rows::decode(&value)?;
         if is_it(&row) {
-            found.push((row.ordinal, row.found(place)?));
+            found.push((row.ordinal, row.found(place, is_retained)?));
         }
     }
     found.sort_unstable_by_key(|(ordinal, _)| *ordinal);
@@ -198,7 +237,7 @@ pub fn links(
     super::linked::links(rows, mailbox)
 }
 
-/// The pending message with this number.
+/// Returns the pending or retained message with this sequence number.
 ///
 /// # Errors
 /// When rows cannot be read or are damaged.
@@ -208,9 +247,21 @@ pub fn find(
     priority: Priority,
     seq: u64,
 ) -> Result<Option<Found>, storage::Error> {
-    let value = rows.get(&layout::message(mailbox, priority, seq))?;
-    let found = |value: Bytes| rows::decode::<MessageRow<'_>>(&value)?.found((priority, seq));
-    value.map(found).transpose()
+    let place = (priority, seq);
+    let Some((value, is_retained)) = message_value(rows, mailbox, place)? else { return Ok(None) };
+    rows::decode::<MessageRow<'_>>(&value)?.found(place, is_retained).map(Some)
+}
+
+/// Returns the row of a pending or retained message, and whether the message is retained.
+fn message_value(
+    rows: &(impl RowsRead + ?Sized),
+    mailbox: &MailboxKey,
+    place: (Priority, u64),
+) -> Result<Option<(Bytes, bool)>, storage::Error> {
+    if let Some(value) = rows.get(&layout::message(mailbox, place.0, place.1))? {
+        return Ok(Some((value, false)));
+    }
+    Ok(rows.get(&layout::retained(mailbox, place))?.map(|value| (value, true)))
 }
 
 /// The device of a mailbox.

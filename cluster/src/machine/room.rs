@@ -6,7 +6,7 @@ use super::{Bounds, Limits, Origin, Shares, rows::MailboxRow, senders::Welcome};
 const UNREGISTERED_TTL_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// What may wait in a mailbox.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct Room {
     pub(super) messages: u32,
     pub(super) bytes: u64,

@@ -138,7 +138,7 @@ impl std::fmt::Debug for KeyRow {
 }
 
 /// A mailbox.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 pub(super) struct MailboxRow {
     /// By priority level.
     pub(super) lanes: [LaneRow; PRIORITIES],
@@ -147,12 +147,45 @@ pub(super) struct MailboxRow {
     /// How many messages were ever accepted: numbers them across priorities.
     pub(super) accepted: u64,
     /// Those who write to it, as far as there is something to say of them.
-    #[serde(default, skip_serializing_if = "is_silent")]
+    #[serde(default)]
     pub(super) senders: Option<Box<SendersRow>>,
+    /// The retained messages, which `lanes`, `bytes` and `senders` do not count.
+    #[serde(default)]
+    pub(super) retained: RetainedUsage,
 }
 
-fn is_silent(senders: &Option<Box<SendersRow>>) -> bool {
-    senders.as_deref().is_none_or(SendersRow::is_silent)
+/// Omits empty trailing fields, so that release 0.2 can read the row.
+impl Serialize for MailboxRow {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let senders = self.senders.as_deref().filter(|senders| !senders.is_silent());
+        let has_retained = self.has_retained();
+        let has_senders = has_retained || senders.is_some();
+        let fields = 3 + usize::from(has_senders) + usize::from(has_retained);
+        let mut out = serializer.serialize_struct("MailboxRow", fields)?;
+        out.serialize_field("lanes", &self.lanes)?;
+        out.serialize_field("bytes", &self.bytes)?;
+        out.serialize_field("accepted", &self.accepted)?;
+        if has_senders {
+            out.serialize_field("senders", &senders)?;
+        }
+        if has_retained {
+            out.serialize_field("retained", &self.retained)?;
+        }
+        out.end()
+    }
+}
+
+/// The space that the retained messages of a mailbox use.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RetainedUsage {
+    /// The number of messages.
+    pub(super) count: u32,
+    /// The size of their rows and blobs.
+    pub(super) bytes: u64,
+    /// An upper bound on the part of `bytes` that new devices sent. It still counts against the
+    /// cluster-wide limit for new devices, which could otherwise fill the disks by sending to each
+    /// other.
+    pub(super) new_device_bytes: u64,
 }
 
 /// One priority of a mailbox.
@@ -174,6 +207,10 @@ impl MailboxRow {
 
     pub(super) fn pending(&self) -> u32 {
         self.lanes.iter().map(|lane| lane.count).sum()
+    }
+
+    pub(super) fn has_retained(&self) -> bool {
+        self.retained.count > 0
     }
 
     pub(super) fn lane_mut(&mut self, priority: Priority) -> &mut LaneRow {
@@ -256,9 +293,13 @@ impl MessageRow<'_> {
         }))
     }
 
-    pub(super) fn found(&self, (priority, seq): (Priority, u64)) -> Result<Found, storage::Error> {
+    pub(super) fn found(
+        &self,
+        (priority, seq): (Priority, u64),
+        is_retained: bool,
+    ) -> Result<Found, storage::Error> {
         let (sender, message_id) = self.names()?;
-        Ok(Found { priority, seq, sender, message_id, accepted_ms: self.accepted_ms })
+        Ok(Found { priority, seq, sender, message_id, accepted_ms: self.accepted_ms, is_retained })
     }
 
     /// Its sender, and its id in this mailbox.

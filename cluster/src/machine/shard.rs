@@ -8,6 +8,7 @@
 
 mod arrival;
 mod removal;
+mod retention;
 
 use std::collections::BTreeSet;
 
@@ -65,6 +66,8 @@ pub struct ShardMachine {
     blobs: Blobs,
     /// Messages of this batch that were refused for good: those behind them have their turn.
     refused: Vec<(u128, u16)>,
+    /// Mailboxes with retained messages that grew during the current command, with their limits.
+    eviction_queue: Vec<(MailboxKey, Room)>,
 }
 
 impl ShardMachine {
@@ -94,6 +97,7 @@ impl ShardMachine {
             mailboxes,
             blobs,
             refused,
+            eviction_queue: Vec::new(),
         })
     }
 
@@ -166,6 +170,7 @@ impl ShardMachine {
         }
         for command in &batch.commands {
             outcomes.push(self.apply_one(&mut target, command)?);
+            self.evict_retained(&mut target)?;
         }
         self.refused = Vec::new();
         let Target { rows, mut mailboxes, effects } = target;
@@ -285,6 +290,9 @@ impl ShardMachine {
                 self.take_turn(target, enqueue, &room)
             }
             Command::Acknowledge { mailbox, items } => self.acknowledge(target, mailbox, items),
+            Command::Retain { mailbox, items, retention_ms } => {
+                self.retain(target, mailbox, items, *retention_ms)
+            }
             Command::Expire { limit } => self.expire(target, (*limit).min(EXPIRE_MAX)),
             Command::Entities(command) => self.entities(target, command),
             Command::Contacts(contacts) => {

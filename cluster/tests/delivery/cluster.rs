@@ -109,7 +109,8 @@ impl Cluster {
         cluster
     }
 
-    async fn start_announcing(
+    /// Starts a cluster whose nodes announce `features`.
+    pub(crate) async fn start_announcing(
         seed: u64,
         checkpoint: CheckpointConfig,
         bulk: &Bulk,

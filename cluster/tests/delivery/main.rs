@@ -18,6 +18,7 @@ mod patience;
 mod receipts;
 mod recovery;
 mod restart;
+mod retention;
 mod rolling;
 mod scenarios;
 #[path = "../sim/seeds.rs"]

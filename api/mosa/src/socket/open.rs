@@ -91,6 +91,7 @@ pub(super) struct Open {
     session: Arc<dyn Session>,
     mailbox: Arc<Mailbox>,
     acknowledgement: Acknowledgement,
+    authenticated_at: Instant,
     unacknowledged: Unacknowledged,
     /// In the outbox, not yet taken by the socket.
     unwritten: Vec<(Priority, u64)>,
@@ -126,7 +127,7 @@ impl Open {
         let sink = Arc::clone(&mailbox) as Arc<_>;
         let session = gateway.relay.connect(&principal, received, window, sink);
         let had: Vec<AckItem> = match acknowledgement {
-            // Its stack took them: that is all a Pong would say.
+            // The application itself lists these messages, so it has seen them.
             Acknowledgement::Pong => {
                 received.iter().map(|(priority, seq)| AckItem::Seq(*priority, *seq)).collect()
             }
@@ -145,6 +146,7 @@ impl Open {
             session,
             mailbox,
             acknowledgement,
+            authenticated_at: Instant::now(),
             unacknowledged: Unacknowledged::default(),
             unwritten: Vec::new(),
             flights: None,

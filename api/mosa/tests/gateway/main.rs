@@ -18,6 +18,7 @@ mod linked;
 mod openapi;
 mod pace;
 mod packed;
+mod pong;
 mod push;
 mod recovery;
 mod registration;

@@ -68,6 +68,8 @@ struct State {
 struct Mailbox {
     next: [u64; PRIORITIES],
     pending: Vec<Message>,
+    /// The entries of `pending` that are retained. They never expire.
+    retained: HashSet<(Priority, u64)>,
     accepts: Accepts,
     contacts: HashMap<DeviceId, ContactState>,
     cancelled: HashSet<u64>,
@@ -80,6 +82,7 @@ impl Mailbox {
     /// Takes out what is acknowledged; answers how many that were, and what their senders get.
     fn acknowledge(&mut self, is_named: impl Fn(&Message) -> bool) -> (usize, Vec<Outgoing>) {
         let gone: Vec<_> = self.pending.extract_if(.., |message| is_named(message)).collect();
+        self.retained.retain(|place| gone.iter().all(|message| message.place() != *place));
         let receipts = gone.iter().filter_map(|one| self.receipts.remove(&one.place()));
         (gone.len(), receipts.collect())
     }
@@ -139,6 +142,15 @@ impl Session for Subscription {
         taken as u32
     }
 
+    fn retain(&self, items: &[(Priority, u64)]) {
+        let mut state = self.state.lock();
+        let mailbox = state.mailboxes.entry(self.device.clone()).or_default();
+        let pending = mailbox.pending.iter().map(Message::place);
+        mailbox.retained.extend(pending.filter(|place| items.contains(place)));
+        drop(state);
+        self.changed.notify_waiters();
+    }
+
     fn go_on(&self, _pause: Duration) {
         let mut refused = self.refused.lock();
         while let Some(push) = refused.pop_front() {
@@ -195,10 +207,20 @@ impl InMemoryRelay {
         state.issue(&device)
     }
 
-    /// Messages that wait for a device.
+    /// Returns the number of a device's retained messages.
+    pub fn retained(&self, name: &str) -> usize {
+        let device = DeviceId::new(name).expect("tests name devices well");
+        self.state.lock().mailboxes.get(&device).map_or(0, |mailbox| mailbox.retained.len())
+    }
+
+    /// Returns the number of messages that wait for a device, without the retained ones.
     pub fn pending(&self, name: &str) -> usize {
         let device = DeviceId::new(name).expect("tests name devices well");
-        self.state.lock().mailboxes.get(&device).map_or(0, |mailbox| mailbox.pending.len())
+        self.state
+            .lock()
+            .mailboxes
+            .get(&device)
+            .map_or(0, |mailbox| mailbox.pending.len() - mailbox.retained.len())
     }
 
     /// Whether a device wants to be woken.
@@ -336,7 +358,10 @@ impl State {
     }
 
     fn facts(&self, device: &DeviceId) -> DeviceFacts {
-        let messages = self.mailboxes.get(device).map_or(0, |mailbox| mailbox.pending.len());
+        let messages = self
+            .mailboxes
+            .get(device)
+            .map_or(0, |mailbox| mailbox.pending.len() - mailbox.retained.len());
         let keys = self.keys.values().filter(|who| who.device == *device).count();
         DeviceFacts {
             device: device.clone(),
@@ -384,6 +409,13 @@ impl State {
         let mailbox = self.mailboxes.get(recipient)?;
         let is_it = |one: &Message| one.sender == *sender && one.message_id == *message_id;
         Some(match mailbox.pending.iter().any(is_it) {
+            true if mailbox
+                .pending
+                .iter()
+                .any(|one| is_it(one) && mailbox.retained.contains(&one.place())) =>
+            {
+                Fate::Delivered
+            }
             true => Fate::Queued,
             false if mailbox.cancelled.contains(&accepted.seq) => Fate::Cancelled,
             false => Fate::Acknowledged,
@@ -840,6 +872,9 @@ impl Relay for InMemoryRelay {
         let fetch = Fetch { limit: 1_000, wait: Duration::ZERO, after: None };
         let mut backlog = self.read(&principal.device, fetch);
         backlog.retain(|message| !received.contains(&message.place()));
+        if let Some(mailbox) = self.state.lock().mailboxes.get(&principal.device) {
+            backlog.retain(|message| !mailbox.retained.contains(&message.place()));
+        }
         if !backlog.is_empty() {
             session.offer(backlog.into_iter().map(Arc::new).collect());
         }

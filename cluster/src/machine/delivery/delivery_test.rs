@@ -365,6 +365,7 @@ fn only_what_an_earlier_leader_may_have_offered_is_settled_without_an_offer() {
         sender: DeviceId::new("s").unwrap(),
         message_id: MessageId::new("x").unwrap(),
         accepted_ms,
+        is_retained: false,
     };
     assert_eq!(delivery.settle(&found(999)), Some((NORMAL, 1)));
     assert_eq!(delivery.settle(&found(1_000)), None);

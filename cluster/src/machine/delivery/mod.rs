@@ -279,10 +279,15 @@ impl Delivery {
     }
 
     /// Where the message is that an acknowledgement means which is not in the offers, if an earlier leader may have
-    /// offered it.
+    /// offered it. A retained message was always offered.
     pub fn settle(&self, found: &Found) -> Option<(Priority, u64)> {
         let is_older = found.accepted_ms < self.complete_since_ms;
-        is_older.then_some((found.priority, found.seq))
+        (is_older || found.is_retained).then_some((found.priority, found.seq))
+    }
+
+    /// Returns whether a subscription has received a message and not yet acknowledged it.
+    pub fn is_unacknowledged(&self, id: SubscriptionId, place: (Priority, u64)) -> bool {
+        self.subscriptions.get(&id).is_some_and(|subscription| subscription.has(place))
     }
 
     /// Whether somebody has this pending message: it was written to a connection, or read over REST.

@@ -102,6 +102,7 @@ impl ShardMachine {
         if enqueue.origin.is_counted() {
             self.tallies.add(target.rows, Share { sender, bytes: asked.2, is_newcomer })?;
         }
+        self.eviction_queue.extend(mailbox.row.has_retained().then_some((enqueue.mailbox, *room)));
         let lane = mailbox.row.lane_mut(enqueue.priority);
         lane.last_seq = lane.last_seq.max(self.numbers_above) + 1;
         let (priority, seq, expires_ms) = (enqueue.priority, lane.last_seq, row.expires_ms);

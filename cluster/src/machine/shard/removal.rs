@@ -24,7 +24,7 @@ impl ShardMachine {
     ) -> Result<Outcome, storage::Error> {
         let mut removed = Vec::with_capacity(items.len());
         for &place in items {
-            if self.remove(target, mailbox, place, Removal::Acknowledged)? {
+            if self.remove(target, mailbox, place, Removal::Acknowledged)?.is_some() {
                 removed.push(place);
             }
             target.mailboxes.forget_gaps(target.rows, mailbox, place)?;
@@ -51,8 +51,11 @@ impl ShardMachine {
             let (_, mailbox, priority, seq) =
                 layout::expiry_entry(key).ok_or(rows::damage("expiry key"))?;
             let place = (priority, seq);
-            if !self.remove(target, &mailbox, place, Removal::Expired)? {
-                return Err(rows::damage("expiry entry without a message"));
+            let reason = self.remove(target, &mailbox, place, Removal::Expired)?;
+            let reason = reason.ok_or(rows::damage("expiry entry without a message"))?;
+            if reason == Removal::Acknowledged {
+                target.tell(|| Effect::Removed { mailbox, items: vec![place], reason });
+                continue;
             }
             let left = (place, Removal::Expired);
             target.mailboxes.add_gap(target.rows, &mailbox, left, self.limits.gaps_max)?;
@@ -77,7 +80,7 @@ impl ShardMachine {
         place: (Priority, u64),
     ) -> Result<Outcome, storage::Error> {
         let reason = Removal::Cancelled;
-        if !self.remove(target, mailbox, place, reason)? {
+        if self.remove(target, mailbox, place, reason)?.is_none() {
             return Ok(Outcome::Cancelled(false));
         }
         target.mailboxes.add_gap(target.rows, mailbox, (place, reason), self.limits.gaps_max)?;
@@ -119,16 +122,24 @@ impl ShardMachine {
         Ok(())
     }
 
-    /// Removes a pending message; `false` where there is none.
-    fn remove<R: RowsWrite + ?Sized>(
+    /// Removes a pending or retained message. Returns the reason that was recorded, or `None` if
+    /// there is no such message.
+    ///
+    /// A retained message that expires counts as acknowledged: its Pong has become final.
+    pub(super) fn remove<R: RowsWrite + ?Sized>(
         &mut self,
         target: &mut Target<'_, R>,
         mailbox: &MailboxKey,
         place: (Priority, u64),
         reason: Removal,
-    ) -> Result<bool, storage::Error> {
-        let Some(taken) = target.mailboxes.take(target.rows, mailbox, place)? else {
-            return Ok(false);
+    ) -> Result<Option<Removal>, storage::Error> {
+        let (taken, reason) = match target.mailboxes.take(target.rows, mailbox, place)? {
+            Some(taken) => (taken, reason),
+            None => match self.take_retained(target, mailbox, place)? {
+                Some(taken) if reason == Removal::Expired => (taken, Removal::Acknowledged),
+                Some(taken) => (taken, reason),
+                None => return Ok(None),
+            },
         };
         if let Some(blob) = &taken.blob {
             let released = (BlobId(blob.id), blob.pieces());
@@ -140,6 +151,6 @@ impl ShardMachine {
         }
         self.dedup.settle((taken.fingerprint, taken.location), place, reason.into());
         self.give_receipt(target, mailbox, place, reason)?;
-        Ok(true)
+        Ok(Some(reason))
     }
 }

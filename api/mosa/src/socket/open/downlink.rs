@@ -1,6 +1,6 @@
 //! Messages on their way to the device: written, and acknowledged by its Pongs.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, time::Duration};
 
 use heliograph_contracts::{
     AckItem, Acknowledgement,
@@ -29,7 +29,8 @@ pub(super) struct Cover {
 /// What waits for a Pong.
 #[derive(Default)]
 pub(super) struct Unacknowledged {
-    pub(super) items: VecDeque<(Priority, u64)>,
+    /// Each message, and whether a Pong is final for it.
+    pub(super) items: VecDeque<(Priority, u64, bool)>,
     /// How many were acknowledged before `items`.
     before: u64,
     pub(super) pings: VecDeque<Cover>,
@@ -41,8 +42,20 @@ impl Open {
         let item = message.place();
         self.unwritten.push(item);
         if self.acknowledgement == Acknowledgement::Pong {
-            self.unacknowledged.items.push_back(item);
+            let is_final = self.is_pong_final(message);
+            self.unacknowledged.items.push_back((item.0, item.1, is_final));
         }
+    }
+
+    /// Returns whether a message was accepted after this connection's grace period had ended.
+    ///
+    /// The grace period runs on the monotonic clock. A wrong wall clock can therefore never make a
+    /// Pong final for a message that is written during the grace period.
+    fn is_pong_final(&self, message: &Message) -> bool {
+        let grace = self.gateway.config.socket.pong_grace;
+        let since_grace = self.authenticated_at.elapsed().checked_sub(grace);
+        let age = Duration::from_millis(self.gateway.now_ms().saturating_sub(message.accepted_ms));
+        since_grace.is_some_and(|since_grace| age <= since_grace)
     }
 
     /// Adds a Ping whose Pong acknowledges all messages before it.
@@ -76,18 +89,22 @@ impl Open {
         let answered = waiting.pings.iter().take_while(is_answered).count();
         let Some(Cover { upto, .. }) = waiting.pings.drain(..answered).next_back() else { return };
         let count = usize::try_from(upto - waiting.before).expect("bounded by what is waiting");
-        let items: Vec<_> = waiting
-            .items
-            .drain(..count)
-            .map(|(priority, seq)| AckItem::Seq(priority, seq))
-            .collect();
+        let (mut acknowledged, mut retained) = (Vec::new(), Vec::new());
+        for (priority, seq, is_final) in waiting.items.drain(..count) {
+            if is_final {
+                acknowledged.push(AckItem::Seq(priority, seq));
+            } else {
+                retained.push((priority, seq));
+            }
+        }
         waiting.before = upto;
         if waiting.items.is_empty() {
             // An idle connection owns no queue.
             waiting.items = VecDeque::new();
             waiting.pings = VecDeque::new();
         }
-        self.session.acknowledge(&items);
+        self.session.acknowledge(&acknowledged);
+        self.session.retain(&retained);
     }
 }
 
