@@ -14,7 +14,7 @@ use crate::{
     records::{
         part::Part,
         rows::{AUTHOR, Audience, Content, Kept, Place, TAG, author, tagged, timestamp},
-        rules::lists,
+        rules::tag_lists,
         store::{Failed, Found},
     },
     stream::Out,
@@ -81,8 +81,11 @@ impl<'a> Wanted<'a> {
     /// Whether it is here that a record is told of, which may be at several of the places.
     fn is_told_by(&self, holder: &EntityId, Found { record, audience, .. }: &Found) -> bool {
         if self.is_named {
+            // The record's first matching tag is used, because release 0.2 indexed only the first
+            // eight tags of the records that it stored.
             return holder.kind != TAG
-                || lists(record).intersection(&self.holders).next() == Some(holder);
+                || tag_lists(record).find(|list| self.holders.contains(list)).as_ref()
+                    == Some(holder);
         }
         let teller = match record.kind().readers() {
             _ if self.part.signers().is_some() && record.signer() == record.author() => AUTHOR,

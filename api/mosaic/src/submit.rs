@@ -15,7 +15,7 @@ use crate::{
     desk::Desk,
     metrics::SUBMISSIONS,
     records::{
-        rules::{Filing, PASSING, Taken, lists},
+        rules::{Filing, PASSING, TAGS_MAX, Taken, lists},
         store::{Failed, ROW_BYTES_MAX, filing},
     },
 };
@@ -95,6 +95,9 @@ impl Desk {
             Err(Invalid::TooLong) => return Err(Outcome::TOO_LARGE),
             Err(_) => return Err(Outcome::INVALID),
         };
+        if record.tags().nth(TAGS_MAX).is_some() {
+            return Err(Outcome::TOO_LARGE);
+        }
         let (author, source, now) = (record.author(), &client.source, Instant::now());
         let cost = u32::try_from(1 + lists(&record).len()).unwrap_or(u32::MAX);
         let records = self.submissions.take_some(source, cost, source.rate(RECORDS), now);

@@ -15,7 +15,6 @@ use crate::{
     desk::Desk,
     records::{
         rows::Audience,
-        rules::TAGS_MAX,
         store::{Failed, ROW_BYTES_MAX},
     },
 };
@@ -51,8 +50,7 @@ fn concerned(roles: &BTreeSet<Role>, record: &Record) -> Vec<PublicKey> {
         None => (false, false),
     };
     let author = is_authors.then(|| record.author());
-    // By later tags nobody finds it.
-    let notified = record.tags().take(TAGS_MAX).filter_map(Tag::notified).filter(|_| is_others);
+    let notified = record.tags().filter_map(Tag::notified).filter(|_| is_others);
     author.into_iter().chain(notified).collect()
 }
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use heliograph_contracts::{
-    entities::{EntityId, Rows, Stop, Want},
+    entities::{CHANGE_PARTS_MAX, EntityId, Rows, Stop, Want},
     model::Uploaded,
 };
 use heliograph_mosaic_wire::{Duty, Kind, PublicKey, Readers, Record, Reference, Tag};
@@ -16,20 +16,28 @@ use super::{
         Signer, Subkey, UNAPPROVED, arrival, at, attesting, naming, of_kind, passing,
         record as key, revoked, signed_by, subkey, tagged, withdrawn,
     },
-    schedule,
+    schedule::{self, SUBKEYS_MAX},
 };
 
 /// How long listeners have for what is told to them alone: a leader may die meanwhile. Nothing older is taken, so that
 /// nobody tells it once more.
 pub(crate) const PASSING: Duration = Duration::from_secs(5 * 60);
-/// Tags by which a record is found; people write one or two. Each costs another shard as much as a message.
-pub(crate) const TAGS_MAX: usize = 8;
+/// Maximum number of tags on a record. The server indexes every tag, and rejects a record with more.
+/// Each tag costs another shard as much as a message. With 64 tags, a key schedule that replaces
+/// another one still fits in one change.
+pub(crate) const TAGS_MAX: usize = 64;
 /// Records that are found by one tag. Of more the last that came: nobody fills an inbox so that nothing gets in any more.
 const LISTED_MAX: u64 = 100_000;
-/// Records of an author that one change keeps: each is up to 35 rows and messages, and as many where it replaces one.
+/// Maximum number of submissions that are processed together. Fourteen records of 16 KiB use about
+/// half of the bytes that a change may have.
 pub(crate) const TOGETHER_MAX: usize = 14;
-/// Records that are taken away at once: each is up to 40 rows and messages, of the thousand that a change may have.
+/// Maximum number of records that one change erases. Reading them takes at most 300 KiB.
 const ERASED_MAX: usize = 19;
+/// Upper bound on the rows, index keys, timers and messages that storing or removing a record
+/// takes, not counting those for its tags.
+const PARTS_PER_RECORD: usize = 16;
+/// A tag takes one message. A link to a blob also takes index keys for the author and the signer.
+const PARTS_PER_TAG: usize = 3;
 
 /// What became of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -200,7 +208,7 @@ fn is_public(kind: Kind, audience: Audience) -> bool {
 /// See [`Kept::indexed`].
 fn indexed(record: &Record, attested: &[PublicKey]) -> Vec<Bytes> {
     let keys = || Signer::of(record).key().into_iter().chain([record.author()]);
-    let blobs = record.tags().filter_map(Tag::linked).filter_map(blob_within).take(TAGS_MAX);
+    let blobs = record.tags().filter_map(Tag::linked).filter_map(blob_within);
     let blobs = blobs.flat_map(|hash| keys().map(move |key| naming(&hash, &key)));
     blobs.chain(attested.iter().map(attesting)).map(Bytes::from).collect()
 }
@@ -248,11 +256,40 @@ pub(crate) fn moderate(
     Ok(())
 }
 
-/// Who lists a record. What its author alone may read nobody else finds.
+/// Returns the entities that index the record's tags, in the order of the tags.
+pub(crate) fn tag_lists(record: &Record) -> impl Iterator<Item = EntityId> {
+    // Release 0.2 stored records with any number of tags.
+    record.tags().take(TAGS_MAX).map(tagged)
+}
+
+/// Returns the distinct entities that index the record's tags.
 pub(crate) fn lists(record: &Record) -> BTreeSet<EntityId> {
-    let is_private = record.kind().readers() == Some(Readers::Author);
-    let most = if is_private { 0 } else { TAGS_MAX };
-    record.tags().take(most).map(tagged).collect()
+    tag_lists(record).collect()
+}
+
+/// Returns how many of the leading records fit in one change. The first record always fits.
+pub(crate) fn batch_len<'a>(records: impl IntoIterator<Item = &'a Record>) -> usize {
+    let parts = |tags| PARTS_PER_RECORD + PARTS_PER_TAG * tags;
+    let mut total = 0;
+    let fits = |record: &&Record| {
+        total += parts(record.tags().count());
+        if record.kind().duty() == Duty::Replaceable {
+            total += parts(TAGS_MAX);
+        }
+        total <= CHANGE_PARTS_MAX
+    };
+    records.into_iter().take_while(fits).count().max(1)
+}
+
+/// Returns an upper bound on the parts of a change that removing the record takes.
+fn removal_parts(kept: &Kept) -> usize {
+    let tags = match &kept.content {
+        Content::Here(bytes) => {
+            Record::read(bytes.clone()).map_or(0, |record| record.tags().take(TAGS_MAX).count())
+        }
+        Content::Blob(_) | Content::Of(_) => TAGS_MAX,
+    };
+    PARTS_PER_RECORD + kept.indexed.len() + tags
 }
 
 fn tell(rows: &mut Rows<'_>, record: &Record, listed: &Listed) {
@@ -334,11 +371,17 @@ pub(crate) fn erase(
     let some = rows.scan::<Signer>([b"a", from].concat(), b"b", ERASED_MAX)?;
     let places = some.iter().filter_map(|(key, _)| Place::within(key));
     rows.prefetch(places.map(|place| Want::one(key(&place))))?;
+    // Removing the current key schedule also deletes one row for each subkey.
+    let mut parts = SUBKEYS_MAX;
     for (key, _) in &some {
         // Behind the letter stands what the address has but for its author, and then the place.
         if let (Some(begins), Some(place)) = (key.get(1..17), Place::within(key))
             && place >= newest
         {
+            parts += rows.get(self::key(&place))?.as_ref().map_or(0, removal_parts);
+            if parts > CHANGE_PARTS_MAX {
+                return Ok(Some(key[1..].to_vec()));
+            }
             let address = [begins, &user.0].concat().try_into();
             remove(rows, &place, &Reference(address.expect("16 bytes and 32")))?;
         }

@@ -158,3 +158,41 @@ fn listeners_get_all_that_comes_in_its_order_and_once() {
     assert_eq!(user.came_since(3), ((10..26).collect(), 19), "some at a time");
     assert_eq!(user.came_since(19), ((26..30).collect(), 23));
 }
+
+/// Returns the maximum number of tags, each a link to another blob.
+fn blob_links() -> Vec<u8> {
+    let link = |number: usize| {
+        let url = format!("blob:{}", blake3::hash(&number.to_be_bytes()));
+        [&[77, 0, 0x25, 0, 0, 0, 0, 0], url.as_bytes()].concat()
+    };
+    (0..TAGS_MAX).flat_map(link).collect()
+}
+
+// `OnMap::change` panics if a change exceeds the bounds of the cluster.
+#[test]
+fn batches_that_replace_records_with_the_most_tags_fit_in_a_change() {
+    let (mut user, phone, links) = (User::new(), SecretKey::new(&[2; 32]), blob_links());
+    let vouching = Tag::subkey(&phone.public());
+    let schedule = Draft { tags: &vouching, ..user.draft(Kind::KEY_SCHEDULE, 1, "") };
+    user.keep(&schedule.sign(&user.key).unwrap());
+    for (time, tags) in [(1, &links[..]), (2, &[]), (3, &links), (4, &links)] {
+        let sign = |nonce| {
+            let draft = Draft { nonce: [nonce; 8], tags, ..user.draft(REPLACEABLE, time, "") };
+            draft.sign(&phone).unwrap()
+        };
+        let mut records: Vec<_> = (0..).take(TOGETHER_MAX).map(sign).collect();
+        while !records.is_empty() {
+            let batch: Vec<_> = records.drain(..batch_len(&records)).collect();
+            let keep_all = |rows: &mut Rows<'_>| -> Result<Vec<_>, Stop> {
+                batch.iter().map(|record| keep(rows, record, &AS_IT_IS, None)).collect()
+            };
+            assert_eq!(user.rows.change(keep_all).unwrap().0, vec![Taken::New; batch.len()]);
+        }
+    }
+    let (owner, mut from) = (user.key.public(), Some(Vec::new()));
+    for _ in 0..TOGETHER_MAX {
+        let Some(start) = from else { break };
+        from = user.rows.change(|rows| erase(rows, &owner, Place::NEWEST, &start)).unwrap().0;
+    }
+    assert!(user.all(None).is_empty());
+}

@@ -6,7 +6,7 @@ use heliograph_mosaic_wire::{Record, Timestamp, subkeys};
 use super::rows::{InForce, Place, Subkey, revoked, subkey};
 
 /// Keys that one schedule may vouch for or revoke.
-const SUBKEYS_MAX: usize = 200;
+pub(super) const SUBKEYS_MAX: usize = 200;
 /// Those of them that act for their user beyond signing: each costs a signature to check.
 pub(crate) const ATTESTED_MAX: usize = 16;
 

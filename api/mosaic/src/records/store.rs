@@ -88,14 +88,22 @@ pub(crate) async fn filing(record: &Record, audience: Audience) -> Filing {
 }
 
 impl Desk {
-    /// Keeps records of one author that were verified, in one change: at most [`Desk::together_max`], a blob or a key
+    /// Keeps records of one author that were verified, in as few changes as possible: at most [`Desk::together_max`], a blob or a key
     /// schedule alone. Once this answers they are on disk on a majority, and every node finds them. What is not
     /// kept costs no entry of a log, however often it comes.
     pub(crate) async fn keep(&self, records: &[(Record, Filing)]) -> Result<Vec<Taken>, Failed> {
         let Some((first, filing)) = records.first() else { return Ok(Vec::new()) };
         let holder = author(&first.author());
         let taken = match first.bytes().len() {
-            ..=ROW_BYTES_MAX => self.keep_rows(&holder, records).await?,
+            ..=ROW_BYTES_MAX => {
+                let mut taken = Vec::new();
+                while taken.len() < records.len() {
+                    let rest = &records[taken.len()..];
+                    let len = rules::batch_len(rest.iter().map(|(record, _)| record));
+                    taken.extend(self.keep_rows(&holder, &rest[..len]).await?);
+                }
+                taken
+            }
             _ => vec![Box::pin(self.keep_blob(&holder, first, filing)).await?],
         };
         for ((record, Filing { audience, .. }), taken) in records.iter().zip(&taken) {

@@ -10,6 +10,7 @@ mod inbox;
 mod listen;
 mod subkeys;
 mod submit;
+mod tags;
 mod tcp;
 mod together;
 mod users;
