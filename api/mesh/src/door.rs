@@ -43,6 +43,7 @@ impl Door for Mesh {
     }
 
     fn open(self: Box<Self>, house: &House, answers: &mut Answers<'_>) {
+        answers.limit_cpu();
         answers.measure(metrics::METRICS);
         answers.describe(include_str!("../openapi.json"));
         let Self(config, channel) = *self;

@@ -137,9 +137,11 @@ impl Desk {
                 self.charge(reader.source, 1)?;
                 if let Some(place) = Place::within(&key)
                     && let Some(found) = self.look_up(&author, &place).await?
-                    && self.gives(reader, &found).await?
                 {
-                    return Ok(true);
+                    self.charge_bytes(reader.source, found.record.bytes().len());
+                    if self.gives(reader, &found).await? {
+                        return Ok(true);
+                    }
                 }
             }
         }

@@ -102,8 +102,8 @@ pub(crate) async fn serve(session: Session, visitor: Visitor, desk: Arc<Desk>) {
             Some(_) = streams.join_next() => {}
             stream = session.accept() => {
                 let Some(stream) = stream else { return };
-                let (client, desk) = (Arc::clone(&client), Arc::clone(&desk));
-                streams.spawn(stream::serve(stream, client, desk, PATIENCE));
+                let task = stream::serve(stream, Arc::clone(&client), Arc::clone(&desk), PATIENCE);
+                streams.spawn(desk.cpu.limit(client.source, Box::pin(task)));
             }
             () = sleep(IDLE), if streams.is_empty() => break,
         }

@@ -8,7 +8,7 @@ use heliograph_contracts::{
     entities::{ChangeError, Entities, Stop},
 };
 use heliograph_mosaic_wire::{PublicKey, Role, Timestamp};
-use heliograph_server::{Rate, RateLimiter, Source};
+use heliograph_server::{CpuBudget, Rate, RateLimiter, Source};
 use tokio::time::Instant;
 
 use crate::{
@@ -24,8 +24,13 @@ use crate::{
     watching::Watching,
 };
 
-/// How often one source may have something read: a page of records, or one that is elsewhere.
-const LOOKS: Rate = Rate { per_second: 100, burst: 5_000 };
+/// The cost of one read of a page of records, in work units. One unit is roughly the CPU time that
+/// reading 1 KiB from a shard takes.
+pub(crate) const READ_WORK: u32 = 64;
+/// The work that one address may cause: 100 reads per second, and 5,000 in a burst.
+const WORK: Rate = Rate { per_second: 100 * READ_WORK, burst: 5_000 * READ_WORK };
+/// Bytes read from a shard per work unit.
+const BYTES_PER_WORK: usize = 1024;
 /// Shards that are asked for one key at the cost of a page.
 pub(crate) const SHARDS_A_LOOK: usize = 8;
 
@@ -50,7 +55,9 @@ pub(crate) struct Desk {
     /// What it takes.
     pub(crate) volume: RateLimiter<Source>,
     /// What they ask for.
-    looks: RateLimiter<Source>,
+    work: RateLimiter<Source>,
+    /// The budget for the tasks that connections spawn.
+    pub(crate) cpu: CpuBudget,
     /// What they follow.
     pub(crate) watching: Arc<Watching>,
     /// What nobody gets.
@@ -62,7 +69,12 @@ pub(crate) struct Desk {
 }
 
 impl Desk {
-    pub(crate) fn new(config: &Config, identity: Arc<Identity>, cluster: Cluster) -> Self {
+    pub(crate) fn new(
+        config: &Config,
+        identity: Arc<Identity>,
+        cluster: Cluster,
+        cpu: CpuBudget,
+    ) -> Self {
         Self {
             entities: cluster.entities.large(),
             blobs: cluster.blobs,
@@ -76,7 +88,8 @@ impl Desk {
             submissions: RateLimiter::new(),
             schedules: RateLimiter::new(),
             volume: RateLimiter::new(),
-            looks: RateLimiter::new(),
+            work: RateLimiter::new(),
+            cpu,
             watching: Arc::default(),
             hidden: Hidden::default(),
             urls: config.urls.clone(),
@@ -87,12 +100,28 @@ impl Desk {
 
     /// Takes so many looks at the cluster from the allowance of who asks.
     pub(crate) fn charge(&self, asker: &Source, looks: usize) -> Result<(), Failed> {
-        let (looks, now) = (u32::try_from(looks).unwrap_or(u32::MAX), Instant::now());
-        let allowance = self.looks.take_some(asker, looks, asker.rate(LOOKS), now);
+        self.charge_work(asker, looks.saturating_mul(READ_WORK as usize))
+    }
+
+    /// Charges for work before it is done.
+    ///
+    /// Fails with [`Failed::TooFast`] if the address cannot afford the work.
+    pub(crate) fn charge_work(&self, source: &Source, work: usize) -> Result<(), Failed> {
+        let work = u32::try_from(work).unwrap_or(u32::MAX);
+        let allowance = self.work.take_some(source, work, source.rate(WORK), Instant::now());
         allowance.check().map_err(|_| Failed::TooFast)
     }
 
-    /// The same for one key that all shards may be asked for.
+    /// Charges for bytes that were read. Their number is not known in advance, so this may put the
+    /// address in debt, which makes its next read fail.
+    pub(crate) fn charge_bytes(&self, source: &Source, bytes: usize) {
+        let work = u32::try_from(bytes / BYTES_PER_WORK).unwrap_or(u32::MAX);
+        if work > 0 {
+            self.work.overdraw(source, work, source.rate(WORK), Instant::now());
+        }
+    }
+
+    /// Charges for looking up one key in the indexes of all shards.
     pub(crate) fn charge_search(&self, asker: &Source) -> Result<(), Failed> {
         self.charge(asker, self.entities.indexes(AUTHOR)?.len().div_ceil(SHARDS_A_LOOK))
     }

@@ -46,7 +46,8 @@ impl Door for Mosaic {
         let identity = Arc::new(Identity::default());
         let known = CancellationToken::new();
         let security = Security::Keys(Arc::clone(&identity) as _, known.clone());
-        let desk = Arc::new(Desk::new(&self.0, identity, house.cluster.clone()));
+        let desk =
+            Arc::new(Desk::new(&self.0, identity, house.cluster.clone(), answers.limit_cpu()));
         dht::begin(house, &desk);
         house.run(introduce(Arc::clone(&desk), known));
         answers

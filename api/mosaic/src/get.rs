@@ -57,6 +57,7 @@ impl Desk {
             for (holder, place) in &found {
                 self.charge(&client.source, 1)?;
                 let Some(found) = self.look_up(holder, place).await? else { continue };
+                self.charge_bytes(&client.source, found.record.bytes().len());
                 is_there = true;
                 if self.gives(&reader, &found).await? {
                     out.give(query, &found.record, held).await?;

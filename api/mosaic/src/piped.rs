@@ -3,7 +3,7 @@
 use std::{fmt, net::IpAddr, sync::Arc};
 
 use heliograph_contracts::Cluster;
-use heliograph_server::{Budget, Io};
+use heliograph_server::{Budget, CpuBudget, Io};
 
 use crate::{
     config::Config,
@@ -21,7 +21,7 @@ pub struct Piped(Arc<Desk>);
 impl Piped {
     /// Waits until the cluster answers. What operators hide later it does not learn.
     pub async fn open(config: &Config, cluster: Cluster) -> Self {
-        let desk = Desk::new(config, Arc::default(), cluster);
+        let desk = Desk::new(config, Arc::default(), cluster, CpuBudget::default());
         desk.look_at_hidden().await;
         Self(Arc::new(desk))
     }

@@ -4,7 +4,9 @@ use std::collections::{BTreeSet, VecDeque};
 
 use futures_util::future::try_join_all;
 use heliograph_contracts::entities::{EntityId, Rows, index::INDEX};
-use heliograph_mosaic_wire::{Element, Filter, Outcome, QueryId, Readers, Record, Tag, Tags};
+use heliograph_mosaic_wire::{
+    Element, Filter, Matcher, Outcome, QueryId, Readers, Record, Tag, Tags,
+};
 use heliograph_server::Claim;
 
 use crate::{
@@ -26,6 +28,10 @@ const AHEAD: usize = 64;
 const PLACES_MAX: usize = 64;
 /// Records that are looked at in a row without one that is asked for.
 const IN_VAIN_MAX: usize = 10_000;
+/// Bytes of a filter that are prepared per work unit. They hold up to four tags to sort.
+const FILTER_BYTES_PER_WORK: usize = 16;
+/// Tag lookups per work unit. Records with fewer tags are covered by the cost of reading them.
+const LOOKUPS_PER_WORK: usize = 16;
 
 /// Where everything is that a filter asks for: with its authors, or else with one of its tags. `None` where it may be
 /// anywhere.
@@ -46,7 +52,7 @@ fn named(filter: &Filter) -> Option<BTreeSet<EntityId>> {
 
 /// What is asked for, and where that is.
 pub(crate) struct Wanted<'a> {
-    filter: &'a Filter,
+    pub(crate) matcher: Matcher<'a>,
     pub(crate) part: Part,
     pub(crate) holders: BTreeSet<EntityId>,
     /// Whether the filter names them.
@@ -60,10 +66,11 @@ impl<'a> Wanted<'a> {
         reader: &Reader<'_>,
         filter: &'a Filter,
     ) -> Result<Self, Failed> {
-        let part = Part::of(filter);
+        desk.charge_work(reader.source, filter.bytes().len() / FILTER_BYTES_PER_WORK)?;
+        let (part, matcher) = (Part::of(filter), Matcher::new(filter));
         match named(filter) {
             Some(holders) if (1..=PLACES_MAX).contains(&holders.len()) => {
-                Ok(Self { filter, part, holders, is_named: true })
+                Ok(Self { matcher, part, holders, is_named: true })
             }
             None if part.is_narrow() => {
                 let mut holders = BTreeSet::from_iter(desk.entities.indexes(AUTHOR)?);
@@ -72,7 +79,7 @@ impl<'a> Wanted<'a> {
                 holders.extend(part.signers().into_iter().flatten().chain(&user).map(author));
                 let inbox = user.as_ref().map(Tag::notify).unwrap_or_default();
                 holders.extend(Tags::read(&inbox).expect("it was just written").map(tagged));
-                Ok(Self { filter, part, holders, is_named: false })
+                Ok(Self { matcher, part, holders, is_named: false })
             }
             _ => Err(Failed::TooOpen),
         }
@@ -164,7 +171,8 @@ impl<'a> Search<'a> {
             }
         }
         if !try_join_all(filling).await?.is_empty() {
-            self.held.hold(self.sources.iter().map(Shelf::bytes).sum())?;
+            let read_ahead: usize = self.sources.iter().map(Shelf::bytes).sum();
+            self.held.hold(read_ahead + self.wanted.matcher.heap_bytes())?;
         }
         let first = |source: &&mut Shelf| source.ahead.front().map(|(place, _)| *place);
         let sources = self.sources.iter_mut().filter(|source| !source.ahead.is_empty());
@@ -193,6 +201,10 @@ impl Shelf {
             desk.charge(reader.source, part.looks())?;
             let page = |rows: &mut Rows<'_>| part.page(rows, self.after, most);
             let (page, last) = desk.entities.read(&self.holder, desk.deadline(), page).await?;
+            desk.charge_bytes(
+                reader.source,
+                page.iter().map(|(_, kept)| kept.inline_bytes()).sum(),
+            );
             (self.after, self.is_over) = (last, last.is_none());
             self.ahead = page.into_iter().filter(|(_, kept)| kept.number < self.end).collect();
         }
@@ -200,11 +212,7 @@ impl Shelf {
     }
 
     fn bytes(&self) -> usize {
-        let bytes = self.ahead.iter().map(|(_, kept)| match &kept.content {
-            Content::Here(bytes) => bytes.len(),
-            _ => 0,
-        });
-        bytes.sum()
+        self.ahead.iter().map(|(_, kept)| kept.inline_bytes()).sum()
     }
 }
 
@@ -216,11 +224,19 @@ impl Desk {
         wanted: &Wanted<'_>,
         (holder, place, kept): (&EntityId, Place, Kept),
     ) -> Result<Option<Record>, Failed> {
-        if !matches!(kept.content, Content::Here(_)) {
+        let is_inline = matches!(kept.content, Content::Here(_));
+        if !is_inline {
             self.charge(reader.source, 1)?;
         }
         let Some(found) = self.open(holder, &place, kept).await? else { return Ok(None) };
-        let is_given = wanted.filter.matches(&found.record, timestamp(found.received_ms))
+        if !is_inline {
+            self.charge_bytes(reader.source, found.record.bytes().len());
+        }
+        let work = wanted.matcher.lookups(&found.record) / LOOKUPS_PER_WORK;
+        if work > 0 {
+            self.charge_work(reader.source, work)?;
+        }
+        let is_given = wanted.matcher.matches(&found.record, timestamp(found.received_ms))
             && wanted.is_told_by(holder, &found)
             && self.gives(reader, &found).await?;
         Ok(is_given.then_some(found.record))

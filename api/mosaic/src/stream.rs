@@ -290,6 +290,10 @@ impl Talk {
             return Ok(Read::Blob(length - HASH_BYTES));
         }
         let body = self.body(length).await?;
+        if length >= CHUNK_BYTES {
+            // Parsing a large message takes long. One poll must not parse many of them.
+            tokio::task::yield_now().await;
+        }
         Ok(match (Message::read(head, body), head.query()) {
             (Ok(message), _) => Read::Message(message),
             (Err(_), Some(query)) => Read::Odd(query),
@@ -417,7 +421,7 @@ impl Talk {
         self.subscriptions.lock().insert(query, ended.clone());
         let (client, desk) = (Arc::clone(&self.client), Arc::clone(&self.desk));
         let (out, subscriptions) = (Arc::clone(&self.out), Arc::clone(&self.subscriptions));
-        self.running.spawn(async move {
+        let task = async move {
             let _place = place;
             let listener = Listener { client: &client, out: &out, query, ended: &ended };
             let done = desk.subscribe(&listener, limit, &filter).await;
@@ -428,7 +432,8 @@ impl Talk {
                 subscriptions.lock().remove(&query);
                 let _ = out.close(query, done).await;
             }
-        });
+        };
+        self.running.spawn(self.desk.cpu.limit(self.client.source, Box::pin(task)));
         Ok(())
     }
 }

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     connection::Client,
-    desk::{Desk, SHARDS_A_LOOK},
+    desk::{Desk, READ_WORK, SHARDS_A_LOOK},
     metrics::SUBSCRIPTIONS,
     query::{Search, Wanted},
     records::{part, store::Failed},
@@ -31,8 +31,6 @@ struct Followed {
     watch: Watch,
     /// The number of what comes next.
     next: u64,
-    /// How often it was looked at.
-    looks: usize,
 }
 
 impl Followed {
@@ -70,7 +68,7 @@ impl Desk {
         };
         let _counted = Held::new(SUBSCRIPTIONS);
         let mut held = client.budget.claim();
-        held.hold(filter.bytes().len())?;
+        held.hold(filter.bytes().len() + wanted.matcher.heap_bytes())?;
         let followed = wanted.holders.iter().map(|holder| self.follow(holder.clone()));
         let Ok(followed) = timeout(WATCHED, try_join_all(followed)).await else {
             return Ok(Some(Outcome::TEMPORARY_ERROR));
@@ -102,7 +100,7 @@ impl Desk {
         // From here on nothing is missed.
         watch.changed().await;
         let next = self.entities.read(&holder, self.deadline(), part::next).await?;
-        Ok(Followed { holder, watch, next, looks: 0 })
+        Ok(Followed { holder, watch, next })
     }
 
     /// Tells of each record that comes. Whoever leads the shard, the next one has the next number.
@@ -142,13 +140,13 @@ impl Desk {
         let came = |rows: &mut Rows<'_>| wanted.part.arrivals(rows, first);
         let reader = client.reader();
         let is_index = from.holder.kind == INDEX;
-        if is_index && from.looks.is_multiple_of(SHARDS_A_LOOK) {
-            self.charge(reader.source, 1)?;
-        }
-        from.looks += 1;
+        // Checking for new records is a small read. A subscriber over its limit falls behind and
+        // catches up later, so it misses nothing.
+        self.charge_work(reader.source, READ_WORK as usize / SHARDS_A_LOOK)?;
         // Who cannot keep up with all that the filter asks for is told so: nothing is left out in silence.
         let came = self.entities.read(&from.holder, self.deadline(), came).await?;
         let (came, next) = came.ok_or(Failed::TooOpen)?;
+        self.charge_bytes(reader.source, came.iter().map(|(_, kept)| kept.inline_bytes()).sum());
         for (place, kept) in came {
             let (number, found) = (kept.number, (&from.holder, place, kept));
             if let Some(record) = self.matching(&reader, wanted, found).await? {

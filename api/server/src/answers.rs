@@ -3,7 +3,7 @@
 use std::{future::Future, net::SocketAddr, sync::Arc};
 
 use crate::{
-    Metrics, Security, Subnet, Visitor,
+    CpuBudget, Metrics, Security, Subnet, Visitor,
     document::{Document, Published},
     quic::{ServeSession, Session},
     routes::{DeclaredTwice, Routes},
@@ -51,13 +51,15 @@ pub(crate) struct Declared {
     pub(crate) own: Vec<Own>,
     pub(crate) own_quic: Vec<OwnQuic>,
     pub(crate) document: Document,
+    /// See [`Limits::frontend_cpu_percent`](crate::Limits::frontend_cpu_percent).
+    pub(crate) frontend_cpu_percent: u8,
     twice: Option<DeclaredTwice>,
 }
 
 impl Declared {
     /// What one more door declares.
     pub(crate) fn by(&mut self, door: &'static str) -> Answers<'_> {
-        Answers { declared: self, door }
+        Answers { declared: self, door, cpu: CpuBudget::default() }
     }
 
     /// All of it.
@@ -76,9 +78,20 @@ impl Declared {
 pub struct Answers<'a> {
     declared: &'a mut Declared,
     door: &'static str,
+    cpu: CpuBudget,
 }
 
 impl Answers<'_> {
+    /// Limits the frontend's share of the CPU.
+    ///
+    /// The limit covers the connections and client routes that are declared after this call. It
+    /// does not cover routes for operators. Tasks that a connection spawns must be wrapped in
+    /// [`CpuBudget::limit`] of the returned budget.
+    pub fn limit_cpu(&mut self) -> CpuBudget {
+        self.cpu = CpuBudget::new(self.door, self.declared.frontend_cpu_percent);
+        self.cpu.clone()
+    }
+
     /// The HTTP routes of a port.
     pub fn on(&mut self, port: Port) -> Routes<'_> {
         let Declared { clients, operators, health, twice, .. } = &mut *self.declared;
@@ -87,7 +100,15 @@ impl Answers<'_> {
             Port::Operators => operators,
             Port::Health => health,
         };
-        Routes { table, door: self.door, twice, is_for_watchers: false, is_for_everybody: false }
+        let cpu = if port == Port::Clients { self.cpu.clone() } else { CpuBudget::default() };
+        Routes {
+            table,
+            door: self.door,
+            twice,
+            cpu,
+            is_for_watchers: false,
+            is_for_everybody: false,
+        }
     }
 
     /// Begins what the door measures.
@@ -113,7 +134,7 @@ impl Answers<'_> {
         if self.declared.streams.iter().any(|(known, _)| *known == protocol) || protocol == HTTP {
             self.twice(format!("the protocol `{protocol}` over TLS"));
         }
-        self.declared.streams.push((protocol, boxed(serve)));
+        self.declared.streams.push((protocol, boxed(&self.cpu, serve)));
     }
 
     /// QUIC connections whose client names this protocol, at the address of the clients' port.
@@ -127,7 +148,7 @@ impl Answers<'_> {
         if self.declared.sessions.iter().any(|(known, _)| *known == protocol) {
             self.twice(format!("the protocol `{protocol}` over QUIC"));
         }
-        self.declared.sessions.push((protocol, boxed_session(serve)));
+        self.declared.sessions.push((protocol, boxed_session(&self.cpu, serve)));
     }
 
     /// A port of its own for QUIC connections whose client names this protocol.
@@ -143,7 +164,7 @@ impl Answers<'_> {
         if self.declared.own_quic.iter().any(|own| own.protocol == protocol) {
             self.twice(format!("a port for `{protocol}` over QUIC"));
         }
-        let serve = boxed_session(serve);
+        let serve = boxed_session(&self.cpu, serve);
         self.declared.own_quic.push(OwnQuic { protocol, listen, security, serve });
     }
 
@@ -162,7 +183,13 @@ impl Answers<'_> {
         if self.declared.own.iter().any(|own| own.name == name) {
             self.twice(format!("the port `{name}`"));
         }
-        self.declared.own.push(Own { name, listen, security, plain_from, serve: boxed(serve) });
+        self.declared.own.push(Own {
+            name,
+            listen,
+            security,
+            plain_from,
+            serve: boxed(&self.cpu, serve),
+        });
     }
 
     /// Answers the document that all doors have added to.
@@ -181,13 +208,17 @@ impl Answers<'_> {
 pub(crate) const HTTP: &str = "http/1.1";
 
 fn boxed_session<F: Future<Output = ()> + Send + 'static>(
+    cpu: &CpuBudget,
     serve: impl Fn(Session, Visitor) -> F + Send + Sync + 'static,
 ) -> ServeSession {
-    Arc::new(move |session, visitor| Box::pin(serve(session, visitor)))
+    let cpu = cpu.clone();
+    Arc::new(move |session, visitor| cpu.limit(visitor.source(), Box::pin(serve(session, visitor))))
 }
 
 fn boxed<F: Future<Output = ()> + Send + 'static>(
+    cpu: &CpuBudget,
     serve: impl Fn(Box<dyn Io>, Visitor) -> F + Send + Sync + 'static,
 ) -> ServeStream {
-    Arc::new(move |stream, visitor| Box::pin(serve(stream, visitor)))
+    let cpu = cpu.clone();
+    Arc::new(move |stream, visitor| cpu.limit(visitor.source(), Box::pin(serve(stream, visitor))))
 }

@@ -144,6 +144,9 @@ pub struct Limits {
     pub write_timeout: Duration,
     /// How long connections may take to end when the server stops.
     pub drain_timeout: Duration,
+    /// Percentage of the worker threads that each frontend with a CPU limit may use. 100 means no
+    /// limit. See [`Answers::limit_cpu`](crate::Answers::limit_cpu).
+    pub frontend_cpu_percent: u8,
 }
 
 impl Default for Limits {
@@ -166,6 +169,8 @@ impl Default for Limits {
             // At 12 kbit/s a client's TCP may take 44 s until it opens its window by 64 KiB at once.
             write_timeout: Duration::from_secs(90),
             drain_timeout: Duration::from_secs(10),
+            // Two frontends under attack leave half of the CPU to messages and replication.
+            frontend_cpu_percent: 25,
         }
     }
 }

@@ -20,6 +20,8 @@ pub const REQUESTS: &str = "heliograph_server_requests_total";
 pub const REQUEST_DURATION: &str = "heliograph_server_request_duration_seconds";
 /// Requests and frames over a device's rate.
 pub const RATE_LIMITED: &str = "heliograph_server_rate_limited_total";
+/// Times that a task or request was delayed by its frontend's CPU limit, by `frontend`.
+pub const THROTTLED: &str = "heliograph_server_cpu_throttled_total";
 
 /// Bytes that clients hold: unfinished requests, messages on their way, what slow readers have not taken.
 pub const MEMORY_BYTES: &str = "heliograph_server_client_memory_bytes";
@@ -35,6 +37,7 @@ pub const METRICS: Metrics = Metrics {
         (PANICS, "Connection tasks that panicked; each is a defect"),
         (REQUESTS, "Requests, by route and status"),
         (RATE_LIMITED, "Requests and frames over a device's rate"),
+        (THROTTLED, "Times that work was delayed by a frontend's CPU limit, by frontend"),
         (MEMORY_REFUSED, "What was refused because clients hold too much"),
     ],
     gauges: &[
@@ -47,6 +50,8 @@ pub const METRICS: Metrics = Metrics {
         (REQUESTS, "route", &["none"]),
         (REQUESTS, "status", &["500", "503"]),
         (REQUEST_DURATION, "route", &["none"]),
+        // Each limited frontend registers its own series.
+        (THROTTLED, "frontend", &["none"]),
     ],
 };
 

@@ -130,6 +130,16 @@ impl<K: Clone + Eq + Hash> RateLimiter<K> {
 
     /// Takes so many at once, or none.
     pub fn take_some(&self, who: &K, count: u32, rate: Rate, now: Instant) -> Allowance {
+        self.update(who, count, rate, now, false)
+    }
+
+    /// Charges for work that is already done, even beyond the allowance. Later requests are
+    /// rejected until the debt is paid off.
+    pub fn overdraw(&self, who: &K, count: u32, rate: Rate, now: Instant) {
+        self.update(who, count, rate, now, true);
+    }
+
+    fn update(&self, who: &K, count: u32, rate: Rate, now: Instant, overdraw: bool) -> Allowance {
         // The time that one request takes from the allowance.
         let interval = Duration::from_secs(1) / rate.per_second.max(1);
         let capacity = interval * rate.burst;
@@ -138,7 +148,7 @@ impl<K: Clone + Eq + Hash> RateLimiter<K> {
         let used_until = part.get(who).copied().unwrap_or(now).max(now);
         let next = used_until + interval * count;
         let used = next.duration_since(now);
-        if used > capacity {
+        if used > capacity && !overdraw {
             let retry_after = used - capacity;
             let full_after = used_until.duration_since(now);
             return Allowance { remaining: 0, full_after, retry_after, rate };
@@ -149,7 +159,7 @@ impl<K: Clone + Eq + Hash> RateLimiter<K> {
         if part.len() < DEVICES_PER_PART_MAX || part.contains_key(who) {
             part.insert(who.clone(), next);
         }
-        let left = (capacity - used).as_nanos() / interval.as_nanos().max(1);
+        let left = capacity.saturating_sub(used).as_nanos() / interval.as_nanos().max(1);
         let remaining = u32::try_from(left).unwrap_or(u32::MAX);
         Allowance { remaining, full_after: used, retry_after: Duration::ZERO, rate }
     }
@@ -198,6 +208,14 @@ mod tests {
         assert!(limiter.take_some(&1, 2, RATE, now).check().is_err());
         assert!(limiter.take(&1, RATE, now).check().is_ok());
         assert!(limiter.take(&1, RATE, now).check().is_err());
+    }
+
+    #[test]
+    fn overdraft_is_paid_off_before_the_next_request_passes() {
+        let (limiter, now) = (RateLimiter::new(), Instant::now());
+        limiter.overdraw(&1, 12, RATE, now);
+        assert_eq!(limiter.take(&1, RATE, now).retry_after, Duration::from_secs(1));
+        assert!(limiter.take(&1, RATE, now + Duration::from_secs(1)).check().is_ok());
     }
 
     #[test]

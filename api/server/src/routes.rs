@@ -7,7 +7,7 @@ use heliograph_websocket as websocket;
 use http::{Method, request::Parts};
 
 use crate::{
-    Answer, Call, Problem,
+    Answer, Call, CpuBudget, Problem,
     table::{Asked, Resource, Table},
     upgrade::{Accept, SubProtocol, Upgrade},
 };
@@ -48,6 +48,8 @@ pub struct Routes<'a> {
     pub(crate) table: &'a mut Table,
     pub(crate) door: &'static str,
     pub(crate) twice: &'a mut Option<DeclaredTwice>,
+    /// The budget that these routes are charged to.
+    pub(crate) cpu: CpuBudget,
     /// See [`Routes::for_watchers`].
     pub(crate) is_for_watchers: bool,
     /// See [`Routes::for_everybody`].
@@ -99,11 +101,16 @@ impl Routes<'_> {
         D: Send + Sync + 'static,
         H: for<'a> Handle<'a, D> + 'static,
     {
-        let (door, handle) = (Arc::clone(door), Arc::new(handle));
+        let (door, handle, cpu) = (Arc::clone(door), Arc::new(handle), self.cpu.clone());
         let handle = move |mut call: Call| -> BoxFuture<'static, _> {
-            let (door, handle) = (Arc::clone(&door), Arc::clone(&handle));
+            let (door, handle, cpu) = (Arc::clone(&door), Arc::clone(&handle), cpu.clone());
             Box::pin(async move {
-                let mut answered = handle.call(&door, &mut call).await;
+                let mut answered = if cpu.is_limited() {
+                    // Boxed, so that routes without a limit do not reserve memory for it.
+                    Box::pin(cpu.limit_request(call.source(), handle.call(&door, &mut call))).await
+                } else {
+                    handle.call(&door, &mut call).await
+                };
                 if let Some(pace) = call.pace.take() {
                     answered = answered.map(|answer| answer.map(|said| said.paced(pace)));
                 }
@@ -130,7 +137,8 @@ impl Routes<'_> {
     ) -> &mut Self {
         let door = Arc::clone(door);
         let accept: Accept = Box::new(move |upgrade| accept(&door, upgrade));
-        let protocol = SubProtocol { name: protocol, config: Arc::new(config), accept };
+        let cpu = self.cpu.clone();
+        let protocol = SubProtocol { name: protocol, config: Arc::new(config), accept, cpu };
         let what = format!("the WebSocket sub-protocol `{}` of {path}", protocol.name);
         let resource = self.at(path, "websocket");
         let is_new = resource.is_some_and(|resource| resource.speak(protocol));

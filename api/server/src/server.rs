@@ -82,6 +82,7 @@ impl Server {
         let (departures, relay) = (Departures::new(shutdown), Arc::clone(&cluster.relay));
         let house = House { cluster, departures: Arc::clone(&departures) };
         let mut declared = Declared::default();
+        declared.frontend_cpu_percent = config.clients.limits.frontend_cpu_percent;
         for door in doors {
             let name = door.name();
             door.open(&house, &mut declared.by(name));

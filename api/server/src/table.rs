@@ -289,9 +289,12 @@ impl Desk {
             answer.insert(header::SEC_WEBSOCKET_PROTOCOL, name);
         }
         let (config, entropy) = (Arc::clone(&protocol.config), self.entropy.lock().fork());
+        let cpu = protocol.cpu.clone();
         let takeover = Box::new(move |stream, read: Bytes, visitor: Visitor| -> BoxFuture<_> {
             let host = upgrade::Place::new(visitor, visit);
-            Box::pin(websocket::Connection::new(stream, &read, config, meaning, host, entropy))
+            let connection =
+                websocket::Connection::new(stream, &read, config, meaning, host, entropy);
+            cpu.limit(source, Box::pin(connection))
         });
         Ok(Reply::Upgrade(response, takeover))
     }

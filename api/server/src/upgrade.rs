@@ -18,8 +18,8 @@ use tokio::time::Instant;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use crate::{
-    Answer, Budget, Claim, Origin, Problem, Source, Visitor, codes, departure::Departure,
-    source::Visit,
+    Answer, Budget, Claim, CpuBudget, Origin, Problem, Source, Visitor, codes,
+    departure::Departure, source::Visit,
 };
 
 /// A request to change to WebSocket.
@@ -41,6 +41,7 @@ pub(crate) struct SubProtocol {
     pub(crate) name: &'static str,
     pub(crate) config: Arc<websocket::Config>,
     pub(crate) accept: Accept,
+    pub(crate) cpu: CpuBudget,
 }
 
 pub(crate) type Accept =

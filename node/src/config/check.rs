@@ -149,6 +149,16 @@ pub(crate) enum CheckError {
     /// Nobody could connect.
     #[error("`client.connections-max` must be at least 1")]
     Connections,
+    /// A percentage is out of range.
+    #[error("`{key}` is {value}, but must be a percentage from {min} to 100")]
+    Percent {
+        /// The configuration key.
+        key: &'static str,
+        /// The configured value.
+        value: u8,
+        /// The smallest valid value.
+        min: u8,
+    },
     /// A certificate for no name, or for a kind of name that cannot be proven.
     #[error("`acme.names` must be names such as \"relay.example.org\"")]
     AcmeNames,
@@ -359,6 +369,7 @@ fn limits(config: &Config) -> Result<(), CheckError> {
     if !urls.iter().all(is_url) || write_places(urls).len() > BOOTSTRAP_BYTES_MAX {
         return Err(CheckError::MosaicUrls);
     }
+    percent("client.frontend-cpu-share", config.client.frontend_cpu_share, 1)?;
     if config.client.connections_max == 0 {
         return Err(CheckError::Connections);
     }
@@ -435,4 +446,8 @@ fn files(config: &Config) -> Result<(), CheckError> {
         }
     }
     Ok(())
+}
+
+fn percent(key: &'static str, value: u8, min: u8) -> Result<(), CheckError> {
+    if (min..=100).contains(&value) { Ok(()) } else { Err(CheckError::Percent { key, value, min }) }
 }

@@ -188,6 +188,7 @@ fn values_that_cannot_work_are_refused_with_the_fix() {
         ),
         (minimal() + "timestamp-skew = \"2days\"\n", "`client.timestamp-skew` must be from 1s"),
         (minimal() + "[calls]\nturn-urls = [\"turn:t\"]\n", "needs `calls.turn-secret-file`"),
+        (minimal() + "frontend-cpu-share = 0\n", "`client.frontend-cpu-share` is 0, but must be"),
         (minimal() + "[mosaic]\nroles = []\n", "`mosaic.roles` must name one of"),
         (minimal() + "[mosaic]\ninbox = \"private\"\n", "`mosaic.inbox` must be"),
         (minimal() + "[mosaic]\nurls = [\"https://a.org\"]\n", "`mosaic.urls` must be addresses"),

@@ -49,3 +49,8 @@ pub(super) fn trusted_proxies() -> Vec<Subnet> {
 pub(super) fn connections_max() -> usize {
     50_000
 }
+
+/// The server's own default.
+pub(super) fn frontend_cpu_share() -> u8 {
+    heliograph_server::Limits::default().frontend_cpu_percent
+}

@@ -197,6 +197,9 @@ pub(crate) struct ClientSection {
     /// What all clients may hold in memory; a quarter of what the system allows when not given.
     #[serde(default)]
     pub(crate) memory_max: Option<Size>,
+    /// Percentage of the worker threads that Mosaic and the mesh gateway may each use.
+    #[serde(default = "defaults::frontend_cpu_share")]
+    pub(crate) frontend_cpu_share: u8,
 }
 
 impl ClientSection {
@@ -216,6 +219,7 @@ impl ClientSection {
             timestamp_skew: defaults::timestamp_skew(),
             connections_max: defaults::connections_max(),
             memory_max: None,
+            frontend_cpu_share: defaults::frontend_cpu_share(),
         }
     }
 }

@@ -284,6 +284,8 @@ impl Layout {
             client: ClientSection {
                 tls: ClientTls::Off,
                 websocket_url: Some(format!("ws://{}/ws", node.http)),
+                // A development cluster has no hostile clients, and benchmarks run on it.
+                frontend_cpu_share: 100,
                 ..ClientSection::at(node.http)
             },
             admin: AdminSection { listen: node.admin, token_file: Some(self.token_file()) },

@@ -238,6 +238,7 @@ pub(super) fn ports(config: &Config, acme: Option<&Acme>) -> server::Config {
     let client = &config.client;
     let mut clients = PortConfig::new(client.listen, security(config, acme));
     clients.limits.connections_max = client.connections_max;
+    clients.limits.frontend_cpu_percent = client.frontend_cpu_share;
     if let Some(size) = client.memory_max {
         clients.limits.memory_bytes_max = usize::try_from(size.bytes()).unwrap_or(usize::MAX);
     }

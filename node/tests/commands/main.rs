@@ -17,6 +17,7 @@ mod document;
 mod drills;
 mod files;
 mod forgetting;
+mod hostile_frontends;
 mod life;
 mod log;
 mod metrics;

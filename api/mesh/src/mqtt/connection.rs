@@ -29,6 +29,9 @@ use super::{
 
 /// What is read at once: a few packets of a node.
 const READ_BYTES: usize = 4096;
+/// Steps that a connection takes before it yields its thread. A step handles up to 2,048 packets,
+/// and an ordinary packet takes about three steps.
+const STEPS_PER_POLL: usize = 4;
 /// From the first byte to our answer: nodes wait 15 seconds for it.
 const SIGN_IN_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long a gateway may take nothing of what is written to it.
@@ -158,7 +161,7 @@ fn attend<'a>(
     let mut work: Option<BoxFuture<'a, ()>> = None;
     let mut next: Option<BoxFuture<'a, Downlink>> = None;
     poll_fn(move |cx| {
-        loop {
+        for _ in 0..STEPS_PER_POLL {
             let now = Instant::now();
             match session.work(&mut socket.out, now) {
                 Ok(Some(Work::Hear(published))) => work = Some(link.heard(published)),
@@ -206,6 +209,8 @@ fn attend<'a>(
                 }
             }
         }
+        cx.waker().wake_by_ref();
+        Poll::Pending
     })
 }
 

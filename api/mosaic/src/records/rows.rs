@@ -191,6 +191,14 @@ pub(crate) struct Kept {
 impl Row for Kept {}
 
 impl Kept {
+    /// Returns the number of the record's bytes that are stored in this row.
+    pub(crate) fn inline_bytes(&self) -> usize {
+        match &self.content {
+            Content::Here(bytes) => bytes.len(),
+            Content::Blob(_) | Content::Of(_) => 0,
+        }
+    }
+
     /// What stands for a record in a list: the rest is with its author.
     pub(crate) fn listed(number: u64, author: Author) -> Self {
         let (content, audience) = (Content::Of(author), Audience::OfKind);

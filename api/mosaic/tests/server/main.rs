@@ -16,6 +16,7 @@ mod together;
 mod users;
 mod web;
 mod withdraw;
+mod work;
 
 use std::{
     net::{SocketAddr, TcpListener, UdpSocket},
@@ -75,7 +76,12 @@ impl Node {
         let address = free_address();
         let door: Box<dyn Door> = Box::new(Mosaic(change(Config::at(address))));
         let cluster = twins::over(Arc::default(), Domains::new(door.domains()).unwrap());
-        let port = || PortConfig::new("127.0.0.1:0".parse().unwrap(), Security::Plain);
+        let port = || {
+            let mut port = PortConfig::new("127.0.0.1:0".parse().unwrap(), Security::Plain);
+            // The in-memory cluster does its work inside the frontend's tasks.
+            port.limits.frontend_cpu_percent = 100;
+            port
+        };
         let operators = Some(port());
         let config = heliograph_server::Config { clients: port(), operators, health: None };
         let stop = CancellationToken::new();

@@ -96,23 +96,20 @@ impl Element {
         }
     }
 
-    fn holds(&self, record: &Record, tags: &BTreeSet<Tag<'_>>, received: Timestamp) -> bool {
-        let has_any = |wanted: &Bytes| {
-            let mut wanted = Tags::read(wanted).expect("they were read when the element was");
-            wanted.any(|wanted| tags.contains(&wanted))
-        };
+    /// Returns whether the record meets this condition. Conditions on tags always pass here,
+    /// because [`Matcher`] checks them together.
+    fn holds(&self, record: &Record, received: Timestamp) -> bool {
         match self {
             Self::Authors(keys) => keys.contains(&record.author()),
             Self::Signers(keys) => keys.contains(&record.signer()),
             Self::Kinds(kinds) => kinds.contains(&record.kind()),
             Self::Timestamps(times) => times.contains(&record.timestamp()),
-            Self::Included(tags) => has_any(tags),
             Self::Since(time) => record.timestamp() >= *time,
             Self::Until(time) => record.timestamp() <= *time,
             Self::ReceivedSince(time) => received >= *time,
             Self::ReceivedUntil(time) => received <= *time,
             Self::Unnamed(ids) => !ids.iter().any(|id| record.bytes().starts_with(id)),
-            Self::Excluded(tags) => !has_any(tags),
+            Self::Included(_) | Self::Excluded(_) => true,
         }
     }
 }
@@ -147,13 +144,14 @@ impl Filter {
             return Err(Malformed);
         }
         let (mut elements, mut rest) = (Vec::<Element>::new(), bytes.slice(HEAD_BYTES..));
+        let mut seen = BTreeSet::new();
         while !rest.is_empty() {
             let (kind, length) = (rest[0], usize::from(rest[1]) * 8);
             if length == 0 || length > rest.len() {
                 return Err(Malformed);
             }
             let element = Element::read(kind, rest.split_to(length).slice(HEAD_BYTES..))?;
-            let is_first = elements.iter().all(|known| known.kind() != kind);
+            let is_first = seen.insert(kind);
             if is_first || matches!(element, Element::Included(_) | Element::Excluded(_)) {
                 elements.push(element);
             }
@@ -171,16 +169,89 @@ impl Filter {
         &self.elements
     }
 
-    /// Whether it asks for this record, which the server got at that time.
+    /// Returns whether the filter matches a record that the server received at that time.
+    ///
+    /// Use a [`Matcher`] to test more than one record.
     pub fn matches(&self, record: &Record, received: Timestamp) -> bool {
-        let asks_for_tags =
-            |element: &Element| matches!(element, Element::Included(_) | Element::Excluded(_));
-        // A record may have thousands, and a filter as well.
-        let tags = match self.elements.iter().any(asks_for_tags) {
-            true => record.tags().collect(),
-            false => BTreeSet::new(),
-        };
-        self.elements.iter().all(|element| element.holds(record, &tags, received))
+        Matcher::new(self).matches(record, received)
+    }
+}
+
+/// A filter prepared for matching many records.
+///
+/// The filter's tags are sorted once. Matching then takes one binary search for each tag of the
+/// record, instead of one lookup for each of the thousands of tags that a filter may have.
+pub struct Matcher<'a> {
+    /// The conditions that are not about tags. Each type occurs at most once.
+    others: Vec<&'a Element>,
+    /// The excluded tags, sorted.
+    excluded: Vec<Tag<'a>>,
+    /// The included tags, each with the number of the element that names it, sorted.
+    included: Vec<(Tag<'a>, usize)>,
+    /// The number of [`Element::Included`] conditions. A record must meet all of them.
+    required: usize,
+}
+
+impl<'a> Matcher<'a> {
+    /// Prepares a filter. This takes time in proportion to the filter's size.
+    pub fn new(filter: &'a Filter) -> Self {
+        let read = |tags| Tags::read(tags).expect("the filter's tags were validated");
+        let (mut others, mut excluded, mut included) = (Vec::new(), Vec::new(), Vec::new());
+        let mut required = 0;
+        for element in filter.elements() {
+            match element {
+                Element::Excluded(tags) => excluded.extend(read(tags)),
+                Element::Included(tags) => {
+                    included.extend(read(tags).map(|tag| (tag, required)));
+                    required += 1;
+                }
+                other => others.push(other),
+            }
+        }
+        excluded.sort_unstable();
+        included.sort_unstable();
+        included.dedup();
+        Self { others, excluded, included, required }
+    }
+
+    /// Returns the heap memory that the matcher uses, in bytes.
+    pub fn heap_bytes(&self) -> usize {
+        self.excluded.capacity() * size_of::<Tag<'_>>()
+            + self.included.capacity() * size_of::<(Tag<'_>, usize)>()
+    }
+
+    /// Returns an upper bound on the tag lookups that matching this record takes.
+    pub fn lookups(&self, record: &Record) -> usize {
+        record.tags().count() + self.required
+    }
+
+    /// Returns whether the filter matches a record that the server received at that time.
+    pub fn matches(&self, record: &Record, received: Timestamp) -> bool {
+        self.others.iter().all(|element| element.holds(record, received))
+            && !self.has_excluded_tag(record)
+            && self.has_required_tags(record)
+    }
+
+    fn has_excluded_tag(&self, record: &Record) -> bool {
+        !self.excluded.is_empty()
+            && record.tags().any(|tag| self.excluded.binary_search(&tag).is_ok())
+    }
+
+    fn has_required_tags(&self, record: &Record) -> bool {
+        if self.required == 0 {
+            return true;
+        }
+        let (mut is_met, mut seen) = (vec![false; self.required], BTreeSet::new());
+        for tag in record.tags() {
+            let start = self.included.partition_point(|(included, _)| *included < tag);
+            let mut naming =
+                self.included[start..].iter().take_while(|(named, _)| *named == tag).peekable();
+            // A record may repeat a tag that thousands of elements name.
+            if naming.peek().is_some() && seen.insert(start) {
+                naming.for_each(|(_, element)| is_met[*element] = true);
+            }
+        }
+        !is_met.contains(&false)
     }
 }
 
@@ -280,7 +351,41 @@ mod tests {
         assert!(Filter::new(&[Element::Authors(vec![PublicKey([0; 32]); 63])]).is_ok());
     }
 
+    /// Returns tags of four bytes with these types.
+    fn tiny_tags(types: &[u8]) -> Vec<u8> {
+        types.iter().flat_map(|kind| [4, 0, *kind, 1]).collect()
+    }
+
     proptest! {
+        #[test]
+        fn matcher_agrees_with_the_definition_of_tag_conditions(
+            own in proptest::collection::vec(0..8_u8, 0..6),
+            conditions in proptest::collection::vec(
+                (any::<bool>(), proptest::collection::vec(0..8_u8, 0..4)),
+                0..4,
+            ),
+        ) {
+            let author = SecretKey::new(&[1; 32]);
+            let draft = Draft {
+                kind: Kind::MICROBLOG_ROOT,
+                nonce: [0; 8],
+                author: author.public(),
+                timestamp: Timestamp(1),
+                is_from_author: false,
+                tags: &tiny_tags(&own),
+                payload: &[],
+            };
+            let element = |(is_included, types): &(bool, Vec<u8>)| match is_included {
+                true => Element::Included(tiny_tags(types).into()),
+                false => Element::Excluded(tiny_tags(types).into()),
+            };
+            let filter = Filter::new(&conditions.iter().map(element).collect::<Vec<_>>()).unwrap();
+            let expected = conditions.iter().all(|(is_included, types)| {
+                types.iter().any(|kind| own.contains(kind)) == *is_included
+            });
+            prop_assert_eq!(filter.matches(&draft.sign(&author).unwrap(), Timestamp(1)), expected);
+        }
+
         #[test]
         fn noise_does_no_harm(mut noise in proptest::collection::vec(any::<u8>(), 8..200)) {
             noise.truncate(noise.len() / 8 * 8);

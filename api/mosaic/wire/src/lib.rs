@@ -32,7 +32,7 @@ mod vectors_test;
 
 pub use bootstrap::{About, BOOTSTRAP_BYTES_MAX, Bootstrap, Role, Used, read_places, write_places};
 pub use certificate::{certificate, key_of};
-pub use filter::{Element, FILTER_BYTES_MAX, Filter};
+pub use filter::{Element, FILTER_BYTES_MAX, Filter, Matcher};
 pub use key::{LastSigner, PublicKey, SecretKey};
 pub use kind::{Duty, Kind, Readers};
 pub use message::{

@@ -1,0 +1,287 @@
+//! Per-frontend CPU limit.
+//!
+//! All frontends share the worker threads with Raft and with each other. A [`CpuBudget`] measures
+//! how long the tasks of one frontend occupy those threads, and delays the tasks once the frontend
+//! has used its share. One client address may use half of that share, so that a single hostile
+//! client does not slow down the frontend's other clients.
+//!
+//! The cost of a task is the time that its polls take. A poll cannot be interrupted, so a frontend
+//! must still yield regularly.
+
+use std::{
+    collections::HashMap, future::poll_fn, pin::pin, sync::Arc, task::ready, time::Duration,
+};
+
+use futures_util::future::BoxFuture;
+use metrics::{Counter, counter};
+use parking_lot::Mutex;
+use tokio::{
+    runtime::Handle,
+    sync::{Mutex as AsyncMutex, MutexGuard},
+    time::{Instant, sleep},
+};
+
+use crate::{Source, metrics::THROTTLED};
+
+/// A budget saves up unused time for this long, so that short bursts are not delayed.
+const BURST: Duration = Duration::from_secs(1);
+/// Maximum cost of one poll. A longer poll means that the process was suspended, which is not the
+/// client's fault.
+const POLL_COST_MAX: Duration = Duration::from_millis(200);
+/// Idle addresses are not removed from a table smaller than this, which takes about 150 KiB.
+const SWEEP_MIN: usize = 1024;
+
+/// The CPU budget of one frontend. Clones share the budget. The default has no limit.
+#[derive(Clone, Default)]
+pub struct CpuBudget(Option<Arc<Frontend>>);
+
+struct Frontend {
+    bucket: Bucket,
+    sources: Mutex<Sources>,
+    throttled: Counter,
+}
+
+/// The addresses that have a task or have recently used the CPU. The limits on connections bound
+/// their number.
+#[derive(Default)]
+struct Sources {
+    buckets: HashMap<Source, Arc<Bucket>>,
+    /// The size at which idle addresses are next removed.
+    sweep_at: usize,
+}
+
+/// A leaky bucket of CPU time.
+struct Bucket {
+    /// The sustained rate, in threads.
+    threads: f64,
+    /// The time at which the bucket is empty again.
+    empty_at: Mutex<Instant>,
+    /// Delayed tasks wait here in FIFO order, so that only one of them sleeps on a timer.
+    queue: AsyncMutex<()>,
+}
+
+/// The two buckets that a task is charged to.
+struct Account {
+    frontend: Arc<Frontend>,
+    source: Arc<Bucket>,
+}
+
+impl CpuBudget {
+    /// Creates a budget of `percent` of the current runtime's worker threads. 100 means no limit.
+    pub(crate) fn new(frontend: &'static str, percent: u8) -> Self {
+        let throttled = counter!(THROTTLED, "frontend" => frontend);
+        throttled.increment(0);
+        if percent >= 100 {
+            return Self(None);
+        }
+        let workers = Handle::current().metrics().num_workers() as f64;
+        let bucket = Bucket::new(workers * f64::from(percent.max(1)) / 100.0);
+        Self(Some(Arc::new(Frontend { bucket, sources: Mutex::default(), throttled })))
+    }
+
+    /// Charges a task to this budget and to `source`, and pauses it while either is over its limit.
+    ///
+    /// The returned future must be polled whenever it is woken, for example by spawning it. Do not
+    /// await it inside another limited task. It may hold a place that other tasks are waiting for.
+    pub fn limit(
+        &self,
+        source: Source,
+        mut task: BoxFuture<'static, ()>,
+    ) -> BoxFuture<'static, ()> {
+        let Some(account) = self.account(source) else { return task };
+        Box::pin(async move {
+            let mut waiting = None;
+            poll_fn(|cx| {
+                if waiting.is_none() && !account.delay().is_zero() {
+                    waiting = Some(Box::pin(account.wait_in_queue()));
+                }
+                let _place = match &mut waiting {
+                    Some(waiting) => Some(ready!(waiting.as_mut().poll(cx))),
+                    None => None,
+                };
+                waiting = None;
+                account.measure(|| task.as_mut().poll(cx))
+            })
+            .await;
+        })
+    }
+
+    /// Delays an HTTP request until the budget has recovered, then charges the request's handler.
+    ///
+    /// Requests do not join the queue, because the HTTP server does not promise to poll a handler.
+    pub(crate) async fn limit_request<T>(
+        &self,
+        source: Option<Source>,
+        handler: impl Future<Output = T>,
+    ) -> T {
+        let mut handler = pin!(handler);
+        let Some(account) = source.and_then(|source| self.account(source)) else {
+            return handler.await;
+        };
+        let delay = account.delay();
+        if !delay.is_zero() {
+            account.frontend.throttled.increment(1);
+            sleep(delay).await;
+        }
+        poll_fn(|cx| account.measure(|| handler.as_mut().poll(cx))).await
+    }
+
+    /// Returns whether this budget has a limit.
+    pub(crate) fn is_limited(&self) -> bool {
+        self.0.is_some()
+    }
+
+    fn account(&self, source: Source) -> Option<Account> {
+        let frontend = self.0.as_ref()?;
+        let mut sources = frontend.sources.lock();
+        if sources.buckets.len() >= sources.sweep_at {
+            // An address keeps its debt when it reconnects.
+            let now = Instant::now();
+            sources
+                .buckets
+                .retain(|_, bucket| Arc::strong_count(bucket) > 1 || *bucket.empty_at.lock() > now);
+            sources.sweep_at = SWEEP_MIN.max(2 * sources.buckets.len());
+        }
+        // An address that the operator has marked as shared may use the frontend's whole share.
+        let threads = frontend.bucket.threads * f64::from(source.times(1).min(2)) / 2.0;
+        let bucket = sources.buckets.entry(source).or_insert_with(|| Bucket::new(threads).into());
+        Some(Account { frontend: Arc::clone(frontend), source: Arc::clone(bucket) })
+    }
+}
+
+impl Account {
+    fn delay(&self) -> Duration {
+        self.source.delay().max(self.frontend.bucket.delay())
+    }
+
+    /// Waits until the task may be polled once.
+    ///
+    /// Each address has at most one task in the frontend's queue, so addresses take turns however
+    /// many tasks they have.
+    async fn wait_in_queue(&self) -> [MutexGuard<'_, ()>; 2] {
+        self.frontend.throttled.increment(1);
+        [self.source.wait().await, self.frontend.bucket.wait().await]
+    }
+
+    fn measure<T>(&self, poll: impl FnOnce() -> T) -> T {
+        let start = Instant::now();
+        let result = poll();
+        let cost = start.elapsed().min(POLL_COST_MAX);
+        self.source.charge(start, cost);
+        self.frontend.bucket.charge(start, cost);
+        result
+    }
+}
+
+impl Bucket {
+    fn new(threads: f64) -> Self {
+        Self { threads, empty_at: Mutex::new(Instant::now()), queue: AsyncMutex::new(()) }
+    }
+
+    fn charge(&self, start: Instant, cost: Duration) {
+        let mut empty_at = self.empty_at.lock();
+        *empty_at = start.max(*empty_at) + cost.div_f64(self.threads);
+    }
+
+    /// Returns the time until the bucket is within its limit.
+    fn delay(&self) -> Duration {
+        let limit = Instant::now() + BURST;
+        self.empty_at.lock().saturating_duration_since(limit)
+    }
+
+    /// Waits for the head of the queue, then for the debt at that moment. Later debt delays the
+    /// next task instead, so that no task starves.
+    async fn wait(&self) -> MutexGuard<'_, ()> {
+        let head = self.queue.lock().await;
+        let delay = self.delay();
+        if !delay.is_zero() {
+            sleep(delay).await;
+        }
+        head
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        net::IpAddr,
+        sync::atomic::{AtomicU32, Ordering::Relaxed},
+    };
+
+    use tokio::time::advance;
+
+    use super::*;
+
+    /// The length of one simulated poll. `advance` moves the paused clock while it is polled.
+    const POLL: Duration = Duration::from_millis(5);
+    const RUN: Duration = Duration::from_secs(60);
+
+    fn source(number: u16) -> Source {
+        let [high, low] = number.to_be_bytes();
+        IpAddr::from([10, 0, high, low]).into()
+    }
+
+    /// Spawns tasks that never stop working, and returns a function for their percentage of `RUN`.
+    fn spawn_busy(budget: &CpuBudget, source: Source, tasks: usize) -> impl Fn() -> f64 + use<> {
+        let polls = Arc::new(AtomicU32::new(0));
+        for _ in 0..tasks {
+            let polls = Arc::clone(&polls);
+            let task = async move {
+                loop {
+                    polls.fetch_add(1, Relaxed);
+                    advance(POLL).await;
+                }
+            };
+            tokio::spawn(budget.limit(source, Box::pin(task)));
+        }
+        move || 100.0 * (POLL * polls.load(Relaxed)).div_duration_f64(RUN)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn many_addresses_share_the_limit_equally_whatever_their_number_of_tasks() {
+        let budget = CpuBudget::new("test", 24);
+        let used = [(1, 1), (2, 1), (3, 10), (4, 640)]
+            .map(|(number, tasks)| spawn_busy(&budget, source(number), tasks));
+        sleep(RUN).await;
+        let used = used.map(|used| used());
+        assert!((23.0..25.0).contains(&used.iter().sum::<f64>()), "{used:?}");
+        assert!(used.iter().all(|used| (4.0..8.0).contains(used)), "{used:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hostile_address_gets_half_of_the_share_and_does_not_delay_others() {
+        let budget = CpuBudget::new("test", 24);
+        let used = spawn_busy(&budget, source(1), 640);
+        sleep(RUN).await;
+        assert!((11.0..13.0).contains(&used()), "{}", used());
+        let start = Instant::now();
+        budget.limit(source(2), Box::pin(async {})).await;
+        assert_eq!(start.elapsed(), Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_are_limited_although_each_has_a_new_account() {
+        let (budget, start) = (CpuBudget::new("test", 20), Instant::now());
+        for _ in 0..200 {
+            budget.limit_request(Some(source(1)), advance(POLL)).await;
+        }
+        // One second of work at 10% takes ten seconds, less the burst.
+        assert!((8.5..9.5).contains(&start.elapsed().as_secs_f64()), "{:?}", start.elapsed());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn suspended_process_does_not_put_a_client_in_debt_for_long() {
+        let budget = CpuBudget::new("test", 20);
+        budget.limit_request(Some(source(1)), advance(RUN)).await;
+        assert_eq!(budget.account(source(1)).unwrap().delay(), Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_addresses_are_forgotten_and_debtors_are_not() {
+        let budget = CpuBudget::new("test", 20);
+        budget.limit_request(Some(source(0)), advance(POLL_COST_MAX)).await;
+        (1..10_000).for_each(|number| drop(budget.account(source(number))));
+        assert!(budget.0.as_ref().unwrap().sources.lock().buckets.len() <= SWEEP_MIN);
+        assert!(!budget.account(source(0)).unwrap().delay().is_zero());
+    }
+}

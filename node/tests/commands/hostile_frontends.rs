@@ -1,0 +1,192 @@
+//! MOSA stays responsive while a client of another frontend uses as much CPU as it can.
+//!
+//! The node has one worker thread, so every frontend competes for it. Latency under attack is
+//! compared with latency just before and just after the attack, on the same node.
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use bytes::BytesMut;
+use futures_util::{SinkExt as _, StreamExt as _};
+use heliograph_mosaic_client::Connection;
+use heliograph_mosaic_wire::{
+    Draft, Element, Filter, Kind, Message, PublicKey, SecretKey, Timestamp,
+};
+use serde_json::Value;
+use tokio::{
+    io::{AsyncWriteExt as _, copy, sink},
+    net::TcpStream,
+    runtime::Runtime,
+    time::Instant,
+};
+use tokio_tungstenite::{client_async, tungstenite};
+
+use crate::support::{self, HttpNode, Serve, within};
+
+/// Requests per measurement.
+const SAMPLES: usize = 41;
+/// The median latency under attack may be this many times the median without an attack.
+const SLOWDOWN_MAX: u32 = 10;
+/// A lower baseline is rounded up to this, because one scheduler time slice can take longer.
+const BASELINE_MIN: Duration = Duration::from_millis(5);
+/// Connections that the attacker opens for each kind of flood.
+const CONNECTIONS: u8 = 10;
+
+struct Node {
+    _process: Serve,
+    _dir: tempfile::TempDir,
+    http: HttpNode,
+    api_key: String,
+    mqtt: SocketAddr,
+    mosaic: SocketAddr,
+}
+
+impl Node {
+    fn start() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        support::init_tls(dir.path());
+        let [http, mqtt, mosaic] =
+            [(); 3].map(|()| SocketAddr::from(([127, 0, 0, 1], support::free_port())));
+        let sections = format!(
+            "[client]\nlisten = \"{http}\"\ntls = \"off\"\n[mosaic]\nlisten = \"{mosaic}\"\n\
+             [mesh]\nlisten = \"{mqtt}\"\ntrusted-networks = [\"127.0.0.0/8\"]\n"
+        );
+        let path = support::configure_alone(dir.path(), "replicas = 1\nshards = 1", &sections);
+        let config = std::fs::read_to_string(&path).unwrap();
+        std::fs::write(&path, config.replace("[node]", "[node]\nworker-threads = 1")).unwrap();
+        let (process, http) = (Serve::start(&path), HttpNode::new(&format!("http://{http}")));
+        within(120, || match http.get("/api/v1/mosaic", "") {
+            Some((200, _)) => Ok(()),
+            other => Err(other),
+        });
+        let api_key = http.register("alice");
+        Self { _process: process, _dir: dir, http, api_key, mqtt, mosaic }
+    }
+
+    /// Returns the median time that reading a mailbox takes. A read does not wait for the disk.
+    fn median_latency(&self) -> Duration {
+        let sample = |_| {
+            support::idle(Duration::from_millis(20));
+            let start = Instant::now();
+            let response = self.http.get("/api/v1/messages/receive/alice", &self.api_key);
+            assert!(matches!(response, Some((200, _))), "{response:?}");
+            start.elapsed()
+        };
+        let mut samples: Vec<_> = (0..SAMPLES).map(sample).collect();
+        samples.sort();
+        samples[SAMPLES / 2]
+    }
+
+    fn throttled(&self, frontend: &str) -> u64 {
+        let Some((200, Value::String(metrics))) = self.http.get("/metrics", "") else { return 0 };
+        let name = format!("heliograph_server_cpu_throttled_total{{frontend=\"{frontend}\"}} ");
+        metrics.lines().find_map(|line| line.strip_prefix(&name)?.parse().ok()).unwrap_or(0)
+    }
+
+    /// Runs an attack, whose tasks keep running after it returns, and checks MOSA's latency.
+    fn assert_survives(&self, frontend: &str, attack: impl Future<Output = ()>) {
+        let before = self.median_latency();
+        let runtime = Runtime::new().unwrap();
+        let attack = async { tokio::time::timeout(Duration::from_secs(120), attack).await };
+        runtime.block_on(attack).expect("the attack starts");
+        let throttled = self.throttled(frontend);
+        let during = self.median_latency();
+        let was_throttled = self.throttled(frontend) > throttled;
+        drop(runtime);
+        let baseline = before.max(self.median_latency()).max(BASELINE_MIN);
+        eprintln!("{frontend}: {before:?} before the attack, {during:?} during it");
+        assert!(during <= baseline * SLOWDOWN_MAX, "{during:?} against {baseline:?}");
+        assert!(was_throttled, "the attack did not reach the CPU limit");
+    }
+}
+
+/// Returns `count` distinct tags of four bytes, starting at type `first`.
+fn tiny_tags(first: u16, count: u16) -> Vec<u8> {
+    (first..first + count).flat_map(|kind| [[4, 0], kind.to_le_bytes()]).flatten().collect()
+}
+
+/// Stores author-only records, then repeats expensive queries for them on many streams.
+async fn flood_with_queries(address: SocketAddr, server: PublicKey) {
+    let author = SecretKey::new(&[1; 32]);
+    let connection = Arc::new(Connection::open(address, server, None).await.unwrap());
+    for nonce in 0..63 {
+        // The rate limit on submissions allows only a few records with the maximum of 64 tags.
+        let tags = tiny_tags(0x100, if nonce < 6 { 64 } else { 0 });
+        let draft = Draft {
+            kind: Kind(0),
+            nonce: [nonce; 8],
+            author: author.public(),
+            timestamp: Timestamp(1),
+            is_from_author: false,
+            tags: &tags,
+            payload: &[7; 15_000],
+        };
+        let submission = Message::Submission(draft.sign(&author).unwrap().bytes().clone());
+        connection.ask(&submission).await.unwrap().next().await.unwrap();
+    }
+    let excluded = (0..8).map(|part| Element::Excluded(tiny_tags(0x1000 + part * 500, 500).into()));
+    let elements: Vec<_> = excluded.chain([Element::Authors(vec![author.public()])]).collect();
+    let query = Message::Query([1, 0], 0, Filter::new(&elements).unwrap());
+    for _ in 0..CONNECTIONS {
+        let (mut stream, query) = (connection.ask(&query).await.unwrap(), query.clone());
+        let connection = Arc::clone(&connection);
+        tokio::spawn(async move {
+            let _open = connection;
+            while stream.next().await.is_ok() && stream.say(&query).await.is_ok() {}
+        });
+    }
+}
+
+/// Sends Hello messages, which no rate limit covers, as fast as the node reads them.
+async fn flood_with_hellos(address: &str) {
+    let mut hellos = BytesMut::new();
+    (0..2_000).for_each(|_| Message::Hello(0, Vec::new()).write(&mut hellos));
+    let hellos = tungstenite::Message::Binary(hellos.freeze());
+    let mut sockets = Vec::new();
+    for _ in 0..CONNECTIONS {
+        let uri = format!("ws://{address}/").parse().unwrap();
+        let request = tungstenite::ClientRequestBuilder::new(uri).with_sub_protocol("mosaic2025");
+        let tcp = TcpStream::connect(address).await.unwrap();
+        sockets.push(client_async(request, tcp).await.unwrap().0);
+    }
+    for socket in sockets {
+        let ((mut output, input), hellos) = (socket.split(), hellos.clone());
+        tokio::spawn(input.count());
+        tokio::spawn(async move { while output.send(hellos.clone()).await.is_ok() {} });
+    }
+}
+
+/// Signs in as several gateways, then sends pings as fast as the node reads them.
+async fn flood_with_pings(address: SocketAddr) {
+    let mut sockets = Vec::new();
+    for number in 0..CONNECTIONS {
+        let mut socket = TcpStream::connect(address).await.unwrap();
+        let id = format!("!a1b2c3{number:02x}");
+        let connect = [b"\x10\x15\0\x04MQTT\x04\x02\0\x3c\0\x09", id.as_bytes()].concat();
+        socket.write_all(&connect).await.unwrap();
+        let connack = tokio::io::AsyncReadExt::read_u32(&mut socket).await.unwrap();
+        assert_eq!(connack, 0x2002_0000);
+        sockets.push(socket);
+    }
+    for socket in sockets {
+        let ((mut input, mut output), pings) = (socket.into_split(), [0xc0, 0].repeat(8_192));
+        tokio::spawn(async move { copy(&mut input, &mut sink()).await });
+        tokio::spawn(async move { while output.write_all(&pings).await.is_ok() {} });
+    }
+}
+
+#[test]
+fn mosa_latency_survives_a_hostile_mosaic_client() {
+    let node = Node::start();
+    let (_, description) = node.http.get("/api/v1/mosaic", "").unwrap();
+    let server = description["server_key"].as_str().unwrap().parse().unwrap();
+    node.assert_survives("mosaic", async {
+        flood_with_queries(node.mosaic, server).await;
+        flood_with_hellos(node.http.address()).await;
+    });
+}
+
+#[test]
+fn mosa_latency_survives_a_hostile_mqtt_client() {
+    let node = Node::start();
+    node.assert_survives("mesh", flood_with_pings(node.mqtt));
+}
