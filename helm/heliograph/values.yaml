@@ -133,6 +133,11 @@ mosaic:
   urls: []
   # Nodes through which it gets into the DHT of BitTorrent, to tell that: docs/reference/mosaic.md. Without any it stays out.
   dht: []
+  # Disk usage, in percent, at which Mosaic begins to reject new data.
+  diskShare: 60
+  # Quota and retention for anonymous blobs and author-only records.
+  anonymousSize: 1GiB
+  anonymousRetention: 30days
   # Where clients come in, by QUIC and by TCP.
   service:
     type: ClusterIP

@@ -15,7 +15,7 @@ pub(crate) use heliograph_mesh::Plan;
 use heliograph_mesh::{self as mesh, Billing, IssuerKeys, Mesh, OutsideIssuer};
 use heliograph_mosa::{self as mosa, Mosa, TurnSecret};
 use heliograph_mosaic::{self as mosaic, Mosaic};
-pub(crate) use heliograph_mosaic::{Inbox, Users};
+pub(crate) use heliograph_mosaic::{Inbox, StorageLimits, Users};
 pub(crate) use heliograph_page::Operator;
 use heliograph_page::Page;
 use heliograph_server::{Door, Health, Security};
@@ -54,8 +54,16 @@ pub(crate) fn open(
     }
     if let Some(listen) = config.mosaic.listen {
         let MosaicSection { roles, users, inbox, urls, dht, .. } = config.mosaic.clone();
-        let config =
-            mosaic::Config { roles, users, inbox, urls, dht, ..mosaic::Config::at(listen) };
+        let storage = config.mosaic.storage();
+        let config = mosaic::Config {
+            roles,
+            users,
+            inbox,
+            urls,
+            dht,
+            storage,
+            ..mosaic::Config::at(listen)
+        };
         doors.push(Box::new(Mosaic(config)));
     }
     Ok(doors)

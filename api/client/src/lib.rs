@@ -58,7 +58,10 @@ pub use identity::{DeviceKey, KeyFileError};
 pub use link::{LinkCode, NotALink};
 pub use mesh::{GatewayAccess, GatewayInfo, MeshMessage, MeshState, OrderInfo, WebhookInfo};
 pub use mesh_user::{MeshUser, RadioMessage};
-pub use mosaic::{HiddenInfo, Moderation, MosaicUser, MosaicUsers, Unapproved};
+pub use mosaic::{
+    HiddenInfo, Moderation, MosaicSelector, MosaicUsage, MosaicUsagePage, MosaicUser, MosaicUsers,
+    Unapproved,
+};
 pub use rest::{Client, ClientConfig};
 pub use retry::{send_until_accepted, until_answered};
 pub use seal::{FILE_MAGIC, MAGIC, NotSealed, OpenedFile, SealedFile, SealingKey};

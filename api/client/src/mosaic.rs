@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use http::Method;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -73,6 +74,56 @@ pub struct Unapproved {
     pub text: Option<String>,
 }
 
+/// The conditions that select stored Mosaic data. An item must meet all of them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MosaicSelector {
+    /// The author or uploader: a public key (`mopub0…`), or `anonymous`.
+    pub key: Option<String>,
+    /// `blob`, `author-only`, or a record kind as 16 hexadecimal digits.
+    pub kind: Option<String>,
+    /// The minimum time since the server received the item.
+    pub older_than: Option<Duration>,
+}
+
+impl MosaicSelector {
+    fn query(&self, cursor: Option<&str>) -> String {
+        // Rounding up never selects an item that is too young.
+        let seconds = self.older_than.map(|age| age.as_millis().div_ceil(1000).to_string());
+        let fields = [
+            ("key", self.key.as_deref()),
+            ("kind", self.kind.as_deref()),
+            ("older_than", seconds.as_deref()),
+            ("cursor", cursor),
+        ];
+        let fields = fields.into_iter().filter_map(|(name, value)| {
+            Some(format!("{name}={}", utf8_percent_encode(value?, NON_ALPHANUMERIC)))
+        });
+        fields.collect::<Vec<_>>().join("&")
+    }
+}
+
+/// The stored Mosaic data of one key and kind.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MosaicUsage {
+    /// A public key (`mopub0…`), or `anonymous`.
+    pub key: String,
+    /// `blob`, or a record kind as 16 hexadecimal digits.
+    pub kind: String,
+    /// The number of records or blobs.
+    pub items: u64,
+    /// Their total size on one replica, without indexes.
+    pub bytes: u64,
+}
+
+/// One page of a scan of stored Mosaic data. A key and kind may appear on several pages.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+pub struct MosaicUsagePage {
+    /// The selected data on this page. It may be empty although more pages follow.
+    pub usage: Vec<MosaicUsage>,
+    /// The cursor of the next page, or `None` after the last page.
+    pub next: Option<String>,
+}
+
 #[derive(Deserialize)]
 struct Log {
     entries: Vec<Moderation>,
@@ -92,6 +143,35 @@ struct HiddenList {
 const REMOVE_TIME: Duration = Duration::from_secs(600);
 
 impl AdminClient {
+    /// Lists one page of the selected Mosaic data. Pass `None` as the first cursor.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the node is unreachable or rejects the selector. The call is
+    /// read-only and safe to retry.
+    pub async fn mosaic_usage(
+        &self,
+        selector: &MosaicSelector,
+        cursor: Option<&str>,
+    ) -> Result<MosaicUsagePage, ClientError> {
+        let path = format!("/admin/v1/mosaic/usage?{}", selector.query(cursor));
+        parse(&self.client.keyed(Method::GET, &path, None, REMOVE_TIME).await?)
+    }
+
+    /// Removes one page of the selected Mosaic data, and returns it. A dry run removes nothing.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the node is unreachable or rejects the selector. Part of the
+    /// page may have been removed. The call is safe to retry.
+    pub async fn prune_mosaic(
+        &self,
+        selector: &MosaicSelector,
+        dry_run: bool,
+        cursor: Option<&str>,
+    ) -> Result<MosaicUsagePage, ClientError> {
+        let path = format!("/admin/v1/mosaic/prune?dry_run={dry_run}&{}", selector.query(cursor));
+        parse(&self.client.keyed(Method::POST, &path, None, REMOVE_TIME).await?)
+    }
+
     /// Has nobody get a user's records, or one record; with `removes` they are gone for good.
     ///
     /// # Errors

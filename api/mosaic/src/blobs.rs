@@ -6,13 +6,16 @@
 //!
 //! ```text
 //! (nothing)        Blob
+//! l                Lease, if the blob was uploaded without a key
 //! o  key (32)      who brought it: Mark; in the index under that key and the hash's digits
 //! ```
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use heliograph_contracts::{
     blobs::Upload,
-    entities::{EntityId, EntityKind, Rows, Stop, Want},
+    entities::{Domain, EntityId, EntityKind, Failure, Message, Rows, Stop, Want},
     model::{Blob, Uploaded},
 };
 use heliograph_mosaic_wire::{Outcome, PublicKey, Role};
@@ -26,22 +29,46 @@ use crate::{
         rows::{AUTHOR, Mark, Place, naming},
         store::Failed,
     },
+    storage::{
+        Class,
+        lease::{Expiry, Lease, blob_cost},
+    },
 };
 
 /// See the module.
 pub(crate) const BLOB: EntityKind = EntityKind(35);
 /// Stands for those who showed no key, or came too late; nobody has this one.
-const ANYBODY: PublicKey = PublicKey([0; 32]);
+pub(crate) const ANYBODY: PublicKey = PublicKey([0; 32]);
 /// Those who brought one blob and are told apart.
 const OWNERS_MAX: usize = 16;
 /// What is asked of an index at once: the last records of an owner that name a blob, or some blobs of a user.
 const INDEXED_MAX: usize = 100;
+/// The key of the lease on [`ANYBODY`]'s claim. Without a lease, that claim is permanent.
+const LEASE: &[u8] = b"l";
+
+/// The handler of the timers of anonymous blobs.
+pub(crate) struct BlobHandler;
+
+impl Domain for BlobHandler {
+    fn kind(&self) -> EntityKind {
+        BLOB
+    }
+
+    fn receive(&self, rows: &mut Rows<'_>, message: &Message) -> Result<(), Failure> {
+        if message.read::<Expiry>()?.due(rows)?.is_some() {
+            disown(rows, Some(&ANYBODY))?;
+        }
+        Ok(())
+    }
+}
 
 /// A blob that comes in.
 pub(crate) struct Incoming {
     hash: [u8; 32],
     holder: EntityId,
     owner: PublicKey,
+    /// The time after which the owner's claim expires. `None` unless the upload is anonymous.
+    retention: Option<Duration>,
     /// None where it is there already: then it only shows that its sender has it.
     upload: Option<Upload>,
     hasher: blake3::Hasher,
@@ -67,12 +94,23 @@ fn keys(rows: &Rows<'_>, PublicKey(owner): &PublicKey) -> (Vec<u8>, Vec<u8>) {
 fn keep(
     rows: &mut Rows<'_>,
     owner: PublicKey,
+    retention: Option<Duration>,
     uploaded: Option<&Uploaded>,
 ) -> Result<Option<bool>, Stop> {
     let owners = owners(rows)?;
     if owners.is_empty() {
         let Some(uploaded) = uploaded else { return Ok(None) };
         rows.put_blob("", uploaded, |blob| blob);
+    }
+    if let Some(retention) = retention {
+        // An anonymous upload must not cause a permanent claim to expire.
+        if !owners.contains(&ANYBODY) || rows.get::<Lease>(LEASE)?.is_some() {
+            let blob = rows.get::<Blob>("")?.ok_or(Stop::Malformed)?;
+            Lease::new(blob_cost(blob.bytes)).grant(rows, LEASE, retention)?;
+        }
+    } else if owners.len() >= OWNERS_MAX && !owners.contains(&owner) {
+        // This owner shares the claim of `ANYBODY`.
+        Lease::release(rows, LEASE)?;
     }
     if !owners.contains(&owner) {
         let (row, entry) = keys(rows, if owners.len() < OWNERS_MAX { &owner } else { &ANYBODY });
@@ -88,6 +126,9 @@ fn disown(rows: &mut Rows<'_>, only: Option<&PublicKey>) -> Result<(), Stop> {
         let (row, entry) = keys(rows, owner);
         rows.delete(row);
         rows.unindex(entry);
+    }
+    if only.is_none_or(|only| *only == ANYBODY) {
+        Lease::release(rows, LEASE)?;
     }
     if owners(rows)?.is_empty() {
         rows.delete("");
@@ -182,7 +223,12 @@ impl Desk {
         }
     }
 
-    async fn disown(&self, holder: &EntityId, only: Option<&PublicKey>) -> Result<(), Failed> {
+    /// Removes the claim of one owner, or of all owners. The blob is removed with its last claim.
+    pub(crate) async fn disown(
+        &self,
+        holder: &EntityId,
+        only: Option<&PublicKey>,
+    ) -> Result<(), Failed> {
         let disown = |rows: &mut Rows<'_>| disown(rows, only);
         Ok(self.entities.change(holder, self.entities.once(), self.deadline(), disown).await?)
     }
@@ -219,12 +265,20 @@ impl Desk {
             return Err(Outcome::UNAUTHORIZED);
         }
         let holder = holder(&hash);
-        if !self.has_space(holder.key.as_str(), bytes, true).await {
-            return Err(Outcome::TEMPORARY_ERROR);
-        }
         let known = self.entities.read(&holder, self.deadline(), owners).await;
         let known = known.map_err(|error| failed(error.into()))?;
-        if known.contains(&owner) {
+        let retention = self.anonymous_retention().filter(|_| owner == ANYBODY);
+        if !known.contains(&owner) {
+            self.check_relay_space(holder.key.as_str(), bytes).await?;
+            let user = (owner != ANYBODY).then_some(&owner);
+            if !self.has_disk_share(Class::Bulk, user).await.map_err(failed)? {
+                return Err(Outcome::TEMPORARY_ERROR);
+            }
+            if owner == ANYBODY {
+                self.check_anonymous_quota(blob_cost(bytes as u64)).await?;
+            }
+        } else if retention.is_none() {
+            // An anonymous duplicate continues instead, and renews the lease once it is verified.
             return Err(Outcome::DUPLICATE);
         }
         // Their records would name it in vain.
@@ -234,7 +288,7 @@ impl Desk {
         let upload = known.is_empty().then(|| self.blobs.begin(&holder)).transpose();
         let upload = upload.map_err(|error| failed(error.into()))?;
         let (hasher, pieces, bytes) = (blake3::Hasher::new(), 0, 0);
-        Ok(Incoming { hash, holder, owner, upload, hasher, pieces, bytes })
+        Ok(Incoming { hash, holder, owner, retention, upload, hasher, pieces, bytes })
     }
 
     /// Takes its next piece.
@@ -250,22 +304,29 @@ impl Desk {
 
     /// Keeps it, if it is what its hash says.
     pub(crate) async fn end_blob(&self, came: Incoming) -> Result<Outcome, Failed> {
-        let Incoming { hash, holder, owner, upload, hasher, bytes, .. } = came;
+        let Incoming { hash, holder, owner, retention, upload, hasher, bytes, .. } = came;
         let said = |is_new| match is_new {
             Some(true) => Outcome::ACCEPTED,
             Some(false) => Outcome::DUPLICATE,
             None => Outcome::TEMPORARY_ERROR,
         };
-        let outcome = match &upload {
+        // Many uploads may have passed the first check of the quota together.
+        let quota = match (retention, &upload) {
+            (Some(_), Some(_)) => self.check_anonymous_quota(blob_cost(bytes)).await,
+            _ => Ok(()),
+        };
+        let outcome = match (&upload, quota) {
             _ if *hasher.finalize().as_bytes() != hash => Outcome::INVALID,
             // An upload may take longer than an operator.
             _ if self.hidden.has_blob(&hash) || self.hidden.has(&owner) => Outcome::UNAUTHORIZED,
-            Some(upload) => {
-                let keep = |rows: &mut Rows<'_>, blob: &Uploaded| keep(rows, owner, Some(blob));
+            (_, Err(outcome)) => outcome,
+            (Some(upload), Ok(())) => {
+                let keep =
+                    |rows: &mut Rows<'_>, blob: &Uploaded| keep(rows, owner, retention, Some(blob));
                 said(self.hold(&holder, upload, bytes, keep).await?)
             }
-            None => {
-                let keep = |rows: &mut Rows<'_>| keep(rows, owner, None);
+            (None, Ok(())) => {
+                let keep = |rows: &mut Rows<'_>| keep(rows, owner, retention, None);
                 said(
                     self.entities
                         .change(&holder, self.entities.once(), self.deadline(), keep)
@@ -277,5 +338,82 @@ impl Desk {
             self.blobs.abandon(&holder, &upload, bytes, self.deadline()).await;
         }
         Ok(outcome)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_contracts::entities::{Change, OnMap, Post, decode, encode};
+
+    use super::*;
+
+    const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+    const DAY_MS: u64 = DAY.as_secs() * 1000;
+    const COST: i64 = 1_512;
+
+    /// A blob of 1,000 bytes, and the total that its entity has sent to the ledger.
+    struct Stored(OnMap, i64);
+
+    impl Stored {
+        fn new() -> Self {
+            Self(OnMap::new(holder(&[1; 32])), 0)
+        }
+
+        fn note(&mut self, change: &Change) {
+            for post in &change.posts {
+                let Post::Entity(_, body) = post else { panic!("{post:?}") };
+                self.1 += decode::<i64>(body).unwrap();
+            }
+        }
+
+        fn upload(&mut self, owner: PublicKey, retention: Option<Duration>) {
+            let blob = Blob { id: [0; 16], key: [0; 32], bytes: 1_000 };
+            let blob = Uploaded { blob, root: [0; 32], on: Vec::new(), of_newcomer: false };
+            let (_, change) =
+                self.0.change(|rows| keep(rows, owner, retention, Some(&blob))).unwrap();
+            assert!(change.timers.iter().all(|timer| timer.name == LEASE));
+            self.note(&change);
+        }
+
+        /// Lets time pass, delivers the timer's message, and returns the remaining owners.
+        fn owners_after(&mut self, ms: u64) -> Vec<PublicKey> {
+            self.0.now_ms += ms;
+            let message = Message::new(holder(&[1; 32]), encode(&Expiry(LEASE.into())));
+            let ((), change) = self.0.change(|rows| BlobHandler.receive(rows, &message)).unwrap();
+            self.note(&change);
+            self.0.change(owners).unwrap().0
+        }
+    }
+
+    #[test]
+    fn anonymous_blob_expires_one_retention_after_its_last_upload() {
+        let mut stored = Stored::new();
+        stored.upload(ANYBODY, Some(DAY));
+        assert_eq!(stored.owners_after(DAY_MS - 1), [ANYBODY]);
+        stored.upload(ANYBODY, Some(DAY));
+        assert_eq!((stored.owners_after(DAY_MS - 1), stored.1), (vec![ANYBODY], COST));
+        assert_eq!((stored.owners_after(1), stored.1), (vec![], 0));
+        assert!(stored.0.is_empty());
+    }
+
+    #[test]
+    fn anonymous_upload_does_not_expire_other_claims() {
+        let user = PublicKey([1; 32]);
+        // Release 0.2 stored anonymous claims without a lease.
+        for owner in [user, ANYBODY] {
+            let mut stored = Stored::new();
+            stored.upload(owner, None);
+            stored.upload(ANYBODY, Some(DAY));
+            assert_eq!((stored.owners_after(DAY_MS), stored.1), (vec![owner], 0));
+        }
+    }
+
+    #[test]
+    fn owner_beyond_the_limit_makes_the_shared_claim_permanent() {
+        let mut stored = Stored::new();
+        stored.upload(ANYBODY, Some(DAY));
+        (1..=16).for_each(|seed| stored.upload(PublicKey([seed; 32]), None));
+        assert!(stored.owners_after(DAY_MS).contains(&ANYBODY));
+        assert_eq!(stored.1, 0);
     }
 }

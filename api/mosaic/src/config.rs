@@ -22,6 +22,32 @@ pub struct Config {
     pub dht: Vec<String>,
     /// How long the cluster may take for a step.
     pub step_timeout: Duration,
+    /// Limits on stored data.
+    pub storage: StorageLimits,
+}
+
+/// Limits on the data that Mosaic stores.
+#[derive(Clone, Copy, Debug)]
+pub struct StorageLimits {
+    /// The disk usage, in percent, at which Mosaic begins to reject new data.
+    pub disk_percent: u8,
+    /// The quota for all anonymous data in the cluster, in bytes.
+    pub anonymous_bytes: u64,
+    /// The time after which anonymous data expires.
+    pub anonymous_retention: Duration,
+}
+
+impl Default for StorageLimits {
+    fn default() -> Self {
+        Self {
+            // The reserves end at 70%, well before messages are limited at 80%.
+            disk_percent: 60,
+            // Enough for thousands of pictures, and a small part of the smallest useful disk.
+            anonymous_bytes: 1 << 30,
+            // Long enough for a recipient to return from a vacation.
+            anonymous_retention: Duration::from_secs(30 * 24 * 60 * 60),
+        }
+    }
 }
 
 /// Whose server it is.
@@ -53,6 +79,7 @@ impl Config {
     pub fn at(listen: SocketAddr) -> Self {
         let (roles, users) = (Role::ALL.into(), Users::Everybody);
         let (urls, dht, step_timeout) = (Vec::new(), Vec::new(), Duration::from_secs(10));
-        Self { listen, roles, users, inbox: Inbox::Public, urls, dht, step_timeout }
+        let storage = StorageLimits::default();
+        Self { listen, roles, users, inbox: Inbox::Public, urls, dht, step_timeout, storage }
     }
 }

@@ -12,7 +12,7 @@ use heliograph_server::{CpuBudget, Rate, RateLimiter, Source};
 use tokio::time::Instant;
 
 use crate::{
-    config::{Config, Inbox, Users},
+    config::{Config, Inbox, StorageLimits, Users},
     dht::Dht,
     hidden::Hidden,
     identity::Identity,
@@ -47,6 +47,7 @@ pub(crate) struct Desk {
     /// … and who they are.
     pub(crate) users: Users,
     pub(crate) inbox: Inbox,
+    pub(crate) storage: StorageLimits,
     pub(crate) verifier: Verifier,
     /// What strangers submit.
     pub(crate) submissions: RateLimiter<Source>,
@@ -84,6 +85,7 @@ impl Desk {
             roles: config.roles.clone(),
             users: config.users,
             inbox: config.inbox,
+            storage: config.storage,
             verifier: Verifier::new(),
             submissions: RateLimiter::new(),
             schedules: RateLimiter::new(),

@@ -9,7 +9,7 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    blobs::BLOB,
+    blobs::BlobHandler,
     config::{Config, Inbox},
     connection,
     desk::Desk,
@@ -18,6 +18,7 @@ use crate::{
     identity::Identity,
     metrics::METRICS,
     records::{Authors, Tags, rows::SERVER},
+    storage::{self, lease::LedgerHandler},
     users::USERS,
     websocket,
 };
@@ -83,6 +84,7 @@ impl Door for Mosaic {
             .get(path, "admin_mosaic", &desk, Desk::list_unapproved)
             .route(Method::POST, approve, "admin_mosaic", &desk, Desk::approve)
             .route(Method::POST, decline, "admin_mosaic", &desk, Desk::decline);
+        storage::start(house, answers, &desk);
         if self.0.inbox == Inbox::Moderated {
             house.run(Arc::clone(&desk).count_unapproved());
         }
@@ -108,7 +110,8 @@ pub fn domains() -> Vec<Arc<dyn Domain>> {
         Arc::new(Tags),
         Arc::new(Untold(SERVER)),
         Arc::new(Untold(HIDDEN)),
-        Arc::new(Untold(BLOB)),
+        Arc::new(BlobHandler),
+        Arc::new(LedgerHandler),
         Arc::new(Untold(USERS)),
         Arc::new(Untold(TOLD)),
     ]

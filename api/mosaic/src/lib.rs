@@ -7,6 +7,7 @@
 //! - `submit`, `get`, `query`, `subscribe`: what clients ask for. `verifier`: who checks signatures. `access`: who gets
 //!   which record.
 //! - `blobs`: what is too large for records.
+//! - `storage`: the quota and expiry of anonymous data, Mosaic's share of the disk, and pruning.
 //! - `users`: whose server this is, and what it is to them.
 //! - `withdraw`: how users take back what is theirs.
 //! - `dht`: which servers users have, and where this one is, told to everybody.
@@ -33,6 +34,7 @@ mod page;
 mod piped;
 mod query;
 mod records;
+mod storage;
 mod stream;
 mod submit;
 mod subscribe;
@@ -42,6 +44,6 @@ mod watching;
 mod websocket;
 mod withdraw;
 
-pub use config::{Config, Inbox, Users};
+pub use config::{Config, Inbox, StorageLimits, Users};
 pub use door::{Mosaic, domains};
 pub use piped::Piped;

@@ -10,6 +10,8 @@ pub(crate) const SENT: &str = "heliograph_mosaic_records_sent_total";
 pub(crate) const SUBSCRIPTIONS: &str = "heliograph_mosaic_subscriptions";
 /// Records that wait for a moderator.
 pub(crate) const WAITING: &str = "heliograph_mosaic_unapproved_records";
+/// Bytes that count against the quota for anonymous data.
+pub(crate) const ANONYMOUS_BYTES: &str = "heliograph_mosaic_anonymous_bytes";
 
 /// What this crate measures.
 pub(crate) const METRICS: Metrics = Metrics {
@@ -19,6 +21,7 @@ pub(crate) const METRICS: Metrics = Metrics {
     ],
     gauges: &[
         (SUBSCRIPTIONS, "Subscriptions of clients"),
+        (ANONYMOUS_BYTES, "Bytes that count against the quota for anonymous data"),
         (WAITING, "Records that wait for a moderator, up to 100"),
     ],
     histograms: &[],

@@ -4,7 +4,6 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use heliograph_contracts::{Deposit, model::DeviceId};
 use heliograph_mosaic_wire::{Duty, Invalid, Kind, Message, Outcome, Record};
 use heliograph_server::{Rate, Source};
 use metrics::counter;
@@ -72,19 +71,6 @@ impl Desk {
         volume.check().is_ok()
     }
 
-    /// Whether disks have room for so much, which `lasts` where it stays for good.
-    pub(crate) async fn has_space(&self, sender: &str, bytes: usize, lasts: bool) -> bool {
-        let deposit = Deposit {
-            sender: DeviceId::new(sender).expect("letters and digits are an id"),
-            // What stays for good has its own bound.
-            is_newcomer: false,
-            recipient: None,
-            bytes: bytes as u64,
-            lasts,
-        };
-        self.relay.may_keep(deposit, self.deadline()).await.is_ok()
-    }
-
     /// Checks a submission, and answers how it is to be kept; or else, its outcome.
     async fn admit(&self, client: &Client, bytes: Bytes) -> Result<(Record, Filing), Outcome> {
         if !self.may_submit(&client.source, bytes.len()) {
@@ -138,10 +124,8 @@ impl Desk {
         }
         let audience = self.audience(source, &record).await.map_err(failed)?;
         let audience = audience.ok_or(Outcome::UNAUTHORIZED)?;
-        if !self.has_space(&author.to_string(), length, !is_passing).await {
-            return Err(Outcome::TEMPORARY_ERROR);
-        }
-        let filing = filing(&record, audience).await;
+        let retention = self.admit_to_storage(client, &record).await?;
+        let filing = filing(&record, audience, retention).await;
         Ok((record, filing))
     }
 }
@@ -154,8 +138,8 @@ fn outcome(taken: Taken) -> Outcome {
     }
 }
 
-fn failed(error: Failed) -> Outcome {
-    tracing::debug!(%error, "a record was not kept");
+pub(crate) fn failed(error: Failed) -> Outcome {
+    tracing::debug!(%error, "submission failed");
     Outcome::TEMPORARY_ERROR
 }
 

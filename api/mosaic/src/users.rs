@@ -76,9 +76,12 @@ impl Desk {
         let is_schedule = record.kind() == Kind::KEY_SCHEDULE
             && record.bytes().len() <= ROW_BYTES_MAX
             && record.tags().all(|tag| tag.listed().is_some());
-        let allowance =
-            || self.schedules.take_some(source, SCHEDULE_COST, SCHEDULES, Instant::now());
-        Ok((is_schedule && allowance().check().is_ok()).then_some(Audience::OfKind))
+        Ok((is_schedule && self.may_submit_schedule(source)).then_some(Audience::OfKind))
+    }
+
+    /// Takes one from the address's allowance of key schedules that would otherwise be rejected.
+    pub(crate) fn may_submit_schedule(&self, source: &Source) -> bool {
+        self.schedules.take_some(source, SCHEDULE_COST, SCHEDULES, Instant::now()).check().is_ok()
     }
 
     /// Whether one of them is a user of this server.
@@ -86,6 +89,11 @@ impl Desk {
         if self.users == Users::Everybody || users.is_empty() {
             return Ok(!users.is_empty());
         }
+        self.is_added(users).await
+    }
+
+    /// Returns whether the operator has added one of these users, and that user's term is running.
+    pub(crate) async fn is_added(&self, users: &[PublicKey]) -> Result<bool, Failed> {
         let is_one = |rows: &mut Rows<'_>| -> Result<bool, Stop> {
             let keys: Vec<_> = users.iter().map(|user| Want::one(user.0)).collect();
             let (terms, now) = (rows.scan_each::<Term>(&keys)?, rows.now()?);

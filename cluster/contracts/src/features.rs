@@ -30,6 +30,8 @@ pub enum Feature {
     UnregisteredShares,
     /// Shards retain messages that were confirmed only by an early WebSocket Pong.
     RetainedMessages,
+    /// Anonymous Mosaic data counts against a quota and expires.
+    MosaicExpiry,
 }
 
 impl Feature {
@@ -49,6 +51,7 @@ impl Feature {
             Self::AwaitedFiles => 8192,
             Self::RetainedMessages => 1 << 22,
             Self::UnregisteredShares => 1 << 23,
+            Self::MosaicExpiry => 1 << 24,
         }
     }
 }
@@ -66,4 +69,5 @@ pub const FEATURES_KNOWN: u64 = Feature::BeatsTellRegistry.bit()
     | Feature::NewOwners.bit()
     | Feature::RetainedMessages.bit()
     | Feature::UnregisteredShares.bit()
+    | Feature::MosaicExpiry.bit()
     | Feature::AwaitedFiles.bit();

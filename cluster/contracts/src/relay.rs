@@ -313,6 +313,12 @@ pub trait Relay: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Duration, RelayError>>;
 
+    /// Returns how full this node's disk is, in percent.
+    ///
+    /// Frontends that store data permanently use this to leave space for messages. The result is 0
+    /// if the usage is unknown, or if the operator has turned off limits based on disk usage.
+    fn disk_used_percent(&self) -> u8;
+
     /// Reads pending messages, the highest priority first, then the oldest; removes nothing.
     fn receive(
         &self,

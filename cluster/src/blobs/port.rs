@@ -32,7 +32,7 @@ use crate::{
 };
 
 /// How long an upload may take: a day.
-const LEASE: Duration = Duration::from_secs(24 * 60 * 60);
+const LEASE: Duration = Blob::UPLOAD_LEASE;
 
 /// See the module.
 pub(crate) struct BlobPort(pub(crate) Arc<Context>);

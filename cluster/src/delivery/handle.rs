@@ -227,6 +227,10 @@ impl Relay for ClusterHandle {
         Box::pin(self.judge(deposit, deadline))
     }
 
+    fn disk_used_percent(&self) -> u8 {
+        self.router.service().disk_used_percent()
+    }
+
     fn receive(
         &self,
         device: &DeviceId,

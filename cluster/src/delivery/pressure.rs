@@ -4,8 +4,6 @@ use crate::model::CONTENT_BYTES_MAX;
 
 /// From so many hundredths on, refusals begin.
 const FULL_PERCENT: u64 = 80;
-/// From so many on nothing is taken that stays for good: else it would keep out new devices for ever.
-const LASTING_PERCENT: u64 = 60;
 /// What always passes until the disk is short: a text, or a call's beginning. Newcomers have half of their room for it
 /// alone: the files of one of them silence no other.
 const SMALL_BYTES: u64 = 4 * 1024;
@@ -17,23 +15,23 @@ pub(super) struct Pressure {
     pub(super) newcomers_max: Option<u64>,
     /// The largest content that is taken, and the largest file.
     pub(super) bytes_max: u64,
-    /// Whether anything is taken that stays for good.
-    pub(super) takes_lasting: bool,
 }
 
 /// Nothing is refused.
-pub(super) const NONE: Pressure =
-    Pressure { newcomers_max: Some(u64::MAX), bytes_max: u64::MAX, takes_lasting: true };
+pub(super) const NONE: Pressure = Pressure { newcomers_max: Some(u64::MAX), bytes_max: u64::MAX };
+
+/// Returns how full a disk is, in percent. Returns `None` if its size is unknown, or if a `share` of
+/// 100 turns off the limits that depend on disk usage.
+pub(super) fn used_percent((free, total): (u64, u64), share: u8) -> Option<u8> {
+    let free_percent = (u128::from(free.min(total)) * 100).checked_div(total.into())?;
+    u8::try_from(100 - free_percent).ok().filter(|_| share < 100)
+}
 
 impl Pressure {
     /// That of a cluster whose disks are as this one, `free` of `total` bytes, and hold everything on one of `parts` of them:
     /// newcomers, who have `newcomers` bytes, may fill `share` hundredths of all. 100 bounds nothing.
     pub(super) fn of((free, total): (u64, u64), parts: u64, newcomers: u64, share: u8) -> Self {
-        if total == 0 || share >= 100 {
-            return NONE;
-        }
-        let used = 100 - free.min(total) / (total / 100).max(1).min(total);
-        let used = used.min(100);
+        let Some(used) = used_percent((free, total), share).map(u64::from) else { return NONE };
         let room = (total / 100).saturating_mul(share.into()).saturating_mul(parts);
         let bytes_max = match used {
             0..FULL_PERCENT => NONE.bytes_max,
@@ -44,8 +42,7 @@ impl Pressure {
             _ if newcomers >= room / 2 => Some(SMALL_BYTES),
             _ => NONE.newcomers_max,
         };
-        let takes_lasting = used < LASTING_PERCENT;
-        Self { newcomers_max, bytes_max: bytes_max.max(SMALL_BYTES), takes_lasting }
+        Self { newcomers_max, bytes_max: bytes_max.max(SMALL_BYTES) }
     }
 
     /// Whether it lets this pass.
@@ -65,9 +62,9 @@ mod tests {
     fn newcomers_and_what_is_largest_go_first() {
         let of = |free: u64, newcomers| Pressure::of((free * GIB, 100 * GIB), 2, newcomers, 10);
         assert_eq!(of(90, 0), NONE);
-        let lasting = Pressure { takes_lasting: false, ..NONE };
-        assert_eq!([of(41, 0), of(40, 0)], [NONE, lasting], "what stays for good goes first");
-        assert_eq!(of(21, 9 * GIB), lasting, "half a tenth of two disks");
+        let used = |free: u64, share| used_percent((free * GIB, 100 * GIB), share);
+        assert_eq!([used(41, 10), used(40, 10), used(40, 100)], [Some(59), Some(60), None]);
+        assert_eq!(of(21, 9 * GIB), NONE, "half a tenth of two disks");
         for newcomers in [10 * GIB, 19 * GIB] {
             let texts = of(21, newcomers);
             assert!(texts.admits(true, SMALL_BYTES) && !texts.admits(true, SMALL_BYTES + 1));

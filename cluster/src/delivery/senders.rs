@@ -50,10 +50,10 @@ impl ClusterHandle {
         if !topology.has(Feature::Shaping) {
             return Ok(ttl_max);
         }
-        let Deposit { sender, is_newcomer, recipient, bytes, lasts } = deposit;
+        let Deposit { sender, is_newcomer, recipient, bytes } = deposit;
         let origin = if is_newcomer { Origin::Newcomer } else { Origin::Settled };
         let service = self.router.service();
-        if !service.has_space(origin, bytes) || lasts && !service.has_lasting_space() {
+        if !service.has_space(origin, bytes) {
             return Err(RelayError::NoSpace);
         }
         if self.router.service().has_too_much(&topology, &sender) {

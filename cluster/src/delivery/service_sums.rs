@@ -6,7 +6,7 @@ use std::{
     collections::HashMap,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU8, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -38,6 +38,7 @@ pub(super) struct Senders {
     /// Those who may have all that somebody is allowed.
     much: RwLock<HashMap<u64, Tally>>,
     pressure: Mutex<Option<Pressure>>,
+    disk_used_percent: AtomicU8,
     /// Whether somebody may be refused: mostly nobody is, and no message is looked at.
     is_bounded: AtomicBool,
 }
@@ -93,6 +94,8 @@ impl Service {
         };
         let replicas = topology.shards.first().map_or(1, |shard| shard.target.len().max(1));
         let parts = (topology.members.len() / replicas).max(1) as u64;
+        let used = pressure::used_percent(disk, shape.newcomers_room).unwrap_or(0);
+        self.senders.disk_used_percent.store(used, Relaxed);
         let pressure = Pressure::of(disk, parts, newcomers, shape.newcomers_room);
         let pressure = Some(pressure).filter(|pressure| *pressure != pressure::NONE);
         self.senders.is_bounded.store(!much.is_empty() || pressure.is_some(), Relaxed);
@@ -130,9 +133,9 @@ impl Service {
         pressure.is_none_or(|pressure| pressure.admits(origin == Origin::Newcomer, bytes))
     }
 
-    /// Whether they have room for what stays for good.
-    pub(super) fn has_lasting_space(&self) -> bool {
-        self.senders.pressure.lock().is_none_or(|pressure| pressure.takes_lasting)
+    /// See [`heliograph_contracts::Relay::disk_used_percent`].
+    pub(super) fn disk_used_percent(&self) -> u8 {
+        self.senders.disk_used_percent.load(Relaxed)
     }
 
     /// Whether as much of a sender waits as may.

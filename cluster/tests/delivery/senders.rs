@@ -273,7 +273,6 @@ fn sim_one_sender_cannot_fill_the_mailbox_of_an_unregistered_id() {
             is_newcomer: false,
             recipient: Some(bob.id.clone()),
             bytes: 500_000,
-            lasts: false,
         };
         let relay = cluster.relay(1);
         assert_eq!(relay.may_keep(file(&stranger), deadline()).await, Err(RelayError::MailboxFull));

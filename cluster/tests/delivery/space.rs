@@ -166,7 +166,6 @@ fn sim_new_devices_fill_half_a_tenth_with_files_and_leave_the_rest_to_others() {
                 is_newcomer,
                 recipient: Some(bob.id.clone()),
                 bytes: PART,
-                lasts: false,
             };
             cluster.relay(1).may_keep(deposit, deadline()).await?;
             let upload = blobs.begin(&album).unwrap();
@@ -197,7 +196,6 @@ fn sim_new_devices_fill_half_a_tenth_with_files_and_leave_the_rest_to_others() {
             is_newcomer: true,
             recipient: Some(bob.id.clone()),
             bytes: 100,
-            lasts: false,
         };
         cluster.relay(1).may_keep(text, deadline()).await.unwrap();
         keep(99, false).await.unwrap();

@@ -12,3 +12,11 @@ groups:
           summary: More than one record in twenty is not taken, for our fault
           runbook: docs/runbooks.md#heliographmosaicsubmissionsfail
           action: "`heliograph cluster status` says what is wrong. Clients submit their records again."
+      - alert: HeliographMosaicStorageFull
+        expr: heliograph_cluster_alarms{kind="mosaic-storage-full"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Mosaic has used its share of the disk and rejects new data
+          runbook: docs/runbooks.md#heliographmosaicstoragefull
+          action: "Add disk space, or free some with `heliograph mosaic usage` and `heliograph mosaic prune`."

@@ -102,6 +102,9 @@ data:
     inbox = {{ .Values.mosaic.inbox | quote }}
     urls = {{ toJson .Values.mosaic.urls }}
     dht = {{ toJson .Values.mosaic.dht }}
+    disk-share = {{ int .Values.mosaic.diskShare }}
+    anonymous-size = {{ .Values.mosaic.anonymousSize | quote }}
+    anonymous-retention = {{ .Values.mosaic.anonymousRetention | quote }}
     {{- end }}
     {{- if .Values.mesh.enabled }}
 

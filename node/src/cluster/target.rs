@@ -12,7 +12,8 @@ use bytes::Bytes;
 use heliograph_client::{
     AdminClient, AuditEntry, Changed, ClientConfig, ClientError, DeviceInfo, DeviceList, Dropped,
     GatewayAccess, GatewayInfo, HiddenInfo, Imported, Invitation, MeshMessage, Moderation,
-    MosaicUsers, NodeChange, OrderInfo, Unapproved, WaitingPhone, WebhookInfo,
+    MosaicSelector, MosaicUsagePage, MosaicUsers, NodeChange, OrderInfo, Unapproved, WaitingPhone,
+    WebhookInfo,
 };
 use heliograph_contracts::{
     Quota, Setting,
@@ -224,6 +225,27 @@ impl Target {
     /// Whose it is, some at a time.
     pub(crate) async fn mosaic_users(&self, after: Option<&str>) -> Result<MosaicUsers, Failure> {
         self.ask(is_unanswered, async |client| client.mosaic_users(after).await).await
+    }
+
+    /// Lists one page of stored Mosaic data.
+    pub(crate) async fn mosaic_usage(
+        &self,
+        selector: &MosaicSelector,
+        cursor: Option<&str>,
+    ) -> Result<MosaicUsagePage, Failure> {
+        self.ask(is_unanswered, async |client| client.mosaic_usage(selector, cursor).await).await
+    }
+
+    /// Prunes one page of stored Mosaic data.
+    pub(crate) async fn prune_mosaic(
+        &self,
+        selector: &MosaicSelector,
+        dry_run: bool,
+        cursor: Option<&str>,
+    ) -> Result<MosaicUsagePage, Failure> {
+        let prune =
+            async |client: AdminClient| client.prune_mosaic(selector, dry_run, cursor).await;
+        self.ask(is_unanswered, prune).await
     }
 
     /// Lets a phone have the id of a device.

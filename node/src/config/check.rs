@@ -28,6 +28,8 @@ const SEGMENT: [Size; 2] = [Size::mib(1), Size::mib(1024)];
 const CACHE_MIN: Size = Size::mib(1);
 /// The least memory for clients: several of the largest answers.
 const CLIENT_MEMORY_MIN: Size = Size(heliograph_server::MEMORY_BYTES_MIN as u64);
+/// Ten years. Timers cannot overflow with it, and no operator needs more.
+const RETENTION_MAX: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
 /// The longest shutdown: past it the supervisor's own patience (systemd: 90 s) decides anyhow.
 const SHUTDOWN_MAX: Duration = Duration::from_secs(600);
 
@@ -338,6 +340,7 @@ fn limits(config: &Config) -> Result<(), CheckError> {
         return Err(CheckError::Size { key: "client.memory-max", min, max });
     }
     for (key, value, most) in [
+        ("mosaic.anonymous-retention", config.mosaic.anonymous_retention, RETENTION_MAX),
         ("storage.checkpoint-age", config.storage.checkpoint_age, Duration::from_secs(3600)),
         ("storage.snapshot-age", config.storage.snapshot_age, Duration::from_secs(86_400)),
         ("storage.scrub-interval", config.storage.scrub_interval, SCRUB_INTERVAL_MAX),
@@ -354,6 +357,7 @@ fn limits(config: &Config) -> Result<(), CheckError> {
     }
     config.settings().check().map_err(CheckError::Limit)?;
     calls(&config.calls)?;
+    percent("mosaic.disk-share", config.mosaic.disk_share, 0)?;
     if config.mosaic.roles.is_empty() {
         return Err(CheckError::MosaicRoles);
     }

@@ -188,7 +188,6 @@ fn values_that_cannot_work_are_refused_with_the_fix() {
         ),
         (minimal() + "timestamp-skew = \"2days\"\n", "`client.timestamp-skew` must be from 1s"),
         (minimal() + "[calls]\nturn-urls = [\"turn:t\"]\n", "needs `calls.turn-secret-file`"),
-        (minimal() + "frontend-cpu-share = 0\n", "`client.frontend-cpu-share` is 0, but must be"),
         (minimal() + "[mosaic]\nroles = []\n", "`mosaic.roles` must name one of"),
         (minimal() + "[mosaic]\ninbox = \"private\"\n", "`mosaic.inbox` must be"),
         (minimal() + "[mosaic]\nurls = [\"https://a.org\"]\n", "`mosaic.urls` must be addresses"),
@@ -207,6 +206,19 @@ fn values_that_cannot_work_are_refused_with_the_fix() {
         (minimal() + "[log]\nlevel = \"loud=very\"\n", "`log.level` is not a filter"),
         (minimal() + "[log]\nlevel = \"warning\"\n", "`log.level` is not a filter"),
         (minimal() + "[log]\nlevel = \"\"\n", "`log.level` is not a filter"),
+    ];
+    for (text, expected) in cases {
+        let error = refusal(&text);
+        assert!(error.contains(expected), "{error}\n(expected: {expected})");
+    }
+}
+
+#[test]
+fn frontend_limits_out_of_range_are_rejected() {
+    let cases = [
+        (minimal() + "frontend-cpu-share = 0\n", "`client.frontend-cpu-share` is 0, but must be"),
+        (minimal() + "[mosaic]\ndisk-share = 101\n", "`mosaic.disk-share` is 101, but must be"),
+        (minimal() + "[mosaic]\nanonymous-retention = \"0s\"\n", "`mosaic.anonymous-retention`"),
     ];
     for (text, expected) in cases {
         let error = refusal(&text);

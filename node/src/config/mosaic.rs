@@ -1,11 +1,12 @@
 //! How Mosaic clients reach this node, and what it is to them.
 
-use std::{collections::BTreeSet, net::SocketAddr};
+use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use heliograph_mosaic_wire::Role;
 use serde::{Deserialize, Serialize};
 
-use crate::doors::{Inbox, Users};
+use super::Size;
+use crate::doors::{Inbox, StorageLimits, Users};
 
 /// The Mosaic server.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -23,10 +24,18 @@ pub(crate) struct MosaicSection {
     pub(crate) urls: Vec<String>,
     /// Nodes through which it gets into the DHT of BitTorrent; without any it stays out.
     pub(crate) dht: Vec<String>,
+    /// The disk usage, in percent, at which Mosaic begins to reject new data.
+    pub(crate) disk_share: u8,
+    /// The quota for all anonymous data in the cluster.
+    pub(crate) anonymous_size: Size,
+    /// The time after which anonymous data expires.
+    #[serde(with = "humantime_serde")]
+    pub(crate) anonymous_retention: Duration,
 }
 
 impl Default for MosaicSection {
     fn default() -> Self {
+        let storage = StorageLimits::default();
         Self {
             listen: None,
             roles: Role::ALL.into(),
@@ -34,11 +43,23 @@ impl Default for MosaicSection {
             inbox: Inbox::default(),
             urls: Vec::new(),
             dht: Vec::new(),
+            disk_share: storage.disk_percent,
+            anonymous_size: Size(storage.anonymous_bytes),
+            anonymous_retention: storage.anonymous_retention,
         }
     }
 }
 
 impl MosaicSection {
+    /// Returns the limits on stored data.
+    pub(crate) fn storage(&self) -> StorageLimits {
+        StorageLimits {
+            disk_percent: self.disk_share,
+            anonymous_bytes: self.anonymous_size.bytes(),
+            anonymous_retention: self.anonymous_retention,
+        }
+    }
+
     /// Whether strangers' answers are to be withheld where nobody is a stranger.
     pub(super) fn withholds_in_vain(&self) -> bool {
         self.inbox != Inbox::Public

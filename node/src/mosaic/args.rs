@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use heliograph_mosaic_wire::{PublicKey, Reference, Role};
 
 use crate::{cluster::AdminArgs, console::Output};
@@ -171,12 +171,55 @@ pub(super) enum MosaicCommand {
         #[command(flatten)]
         admin: AdminArgs,
     },
+    /// List stored records and blobs by key and kind, largest first
+    Usage {
+        /// The data to list.
+        #[command(flatten)]
+        selector: SelectorArgs,
+        /// Maximum number of rows to print; 0 prints all
+        #[arg(long, value_name = "N", default_value_t = 20)]
+        top: usize,
+        /// The node to contact.
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
+    /// Permanently remove stored records and blobs by key, kind and age
+    #[command(
+        group = ArgGroup::new("selection").args(["key", "kind", "older_than"]).required(true).multiple(true),
+        after_help = "Key schedules are kept unless --kind names them (000000000001000e). The data \
+        of added users is kept unless --key names the user."
+    )]
+    Prune {
+        /// The data to remove.
+        #[command(flatten)]
+        selector: SelectorArgs,
+        /// Print what would be removed, and remove nothing
+        #[arg(long)]
+        dry_run: bool,
+        /// The node to contact.
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
     /// Print what was hidden, removed, shown, approved and declined, the last first
     Log {
         /// Where to ask.
         #[command(flatten)]
         admin: AdminArgs,
     },
+}
+
+/// The conditions that select stored data. An item must meet all of them.
+#[derive(Debug, Args)]
+pub(super) struct SelectorArgs {
+    /// Author or uploader (mopub0…), or "anonymous" for blobs uploaded without a key
+    #[arg(long, value_name = "KEY")]
+    pub(super) key: Option<String>,
+    /// "blob", "author-only", or a record kind as 16 hexadecimal digits
+    #[arg(long, value_name = "KIND")]
+    pub(super) kind: Option<String>,
+    /// Minimum time since the server received the data, such as 30d
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    pub(super) older_than: Option<Duration>,
 }
 
 /// What operators say of users.

@@ -5,6 +5,7 @@ mod bootstrap;
 mod operate;
 mod own;
 mod place;
+mod storage;
 
 use std::{fs, path::Path, time::Duration};
 
@@ -78,6 +79,12 @@ pub(crate) fn run(args: &MosaicArgs) -> Result<(), Failure> {
             }
             MosaicCommand::Decline { records, admin } => {
                 operate::moderate(admin, records, false).await
+            }
+            MosaicCommand::Usage { selector, top, admin } => {
+                storage::usage(admin, selector, *top).await
+            }
+            MosaicCommand::Prune { selector, dry_run, admin } => {
+                storage::prune(admin, selector, *dry_run).await
             }
             MosaicCommand::Log { admin } => operate::log(admin).await,
             MosaicCommand::User(command) => operate::user(command).await,

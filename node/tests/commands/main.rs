@@ -23,6 +23,7 @@ mod log;
 mod metrics;
 mod mosaic;
 mod mosaic_roles;
+mod mosaic_storage;
 mod operators;
 mod persons;
 mod proxies;

@@ -318,6 +318,15 @@ tests:
       - {expr: *firing, eval_time: 40m, exp_samples: []}
       - {expr: *firing, eval_time: 60m, exp_samples: [{labels: '{alertname="HeliographMosaicSubmissionsFail"}', value: 1}]}
 
+  # Mosaic fills its share of the disk, and an operator frees space half an hour later.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_cluster_alarms{kind="mosaic-storage-full"}', values: '0x10 1x30 0x20'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 13m, exp_samples: []}
+      - {expr: *firing, eval_time: 20m, exp_samples: [{labels: '{alertname="HeliographMosaicStorageFull"}', value: 1}]}
+      - {expr: *firing, eval_time: 50m, exp_samples: []}
+
   # A radio that was there is gone; a cluster that never had one is left alone.
   - interval: 1m
     input_series:

@@ -192,7 +192,6 @@ impl Store {
             recipient: about.recipient.clone(),
             // All chunks but the last are of one size.
             bytes: bytes * u64::from(*total),
-            lasts: false,
         };
         Ok(self.relay.may_keep(deposit, self.deadline()).await?)
     }
@@ -256,7 +255,6 @@ impl Store {
                 is_newcomer: false,
                 recipient: Some(recipient.clone()),
                 bytes,
-                lasts: false,
             };
             if let Err(problem) = self.count_if_awaited(file, deposit, ttl).await {
                 told = worth_another_try(told, problem);
@@ -349,7 +347,6 @@ impl Store {
                 is_newcomer: false,
                 recipient: Some(recipient.clone()),
                 bytes,
-                lasts: false,
             };
             match self.relay.may_keep(deposit, self.deadline()).await {
                 Ok(time_max) => claims.push((recipient, time_max)),

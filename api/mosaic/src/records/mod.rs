@@ -8,7 +8,8 @@ pub(crate) mod store;
 
 use heliograph_contracts::entities::{Domain, EntityKind, Failure, Message, Rows};
 
-use self::rows::{AUTHOR, TAG};
+use self::rows::{AUTHOR, Passed, TAG};
+use crate::storage::lease::Expiry;
 
 /// Who receives what users' records are told: that something is over which was never to be kept.
 pub(crate) struct Authors;
@@ -23,7 +24,14 @@ impl Domain for Authors {
     }
 
     fn receive(&self, rows: &mut Rows<'_>, message: &Message) -> Result<(), Failure> {
-        Ok(rules::passed(rows, &message.read()?)?)
+        // Both timers send a byte string. An ephemeral record's is its id, which is shorter than
+        // the key of a lease.
+        let expiry: Expiry = message.read()?;
+        match expiry.0[..].try_into() {
+            Ok(id) => rules::passed(rows, &Passed(id))?,
+            Err(_) => rules::expire(rows, &expiry)?,
+        }
+        Ok(())
     }
 }
 

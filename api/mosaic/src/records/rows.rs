@@ -9,6 +9,7 @@
 //! a  nonce (8)  kind (8)  PLACE                    the same by its address: Signer
 //! n  number (8)                                    in the order in which they came: Arrival
 //! e  id (48)                                       what is told to listeners alone, for minutes: Kept
+//! l  PLACE                                         the expiry of an anonymous record: Lease
 //! s                                                the user's latest key schedule: InForce
 //! s  key (32)                                      what it says of that key: Subkey
 //! x  key (32)                                      that key was revoked, also by an earlier one: Subkey
@@ -109,6 +110,11 @@ fn turned(mut bytes: [u8; 48]) -> [u8; 48] {
 /// The key of a record.
 pub(crate) fn record(place: &Place) -> Vec<u8> {
     [b"r", &place.0[..]].concat()
+}
+
+/// Returns the key of an anonymous record's lease.
+pub(crate) fn lease(place: &Place) -> Vec<u8> {
+    place.under(b"l")
 }
 
 /// Before all records of this kind.

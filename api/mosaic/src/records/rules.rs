@@ -13,11 +13,12 @@ use serde::{Deserialize, Serialize};
 use super::{
     rows::{
         Arrival, Audience, Author, Content, Count, InForce, Kept, Listed, Mark, Passed, Place,
-        Signer, Subkey, UNAPPROVED, arrival, at, attesting, naming, of_kind, passing,
+        Signer, Subkey, UNAPPROVED, arrival, at, attesting, lease, naming, of_kind, passing,
         record as key, revoked, signed_by, subkey, tagged, withdrawn,
     },
     schedule::{self, SUBKEYS_MAX},
 };
+use crate::storage::lease::{Expiry, Lease, record_cost};
 
 /// How long listeners have for what is told to them alone: a leader may die meanwhile. Nothing older is taken, so that
 /// nobody tells it once more.
@@ -87,6 +88,7 @@ pub(crate) fn prefetch<'a>(
     for record in records {
         let Grounds { there, taken_back: [_, alone], other } = Grounds::of(record);
         wants.extend([there, alone].into_iter().chain(other).map(Want::one));
+        wants.extend(may_expire(record.kind()).then(|| Want::one(lease(&Place::of(&record.id())))));
         let is_replaceable = record.kind().duty() == Duty::Replaceable;
         wants.extend(is_replaceable.then(|| Want::prefixed(&at(&record.address()), 1)));
     }
@@ -94,7 +96,7 @@ pub(crate) fn prefetch<'a>(
 }
 
 /// Why a record is not kept; `None` where it is to be. See [`prefetch`].
-pub(crate) fn judge(rows: &mut Rows<'_>, record: &Record) -> Result<Option<Taken>, Stop> {
+fn judge(rows: &mut Rows<'_>, record: &Record) -> Result<Option<Taken>, Stop> {
     let (kind, place) = (record.kind(), Place::of(&record.id()));
     let Grounds { there, taken_back, other } = Grounds::of(record);
     if let Some(other) = other {
@@ -122,6 +124,58 @@ pub(crate) fn judge(rows: &mut Rows<'_>, record: &Record) -> Result<Option<Taken
     Ok(is_superseded.then_some(Taken::Superseded))
 }
 
+/// Calls [`judge`], and updates the lease if the record is a duplicate of an anonymous record.
+///
+/// An anonymous duplicate renews the lease. Any other duplicate makes the record permanent.
+pub(crate) fn judge_and_renew(
+    rows: &mut Rows<'_>,
+    record: &Record,
+    filing: &Filing,
+) -> Result<Option<Taken>, Stop> {
+    let (taken, place) = (judge(rows, record)?, Place::of(&record.id()));
+    if taken == Some(Taken::Known) && has_lease(rows, &place, record.kind())? {
+        match filing.retention {
+            Some(retention) => grant_lease(rows, record, retention)?,
+            None => drop(Lease::release(rows, &lease(&place))?),
+        }
+    }
+    Ok(taken)
+}
+
+/// Returns whether records of this kind can be anonymous data.
+fn may_expire(kind: Kind) -> bool {
+    kind.readers() == Some(Readers::Author)
+}
+
+fn has_lease(rows: &mut Rows<'_>, place: &Place, kind: Kind) -> Result<bool, Stop> {
+    Ok(may_expire(kind) && rows.get::<Lease>(lease(place))?.is_some())
+}
+
+fn grant_lease(rows: &mut Rows<'_>, record: &Record, retention: Duration) -> Result<(), Stop> {
+    let mut new = Lease::new(record_cost(record));
+    new.address = Bytes::copy_from_slice(&record.address().0);
+    new.lists = lists(record).into_iter().collect();
+    new.grant(rows, &lease(&Place::of(&record.id())), retention)
+}
+
+/// Removes the record whose lease's timer has fired, unless the lease was renewed or released.
+pub(crate) fn expire(rows: &mut Rows<'_>, expiry: &Expiry) -> Result<(), Stop> {
+    let Some(lease) = expiry.due(rows)? else { return Ok(()) };
+    let place = Place::within(&expiry.0).ok_or(Stop::Malformed)?;
+    let address = lease.address[..].try_into().map_err(|_| Stop::Malformed)?;
+    remove(rows, &place, &Reference(address))
+}
+
+/// Removes a record for an operator. Unlike [`remove`], this also unlists a large record's tags.
+pub(crate) fn prune(rows: &mut Rows<'_>, record: &Record) -> Result<(), Stop> {
+    let (place, kind) = (Place::of(&record.id()), record.kind());
+    let kept = rows.get::<Kept>(key(&place))?;
+    if kept.is_some_and(|kept| kept.inline_bytes() == 0) && !has_lease(rows, &place, kind)? {
+        tell(rows, record, &Listed::Gone { place, kind: kind.0 });
+    }
+    remove(rows, &place, &record.address())
+}
+
 /// Whether a newer one is at its address. What a revoked key signed is in nobody's way.
 fn is_superseded(rows: &mut Rows<'_>, record: &Record, place: Place) -> Result<bool, Stop> {
     let there = rows.scan_each::<Signer>(&[Want::prefixed(&at(&record.address()), 1)])?.pop();
@@ -141,6 +195,8 @@ pub(crate) struct Filing {
     pub(crate) audience: Audience,
     /// Of a key schedule: see [`heliograph_mosaic_wire::attested`].
     pub(crate) attested: Vec<PublicKey>,
+    /// The time after which the record expires. `None` unless the record is anonymous.
+    pub(crate) retention: Option<Duration>,
 }
 
 /// Keeps a record that was verified; `blob` has its bytes where they are too many for a row.
@@ -150,15 +206,23 @@ pub(crate) fn keep(
     filing: &Filing,
     blob: Option<&Uploaded>,
 ) -> Result<Taken, Stop> {
-    if let Some(taken) = judge(rows, record)? {
+    if let Some(taken) = judge_and_renew(rows, record, filing)? {
         return Ok(taken);
     }
     let (place, address, kind) = (Place::of(&record.id()), record.address(), record.kind());
     let is_passing = kind.duty() == Duty::Ephemeral;
+    let mut retention = filing.retention;
     if kind.duty() == Duty::Replaceable {
         for older in places(rows, &address, 1)? {
+            // An anonymous update must not cause permanent data to expire.
+            if !has_lease(rows, &older, kind)? {
+                retention = None;
+            }
             remove(rows, &older, &address)?;
         }
+    }
+    if let Some(retention) = retention {
+        grant_lease(rows, record, retention)?;
     }
     let kept = Kept {
         received_ms: rows.now()?,
@@ -370,7 +434,7 @@ pub(crate) fn erase(
 ) -> Result<Option<Vec<u8>>, Stop> {
     let some = rows.scan::<Signer>([b"a", from].concat(), b"b", ERASED_MAX)?;
     let places = some.iter().filter_map(|(key, _)| Place::within(key));
-    rows.prefetch(places.map(|place| Want::one(key(&place))))?;
+    rows.prefetch(places.flat_map(|place| [key(&place), lease(&place)]).map(Want::one))?;
     // Removing the current key schedule also deletes one row for each subkey.
     let mut parts = SUBKEYS_MAX;
     for (key, _) in &some {
@@ -436,11 +500,18 @@ pub(crate) fn remove(rows: &mut Rows<'_>, place: &Place, address: &Reference) ->
         schedule::removed(rows, place)?;
     }
     index_keys(place, Kind(kind), &kept).for_each(|key| rows.unindex(key));
+    let gone = Listed::Gone { place: *place, kind };
+    if may_expire(Kind(kind))
+        && let Some(lease) = Lease::release(rows, &lease(place))?
+    {
+        lease.lists.iter().for_each(|list| rows.post(list, &gone));
+        return Ok(());
+    }
     // The tags of what is in a blob nobody knows here: its lists name something that is not there.
     if let Content::Here(bytes) = kept.content
         && let Ok(record) = Record::read(bytes)
     {
-        tell(rows, &record, &Listed::Gone { place: *place, kind });
+        tell(rows, &record, &gone);
     }
     Ok(())
 }

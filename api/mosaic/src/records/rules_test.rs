@@ -1,14 +1,18 @@
-use heliograph_contracts::entities::OnMap;
+use heliograph_contracts::entities::{Change, Domain as _, Message, OnMap, Post, decode};
 use heliograph_mosaic_wire::{Draft, Element, Filter, SecretKey, Timestamp};
 
 use super::*;
-use crate::records::{part::Part, rows::author};
+use crate::{
+    records::{Authors, part::Part, rows::author},
+    storage::lease::ledger,
+};
 
 const UNIQUE: Kind = Kind(0b1100);
 const EPHEMERAL: Kind = Kind(0b1101);
 const REPLACEABLE: Kind = Kind(0b1110);
 const VERSIONED: Kind = Kind(0b1111);
-const AS_IT_IS: Filing = Filing { audience: Audience::OfKind, attested: Vec::new() };
+const AS_IT_IS: Filing =
+    Filing { audience: Audience::OfKind, attested: Vec::new(), retention: None };
 
 struct User {
     key: SecretKey,
@@ -195,4 +199,73 @@ fn batches_that_replace_records_with_the_most_tags_fit_in_a_change() {
         from = user.rows.change(|rows| erase(rows, &owner, Place::NEWEST, &start)).unwrap().0;
     }
     assert!(user.all(None).is_empty());
+}
+
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+const ANONYMOUS: Filing = Filing {
+    audience: Audience::OfKind,
+    attested: Vec::new(),
+    retention: Some(Duration::from_millis(DAY_MS)),
+};
+
+impl User {
+    fn store(&mut self, record: &Record, filing: &Filing) -> Change {
+        self.rows.change(|rows| keep(rows, record, filing, None)).unwrap().1
+    }
+
+    /// Lets time pass, then delivers the message of the timer that an earlier change has set.
+    fn fire_timer(&mut self, earlier: &Change, after_ms: u64) -> Change {
+        self.rows.now_ms += after_ms;
+        let (_, body) = earlier.timers[0].set.clone().unwrap();
+        let message = Message::new(author(&self.key.public()), body);
+        self.rows.change(|rows| Authors.receive(rows, &message)).unwrap().1
+    }
+}
+
+/// Returns the bytes that a change adds to the ledger.
+fn ledger_delta(change: &Change) -> i64 {
+    let deltas = change.posts.iter().filter_map(|post| match post {
+        Post::Entity(to, body) if *to == ledger() => Some(decode::<i64>(body).unwrap()),
+        _ => None,
+    });
+    deltas.sum()
+}
+
+#[test]
+fn anonymous_record_expires_and_leaves_its_tags_and_the_quota() {
+    let (mut user, tags) = (User::new(), blob_links());
+    let record = Draft { tags: &tags, ..user.draft(Kind(0), 1, "x") }.sign(&user.key).unwrap();
+    let stored = user.store(&record, &ANONYMOUS);
+    assert_eq!(ledger_delta(&stored), record_cost(&record).cast_signed());
+    assert_eq!(stored.timers[0].set.as_ref().unwrap().0, DAY_MS);
+    user.rows.now_ms += 1;
+    assert_eq!(ledger_delta(&user.store(&record, &ANONYMOUS)), 0, "a renewal is not counted");
+    let early = user.fire_timer(&stored, DAY_MS - 1);
+    assert_eq!(user.all(None), [1]);
+    let expired = user.fire_timer(&early, 1);
+    assert!(user.all(None).is_empty());
+    assert_eq!(ledger_delta(&expired), -ledger_delta(&stored));
+    assert_eq!(expired.posts.len(), TAGS_MAX + 1);
+}
+
+#[test]
+fn record_that_its_author_has_submitted_does_not_expire() {
+    let mut user = User::new();
+    let [first, update] = [1, 2].map(|time| user.record(Kind(0b10), time, "settings"));
+    let stored = user.store(&first, &ANONYMOUS);
+    assert_eq!(ledger_delta(&user.store(&first, &AS_IT_IS)), -ledger_delta(&stored));
+    assert!(user.store(&first, &ANONYMOUS).is_empty());
+    user.fire_timer(&stored, 2 * DAY_MS);
+    assert_eq!(user.all(None), [1]);
+    let updated = user.store(&update, &ANONYMOUS);
+    assert_eq!((updated.timers.len(), ledger_delta(&updated)), (0, 0));
+}
+
+#[test]
+fn timer_of_an_ephemeral_record_removes_it() {
+    let mut user = User::new();
+    let stored = user.store(&user.record(EPHEMERAL, 1, "x"), &AS_IT_IS);
+    assert_eq!(user.came_since(0).0, [1]);
+    user.fire_timer(&stored, DAY_MS);
+    assert!(user.came_since(0).0.is_empty());
 }

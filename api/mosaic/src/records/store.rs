@@ -1,6 +1,6 @@
 //! The way to the records of the whole cluster.
 
-use std::io;
+use std::{io, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream::FuturesUnordered};
@@ -77,8 +77,12 @@ pub(crate) struct Found {
 pub(crate) type Indexed = Vec<(Bytes, EntityId)>;
 
 /// How a record is to be kept that is for this audience.
-pub(crate) async fn filing(record: &Record, audience: Audience) -> Filing {
-    let mut filing = Filing { audience, attested: Vec::new() };
+pub(crate) async fn filing(
+    record: &Record,
+    audience: Audience,
+    retention: Option<Duration>,
+) -> Filing {
+    let mut filing = Filing { audience, attested: Vec::new(), retention };
     if record.kind() == Kind::KEY_SCHEDULE {
         let schedule = record.clone();
         let checked = tokio::task::spawn_blocking(move || attested(&schedule, ATTESTED_MAX));
@@ -88,8 +92,9 @@ pub(crate) async fn filing(record: &Record, audience: Audience) -> Filing {
 }
 
 impl Desk {
-    /// Keeps records of one author that were verified, in as few changes as possible: at most [`Desk::together_max`], a blob or a key
-    /// schedule alone. Once this answers they are on disk on a majority, and every node finds them. What is not
+    /// Keeps records of one author that were verified, in as few changes as possible:
+    /// at most [`Desk::together_max`], a blob or a key schedule alone.
+    /// Once this answers they are on disk on a majority, and every node finds them. What is not
     /// kept costs no entry of a log, however often it comes.
     pub(crate) async fn keep(&self, records: &[(Record, Filing)]) -> Result<Vec<Taken>, Failed> {
         let Some((first, filing)) = records.first() else { return Ok(Vec::new()) };
@@ -185,9 +190,9 @@ impl Desk {
     ) -> Result<Taken, Failed> {
         let judge = |rows: &mut Rows<'_>| {
             rules::prefetch(rows, [record])?;
-            rules::judge(rows, record)
+            rules::judge_and_renew(rows, record, filing)
         };
-        if let Some(taken) = self.entities.read(holder, self.deadline(), judge).await? {
+        if let Some(taken) = self.entities.ensure(holder, self.deadline(), judge).await? {
             return Ok(taken);
         }
         let bytes = record.bytes().len() as u64;

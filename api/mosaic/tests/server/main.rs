@@ -8,6 +8,7 @@ mod dht;
 mod hidden;
 mod inbox;
 mod listen;
+mod storage;
 mod subkeys;
 mod submit;
 mod tags;
@@ -27,7 +28,12 @@ use std::{
     time::Duration,
 };
 
-use heliograph_contracts::{Surroundings, entities::Domains, twins};
+use heliograph_contracts::{
+    Surroundings,
+    admin::Alarms,
+    entities::Domains,
+    twins::{self, InMemoryRelay},
+};
 use heliograph_mosaic::{Config, Mosaic};
 use heliograph_mosaic_client::{Connection, Stream};
 use heliograph_mosaic_wire::{
@@ -65,6 +71,8 @@ pub(crate) struct Node {
     address: SocketAddr,
     pub(crate) key: PublicKey,
     pub(crate) stop: DropGuard,
+    pub(crate) relay: Arc<InMemoryRelay>,
+    pub(crate) alarms: Alarms,
 }
 
 impl Node {
@@ -75,7 +83,9 @@ impl Node {
     pub(crate) async fn start_with(change: impl FnOnce(Config) -> Config) -> Self {
         let address = free_address();
         let door: Box<dyn Door> = Box::new(Mosaic(change(Config::at(address))));
-        let cluster = twins::over(Arc::default(), Domains::new(door.domains()).unwrap());
+        let relay = Arc::default();
+        let cluster = twins::over(Arc::clone(&relay), Domains::new(door.domains()).unwrap());
+        let alarms = cluster.alarms.clone();
         let port = || {
             let mut port = PortConfig::new("127.0.0.1:0".parse().unwrap(), Security::Plain);
             // The in-memory cluster does its work inside the frontend's tasks.
@@ -88,7 +98,7 @@ impl Node {
         let doors: [Box<dyn Door>; 2] = [door, Box::new(Unlocked)];
         let server = Server::open(config, cluster, doors, stop.clone()).unwrap();
         let key = ask_key(server.local_addr()).await;
-        Self { server, address, key, stop: stop.drop_guard() }
+        Self { server, address, key, stop: stop.drop_guard(), relay, alarms }
     }
 
     pub(crate) async fn connect(&self, own: Option<&SecretKey>) -> Connection {

@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// A schedule that lists the second user's key, with this marker and time; `attester` signs for that key.
-fn schedule(
+pub(crate) fn schedule(
     master: &SecretKey,
     at: u64,
     (marker, since): (u8, u64),

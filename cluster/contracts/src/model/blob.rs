@@ -1,6 +1,6 @@
 //! What is too large for a row.
 
-use std::{fmt, ops::Range};
+use std::{fmt, ops::Range, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +21,15 @@ pub struct Blob {
 }
 
 impl Blob {
+    /// The time within which a frontend must finish an upload. A day is enough for the slowest link.
+    pub const UPLOAD_LEASE: Duration = Duration::from_secs(24 * 60 * 60);
+
+    /// Returns when a frontend began to upload the blob, in milliseconds since the Unix epoch.
+    pub fn upload_started_ms(&self) -> u64 {
+        let deadline = self.id.first_chunk().expect("an id has 16 bytes");
+        u64::from_be_bytes(*deadline).saturating_sub(Self::UPLOAD_LEASE.as_secs() * 1000)
+    }
+
     /// How many pieces it has.
     pub fn pieces(&self) -> u32 {
         pieces(self.bytes)

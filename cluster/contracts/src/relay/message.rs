@@ -71,8 +71,6 @@ pub struct Deposit {
     pub recipient: Option<DeviceId>,
     /// What all of it takes.
     pub bytes: u64,
-    /// Whether it stays for good: a part of each disk is for what leaves again.
-    pub lasts: bool,
 }
 
 /// Contents of a message from the recipient to the sender that tells what became of another one. For one that the sender

@@ -38,7 +38,10 @@ impl Blobs for InMemoryBlobs {
     fn begin(&self, _: &EntityId) -> Result<Upload, BlobError> {
         let mut state = self.state.lock();
         state.begun += 1;
-        Ok(Upload { id: state.begun.to_be_bytes(), key: [7; 32] })
+        // As in the cluster, the id begins with the deadline of the upload.
+        let now_ms = crate::Surroundings::system().clock.wall_ms();
+        let deadline_ms = u128::from(now_ms) + Blob::UPLOAD_LEASE.as_millis();
+        Ok(Upload { id: (deadline_ms << 64 | state.begun).to_be_bytes(), key: [7; 32] })
     }
 
     fn write<'a>(

@@ -50,6 +50,7 @@ struct State {
     sessions: Vec<(Principal, Weak<Subscription>)>,
     fail_next: VecDeque<RelayError>,
     not_ready: Option<&'static str>,
+    disk_used_percent: u8,
     terms: Terms,
     quotas: HashMap<DeviceId, Quota>,
     shared_networks: Vec<Subnet>,
@@ -192,6 +193,11 @@ impl InMemoryRelay {
     /// Has the node be ready, or not, and why.
     pub fn set_not_ready(&self, reason: Option<&'static str>) {
         self.state.lock().not_ready = reason;
+    }
+
+    /// Sets how full the disk is, in percent.
+    pub fn set_disk_used_percent(&self, percent: u8) {
+        self.state.lock().disk_used_percent = percent;
     }
 
     /// Where connections are told to go on.
@@ -592,6 +598,10 @@ impl Relay for InMemoryRelay {
         _: Instant,
     ) -> BoxFuture<'_, Result<Duration, RelayError>> {
         Box::pin(ready(self.state.lock().may_keep(&deposit)))
+    }
+
+    fn disk_used_percent(&self) -> u8 {
+        self.state.lock().disk_used_percent
     }
 
     fn receive(

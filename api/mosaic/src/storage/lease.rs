@@ -1,0 +1,125 @@
+//! Leases on anonymous data, and the ledger that adds up their cost.
+//!
+//! An anonymous record or blob has a [`Lease`] row and a timer in its own entity. The change that
+//! creates or deletes the row also sends the difference to the ledger. Messages between entities
+//! are received exactly once, so the ledger converges on the sum of all leases.
+//!
+//! Leases are only created once [`Feature::MosaicExpiry`](heliograph_contracts::Feature) is on.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use heliograph_contracts::entities::{
+    Domain, EntityId, EntityKind, Failure, Message, Row, Rows, Stop,
+};
+use heliograph_mosaic_wire::Record;
+use serde::{Deserialize, Serialize};
+
+/// The kind of the ledger. Its only row, at the empty key, is the total in bytes.
+const LEDGER: EntityKind = EntityKind(38);
+/// The approximate size of the rows and index entries that an item, or one of its tags, adds.
+/// Without it, millions of tiny items would fit in the quota.
+const OVERHEAD_BYTES: u64 = 512;
+
+/// The lease on one anonymous record or blob.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Lease {
+    /// The shard time at which the item expires, in milliseconds since the Unix epoch.
+    expires_ms: u64,
+    /// The bytes that count against the quota.
+    cost: u64,
+    /// The address of a record. Empty for a blob.
+    pub(crate) address: Bytes,
+    /// The entities that index a record's tags. A large record's own row does not name them.
+    pub(crate) lists: Vec<EntityId>,
+}
+impl Row for Lease {}
+
+/// The message of a lease's timer. It holds the key of the lease's row.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Expiry(pub(crate) Bytes);
+impl Row for Expiry {}
+
+/// The handler of the ledger's messages, each of which is a number of bytes to add.
+pub(crate) struct LedgerHandler;
+
+impl Domain for LedgerHandler {
+    fn kind(&self) -> EntityKind {
+        LEDGER
+    }
+
+    fn receive(&self, rows: &mut Rows<'_>, message: &Message) -> Result<(), Failure> {
+        rows.add("", message.read()?, i64::MIN..=i64::MAX);
+        Ok(())
+    }
+}
+
+/// Returns the cluster's only ledger.
+pub(crate) fn ledger() -> EntityId {
+    EntityId::new(LEDGER, "anonymous").expect("a word is a key")
+}
+
+/// Reads the ledger's total, in bytes.
+pub(crate) fn total(rows: &mut Rows<'_>) -> Result<u64, Stop> {
+    Ok(rows.get::<i64>("")?.map_or(0, |total| total.max(0).cast_unsigned()))
+}
+
+/// Returns the bytes that a record counts against the quota.
+pub(crate) fn record_cost(record: &Record) -> u64 {
+    record.bytes().len() as u64 + OVERHEAD_BYTES * (1 + record.tags().count() as u64)
+}
+
+/// Returns the bytes that a blob of this size counts against the quota.
+pub(crate) fn blob_cost(bytes: u64) -> u64 {
+    bytes + OVERHEAD_BYTES
+}
+
+impl Lease {
+    /// Creates a lease that has not been granted yet.
+    pub(crate) fn new(cost: u64) -> Self {
+        Self { expires_ms: 0, cost, address: Bytes::new(), lists: Vec::new() }
+    }
+
+    /// Stores the lease at `key`, or renews the lease that is already there.
+    pub(crate) fn grant(
+        mut self,
+        rows: &mut Rows<'_>,
+        key: &[u8],
+        retention: Duration,
+    ) -> Result<(), Stop> {
+        if rows.get::<Self>(key)?.is_none() {
+            rows.post(&ledger(), &self.cost.cast_signed());
+        }
+        let retention_ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
+        self.expires_ms = rows.now()?.saturating_add(retention_ms);
+        rows.put(key, &self);
+        rows.later(key, retention, &Expiry(Bytes::copy_from_slice(key)));
+        Ok(())
+    }
+
+    /// Deletes and returns the lease at `key`, if there is one. The item then no longer expires.
+    pub(crate) fn release(rows: &mut Rows<'_>, key: &[u8]) -> Result<Option<Self>, Stop> {
+        let lease = rows.get::<Self>(key)?;
+        if let Some(lease) = &lease {
+            rows.delete(key);
+            rows.never(key);
+            rows.post(&ledger(), &-lease.cost.cast_signed());
+        }
+        Ok(lease)
+    }
+}
+
+impl Expiry {
+    /// Returns the lease if it has expired.
+    ///
+    /// The lease may have been renewed or released after its timer fired.
+    pub(crate) fn due(&self, rows: &mut Rows<'_>) -> Result<Option<Lease>, Stop> {
+        let Some(lease) = rows.get::<Lease>(&self.0)? else { return Ok(None) };
+        let left_ms = lease.expires_ms.saturating_sub(rows.now()?);
+        if left_ms > 0 {
+            rows.later(&self.0, Duration::from_millis(left_ms), self);
+            return Ok(None);
+        }
+        Ok(Some(lease))
+    }
+}
