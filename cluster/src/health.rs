@@ -94,7 +94,14 @@ impl Context {
     /// Learners are ignored: no majority depends on them, and they lack data by definition.
     pub(crate) fn voter_problem(&self) -> Option<Problem> {
         let topology = self.topology()?;
-        let alarms = self.alarms.list(self.local().0);
+        let mut alarms = self.alarms.list(self.local().0);
+        // Missing blobs delay readiness after a start, which paces a rolling restart. Later they
+        // must not turn clients away: the node reads from other replicas, and one blob whose last
+        // copy is unreachable would otherwise take every node out of the load balancer.
+        alarms.retain(|alarm| {
+            let is_checked = alarm.group.is_some_and(|id| self.keeper.has_checked(GroupId(id)));
+            !(alarm.kind == AlarmKind::BlobsMissing && is_checked)
+        });
         let disk_failed = !self.storage_is_sound();
         let node = NodeFacts { disk_failed, sync_pending: false, alarms: &alarms };
         let voting = topology.placements().filter(|(_, placement)| placement.votes(self.local()));

@@ -72,5 +72,7 @@ pub fn replica_digests(
 /// Whether all pieces of a blob are there, and sound inside.
 fn is_whole(pieces: &dyn BlobStore, group: GroupId, (blob, row): &(BlobId, BlobRow)) -> bool {
     let is_sound = |index| pieces.get(group, *blob, index).is_some();
-    (0..row.pieces()).all(is_sound) && pieces.root(group, *blob, row.pieces()) == Some(row.root)
+    row.is_written_off()
+        || (0..row.pieces()).all(is_sound)
+            && pieces.root(group, *blob, row.pieces()) == Some(row.root)
 }

@@ -50,6 +50,8 @@ pub(crate) const TARGETS_TOTAL: &str = "heliograph_cluster_targets_total";
 pub(crate) const BLOBS_MISSING: &str = "heliograph_cluster_missing_blobs";
 /// Blobs fetched from other replicas.
 pub(crate) const BLOBS_FETCHED_TOTAL: &str = "heliograph_cluster_fetched_blobs_total";
+/// Reads that found every copy of a blob lost.
+pub(crate) const LOST_BLOB_READS_TOTAL: &str = "heliograph_cluster_lost_blob_reads_total";
 
 // Delivery.
 
@@ -132,6 +134,10 @@ pub const COUNTERS: &[(&str, &str)] = &[
     (
         BLOBS_FETCHED_TOTAL,
         "Blobs that a replica of this node lacked and has fetched from another one",
+    ),
+    (
+        LOST_BLOB_READS_TOTAL,
+        "Reads that found every copy of a blob lost, unless the loss was accepted",
     ),
     (PUSHED_TOTAL, "Messages handed to connections of this node"),
     (SUBSCRIPTIONS_TOTAL, "Subscriptions asked for, first ones and those made again"),

@@ -90,6 +90,7 @@ impl Door for Admin {
             .get("/admin/v1/stuck", "admin_stuck", &desk, Desk::stuck)
             .post("/admin/v1/stuck/{message}/repeat", "admin_repeat", &desk, Desk::repeat)
             .post("/admin/v1/stuck/{message}/drop", "admin_drop", &desk, Desk::drop)
+            .post("/admin/v1/blobs/accept-loss", "admin_blob_loss", &desk, Desk::accept_blob_loss)
             .post("/admin/v1/rebalance", "admin_rebalance", &desk, Desk::rebalance)
             .post("/admin/v1/finish-upgrade", "admin_finish_upgrade", &desk, Desk::finish_upgrade)
             .post("/admin/v1/settings", "admin_settings", &desk, Desk::set)
@@ -202,6 +203,12 @@ impl Desk {
     ) -> Result<Answer, Problem> {
         let count = self.admin.resolve(message, how, deadline()).await.map_err(problem)?;
         tracing::info!(action = ?how, count, "an operator decided about messages that were set aside");
+        Ok(answer_json(StatusCode::OK, &json!({ "outcome": "done", "count": count })))
+    }
+
+    async fn accept_blob_loss(&self, _: &mut Call) -> Result<Answer, Problem> {
+        let count = self.admin.accept_blob_loss(deadline()).await.map_err(problem)?;
+        tracing::info!(count, "operator accepted the loss of blobs");
         Ok(answer_json(StatusCode::OK, &json!({ "outcome": "done", "count": count })))
     }
 

@@ -254,6 +254,20 @@ impl AdminClient {
         parse(&answer).map(|Resolved { count }| count)
     }
 
+    /// Accepts the loss of a batch of blobs of which no replica has a copy. Returns their number.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the node or a replica is unreachable. A retry is safe.
+    pub async fn accept_blob_loss(&self) -> Result<u64, ClientError> {
+        #[derive(Deserialize)]
+        struct Accepted {
+            count: u64,
+        }
+        let path = "/admin/v1/blobs/accept-loss";
+        let answer = self.client.keyed(Method::POST, path, None, Duration::ZERO).await?;
+        parse(&answer).map(|Accepted { count }| count)
+    }
+
     /// Has the leaders of all groups begin copies, the registry's first, which are one cut.
     ///
     /// # Errors

@@ -116,6 +116,9 @@ pub struct Received {
     /// Whether the content was too large to be copied: that device alone has it.
     #[serde(default)]
     pub content_missing: bool,
+    /// Whether the gateway has lost the content. The sender must send the message again.
+    #[serde(default)]
+    pub content_lost: bool,
     /// The file that it tells of; then there is no content.
     #[serde(flatten)]
     pub file: Option<FileNotice>,

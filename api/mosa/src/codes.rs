@@ -33,6 +33,8 @@ heliograph_server::codes! {
     RECIPIENTS_MAX = 409 "recipients_max", "The file is for too many", "One file is for at most 256 devices: send it again with another message_id.";
     /// The time of a file is over.
     FILE_GONE = 410 "file_gone", "The file is gone", "Its time is over. Send it again with a fresh message_id.";
+    /// Every copy of a part of the file is lost.
+    FILE_LOST = 410 "file_lost", "The gateway has lost the file", "The gateway has lost the file. Ask the sender to send it again.";
     /// Nothing of a range is in the file.
     RANGE_NOT_THERE = 416 "range_not_there", "The file has no such part", "Ask for a part that begins before its end; Content-Range names its length.";
     /// The sender has too much stored in files.

@@ -62,6 +62,7 @@ impl Gateway {
             surroundings: house.cluster.surroundings.clone(),
             step_timeout: config.request_timeout,
             fetched: Arc::default(),
+            lost: Arc::default(),
         };
         let push = Push::new(&config.push);
         Self {

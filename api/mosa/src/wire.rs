@@ -75,7 +75,7 @@ fn too_large(terms: &Terms) -> Problem {
 }
 
 /// What a message's sender says to us, and what we say to its recipient.
-const KNOWN: [&str; 17] = [
+const KNOWN: [&str; 18] = [
     "type",
     "message_id",
     "sender_message_id",
@@ -93,6 +93,7 @@ const KNOWN: [&str; 17] = [
     "url",
     "copy_for",
     "content_missing",
+    "content_lost",
 ];
 
 /// All other fields, the last of each name, as members of a JSON object.
@@ -256,9 +257,12 @@ pub(crate) fn write_message(
     if let Some(device) = copy_for {
         out.extend_from_slice(b",\"copy_for\":");
         write_text(out, device);
-        if kind == "message" && content.is_empty() {
+        if kind == "message" && content.is_empty() && !message.is_content_lost() {
             out.extend_from_slice(b",\"content_missing\":true");
         }
+    }
+    if message.is_content_lost() {
+        out.extend_from_slice(b",\"content_lost\":true");
     }
     if !annex.members.is_empty() {
         out.push(b',');

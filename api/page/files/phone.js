@@ -73,6 +73,7 @@ export class Phone extends EventTarget {
     if (frame.type === "accepted" || frame.type === "error") this.tell(frame.type, frame);
     if (!this.contacts.has(frame.sender_id)) return;
     try {
+      if (frame.content_lost) return this.tell("message", { ...frame, text: say("refused_lost") });
       if (frame.type === "message") {
         // Where another sender had used its id, the mailbox calls the message something else.
         const id = frame.sender_message_id ?? frame.message_id;

@@ -10,6 +10,7 @@ const CODES = [
   [say("refused_no_room"), ["no_space", "mailbox_full", "sender_full", "files_full"]],
   [say("refused_by_operator"), ["switched_off", "registration_closed", "device_banned", "address_banned"]],
   [say("refused_clock"), ["timestamp_skewed"]],
+  [say("refused_lost"), ["file_lost"]],
 ];
 
 // `problem` is the relay's answer, its frame, or an error; what has no words here keeps its own.

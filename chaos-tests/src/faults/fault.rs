@@ -110,6 +110,11 @@ pub enum Fault {
         /// Decides which file, and where in it.
         seed: u64,
     },
+    /// Deletes the blob files of a running node. Complete when the node has repaired them.
+    LoseBlobs {
+        /// The node.
+        node: u16,
+    },
     /// A killed node's disk is gone, and everything on it.
     LoseDisk {
         /// The node.
@@ -211,6 +216,7 @@ impl Fault {
             Self::Disk { .. } => "disk",
             Self::Repair { .. } => "repair",
             Self::Damage { .. } => "damage",
+            Self::LoseBlobs { .. } => "lose-blobs",
             Self::LoseDisk { .. } => "lose-disk",
             Self::Replace { .. } => "replace",
             Self::Join { .. } => "join",
@@ -252,6 +258,7 @@ impl Fault {
                 | Self::Drain { .. }
                 | Self::Renew
                 | Self::Join { .. }
+                | Self::LoseBlobs { .. }
                 | Self::Leave { .. }
                 | Self::Backup
                 | Self::Restore { .. }
@@ -276,6 +283,7 @@ impl Fault {
             | Self::Restore { nodes } => nodes.clone(),
             Self::Stop { node }
             | Self::Damage { node, .. }
+            | Self::LoseBlobs { node }
             | Self::LoseDisk { node }
             | Self::Replace { node }
             | Self::Join { node }
@@ -324,6 +332,7 @@ impl Fault {
             | Self::Join { .. }
             | Self::Leave { .. }
             | Self::Slow { .. }
+            | Self::LoseBlobs { .. }
             | Self::Links { .. }
             | Self::Calm
             | Self::Renew

@@ -8,6 +8,7 @@
 //! * [`clock`] makes wall clocks jump.
 
 mod beat;
+mod blobs;
 pub mod clock;
 pub mod damage;
 mod fault;

@@ -155,6 +155,7 @@ impl Nemesis {
             | Fault::Repair { .. }
             | Fault::Damage { .. }
             | Fault::LoseDisk { .. } => return self.disks(cluster, fault).await,
+            Fault::LoseBlobs { node } => return super::blobs::lose(cluster, *node).await,
             Fault::Drain { node } => {
                 let why = format!("it led {} groups, then none", cluster.drain(*node).await?);
                 return Ok(Inflicted::Installed(Some(why)));

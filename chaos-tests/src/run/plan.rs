@@ -113,6 +113,10 @@ pub(super) fn faults(spec: &Spec, field: &mut Field, rng: &mut SmallRng) -> Vec<
             return choose(*target, rng).into_iter().map(|node| Fault::Drain { node }).collect();
         }
         Spec::Renew {} => return vec![Fault::Renew],
+        Spec::LoseBlobs { target } => {
+            let nodes = choose(*target, rng).into_iter();
+            return nodes.map(|node| Fault::LoseBlobs { node }).collect();
+        }
         Spec::LoseDisk { target } => {
             let nodes = choose(*target, rng).into_iter();
             return nodes.map(|node| Fault::LoseDisk { node }).collect();

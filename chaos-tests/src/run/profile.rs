@@ -205,6 +205,11 @@ pub enum Spec {
         /// How.
         how: Damage,
     },
+    /// The blob files of running nodes are deleted, on one node after the other.
+    LoseBlobs {
+        /// The nodes.
+        target: Target,
+    },
     /// A node's disk is lost, and it is replaced.
     #[serde(rename_all = "kebab-case")]
     LoseDisk {
@@ -402,6 +407,7 @@ impl Spec {
             Self::PowerCut { .. } => "power-cut",
             Self::Disk { .. } => "disk",
             Self::Damage { .. } => "damage",
+            Self::LoseBlobs { .. } => "lose-blobs",
             Self::LoseDisk { .. } => "lose-disk",
             Self::Join {} => "join",
             Self::Leave { .. } => "leave",

@@ -53,6 +53,9 @@ pub enum BlobError {
     /// The piece exceeds [`crate::model::PIECE_BYTES`].
     #[error("the piece is too large")]
     TooLarge,
+    /// The blob is still in use, but every replica has confirmed that it has no copy of the piece.
+    #[error("every copy of the blob is lost")]
+    Lost,
 }
 
 impl BlobError {

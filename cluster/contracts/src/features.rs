@@ -32,6 +32,8 @@ pub enum Feature {
     RetainedMessages,
     /// Anonymous Mosaic data counts against a quota and expires.
     MosaicExpiry,
+    /// Replicas tell a lost blob from a released one, and an operator can accept the loss.
+    LostBlobs,
 }
 
 impl Feature {
@@ -52,6 +54,7 @@ impl Feature {
             Self::RetainedMessages => 1 << 22,
             Self::UnregisteredShares => 1 << 23,
             Self::MosaicExpiry => 1 << 24,
+            Self::LostBlobs => 1 << 20,
         }
     }
 }
@@ -61,6 +64,7 @@ pub const FEATURES_KNOWN: u64 = Feature::BeatsTellRegistry.bit()
     | Feature::BeatsTellSpace.bit()
     | Feature::Entities.bit()
     | Feature::Blobs.bit()
+    | Feature::LostBlobs.bit()
     | Feature::Annexes.bit()
     | Feature::FirstUse.bit()
     | Feature::Senders.bit()

@@ -299,6 +299,10 @@ pub(super) async fn blob(
     match blobs::read_piece(context, (GroupId(group), BlobId(id), piece), deadline, Some).await {
         Ok(piece) => Ok(piece),
         Err(Missing::Gone) => Ok(Bytes::new()),
+        // A restore would take the missing blob for that of an acknowledged message.
+        Err(Missing::Lost) => Err(AdminError::BlobLost(group)),
+        // The loss was accepted after this backup's snapshot was taken. The next backup succeeds.
+        Err(Missing::WrittenOff) => Err(AdminError::Conflict),
         Err(Missing::Unavailable) => Err(AdminError::BlobUnavailable(group)),
     }
 }

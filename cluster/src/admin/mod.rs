@@ -1,6 +1,7 @@
 //! How a node answers its operators, who see it through `ClusterAdmin`.
 //!
 //! - `command`: what the registry is told for a change; `change`: brings it to the meta leader.
+//! - `blob_loss`: accepts the loss of blobs.
 //! - `copy`: copies of groups, for backups.
 //! - `rebalance`: has the meta leader even the load out.
 //! - `stuck`: what waits for a person, and what becomes of it.
@@ -11,6 +12,7 @@
 //! - `service`: the node's `ClusterAdmin`.
 
 mod ask;
+mod blob_loss;
 mod change;
 mod command;
 mod compose;

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use super::{
     LEADER_PAUSE,
     ask::ask,
+    blob_loss,
     change::change,
     compose::{Heard, Known, compose},
     copy, rebalance,
@@ -21,7 +22,7 @@ use super::{
     stuck,
     wire::{self, AdminAnswer, AdminRequest, NodeReport},
 };
-use crate::{context::Context, topology::Topology};
+use crate::{context::Context, model::ShardId, topology::Topology};
 
 /// How long a node may take to tell how it does. A busy one answers in milliseconds; one that
 /// takes longer is shown as not answering.
@@ -122,6 +123,10 @@ impl ClusterAdmin for Admin {
         Box::pin(stuck::resolve(&self.context, message, how, deadline))
     }
 
+    fn accept_blob_loss(&self, deadline: Instant) -> BoxFuture<'_, Result<u64, AdminError>> {
+        Box::pin(blob_loss::accept(&self.context, deadline))
+    }
+
     fn cut(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<GroupCut>, AdminError>> {
         Box::pin(copy::cut(&self.context, deadline))
     }
@@ -208,6 +213,9 @@ pub(super) async fn serve(
         AdminRequest::Release { group } => copy::release_here(context, group, deadline).await,
         AdminRequest::Copy { cut } => copy::copy_here(context, &cut, deadline).await?,
         AdminRequest::Piece { copy, offset } => copy::piece_here(context, &copy, offset).await,
+        AdminRequest::AcceptBlobLoss { shard } => {
+            blob_loss::accept_here(context, ShardId(shard), deadline).await?
+        }
         AdminRequest::Stuck => stuck::stuck_here(context),
         AdminRequest::Resolve { shard, number, how } => {
             stuck::resolve_here(context, shard, number, how, deadline).await?

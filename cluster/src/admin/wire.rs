@@ -55,6 +55,11 @@ pub(crate) enum AdminRequest {
         /// From where.
         offset: u64,
     },
+    /// Asks the leader of a shard to write off a batch of lost blobs.
+    AcceptBlobLoss {
+        /// The shard.
+        shard: u16,
+    },
     /// What waits for a person with you?
     Stuck,
     /// Decide about messages that were set aside. To the leader of their shard.
@@ -95,6 +100,9 @@ pub(crate) enum AdminAnswer {
     Piece(ByteBuf),
     /// To [`AdminRequest::Copy`] and [`AdminRequest::Piece`]: it is not kept (any more).
     Gone,
+    /// The number of blobs that [`AdminRequest::AcceptBlobLoss`] wrote off; `None` if a replica
+    /// that may have a copy did not respond.
+    BlobLossAccepted(Option<u64>),
     /// To [`AdminRequest::Stuck`].
     Stuck(NodeStuck),
     /// To [`AdminRequest::Resolve`]: so many messages it was about.

@@ -27,7 +27,7 @@ pub struct HeldBlob {
 impl HeldBlob {
     /// What a row of a shard says, if it is about a blob.
     pub fn read(key: &[u8], value: &[u8]) -> Option<Self> {
-        let (id, row) = entry(key, value)?;
+        let (id, row) = entry(key, value).filter(|(_, row)| !row.is_written_off())?;
         Some(Self { id, pieces: row.pieces(), root: row.root })
     }
 }
@@ -46,7 +46,8 @@ pub(super) fn bring(
         let page = held(rows, next, PAGE).map_err(failed_with(group))?;
         let Some((last, _)) = page.last() else { break };
         next = next_id(*last);
-        for (blob, row) in page {
+        // A written-off blob keeps its row and its message, so that the recipient is still told.
+        for (blob, row) in page.into_iter().filter(|(_, row)| !row.is_written_off()) {
             let is_there = from.is_some_and(|from| from.root(group, blob, row.pieces()).is_some());
             if !is_there {
                 for holder in &row.holders {

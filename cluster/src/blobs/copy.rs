@@ -27,7 +27,8 @@ pub(crate) async fn copy(
     let _turn = turn.ok().and_then(Result::ok).ok_or(RelayError::Overloaded)?;
     match read(context, from, blob, 0, deadline).await {
         Ok(content) => write(context, to, &content, deadline).await.map(Some),
-        Err(Missing::Gone) => Ok(None),
+        // The linked device is told that the content is missing.
+        Err(Missing::Gone | Missing::Lost | Missing::WrittenOff) => Ok(None),
         Err(Missing::Unavailable) => Err(RelayError::Unavailable),
     }
 }

@@ -3,6 +3,14 @@
 //!
 //! Names of blobs ascend by the time until which they may be taken. So once everything was whole, names
 //! before that time need not be looked at again: none will be added among them.
+//!
+//! Files can also disappear while the node runs. An audit therefore walks over all rows again and
+//! again, at a bounded rate, and checks that their files exist. One deleted file is rarely alone,
+//! so the first one raises an alarm and starts a check of the whole replica.
+//!
+//! A blob is *missing* while another replica may have it, and *lost* once every replica has
+//! confirmed that it has no copy. Each state has its own alarm. A lost blob does not keep a replica
+//! from becoming a voter, because no amount of waiting would bring it back.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,16 +19,15 @@ use std::{
 };
 
 use bytes::Bytes;
+use heliograph_contracts::admin::{AlarmKind, Alarms};
 use heliograph_storage::{BlobId, GroupId};
 use heliograph_transport::NodeId;
 use parking_lot::Mutex;
-use tokio::{
-    sync::{MutexGuard, Semaphore},
-    time::Instant,
-};
+use tokio::{sync::Semaphore, time::Instant};
 
 use super::{
     holders,
+    read::{Missing, find_piece},
     wire::{Asking, BlobAnswer, BlobRequest},
 };
 use crate::{
@@ -28,7 +35,7 @@ use crate::{
     groups::META,
     machine::{
         BlobRow, Released,
-        blobs::{blob_id, held, is_held, next_id, until_ms},
+        blobs::{self, blob_id, held, is_held, next_id, until_ms},
     },
     metrics,
     raft::{RaftGroup, offload},
@@ -53,8 +60,27 @@ const COPIES: usize = 32;
 const FETCHES: usize = 4;
 /// How long another replica may take for a piece.
 const FETCH: Duration = Duration::from_secs(10);
+/// Timeouts allowed in the search for one piece: one for each replica of the largest group.
+const PIECE_TIMEOUTS: u32 = 5;
 /// Blobs found damaged that are remembered; past it everything is looked at again.
 const SUSPECTS_MAX: usize = 1024;
+/// Files whose existence a node audits per second, over all its replicas. Each costs one `stat`
+/// call, so this takes well under 1% of a CPU and covers a million files in 17 minutes.
+const AUDIT_FILES_PER_TICK: usize = 1024;
+/// The least share of that budget for one replica, so that each progresses on a node with many.
+const AUDIT_FILES_MIN: usize = 8;
+/// The cost, in files, of checking a lost blob again. It takes two requests to every replica.
+const AUDIT_LOST_COST: usize = 16;
+/// The pause between two audits of a replica, which keeps an idle node idle.
+const AUDIT_PAUSE: Duration = Duration::from_secs(3);
+/// The delay before a replica that lacks new blobs raises an alarm. A write needs only a majority,
+/// so the other replicas often lack a blob for a moment.
+const ALARM_DELAY: Duration = Duration::from_secs(2);
+/// The least time between two log lines about reads of lost blobs. Clients can repeat reads.
+const LOST_READ_LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+const MISSING_DETAIL: &str = "The replica lacks blobs (large messages or files) and is fetching \
+    them from other replicas. If this persists, start the nodes that are down.";
 
 /// What is known of one replica's blobs.
 #[derive(Debug, Default)]
@@ -69,9 +95,70 @@ struct Tended {
     missing: usize,
     /// All were whole when the log was applied up to here, and nothing was found missing since.
     whole_at: Option<u64>,
+    /// When to raise the alarm for missing blobs; `None` while none is missing.
+    alarm_at: Option<Instant>,
+    /// Blobs of which no replica has a copy. At most as many as the shard has rows of blobs.
+    lost: BTreeSet<BlobId>,
+    /// The name at which the audit continues; `None` between two audits.
+    audit_from: Option<BlobId>,
+    /// When the last audit ended.
+    audited: Option<Instant>,
+    /// The node's alarms, and the group for which this replica raises them.
+    alarms: Alarms,
+    group: Option<u32>,
 }
 
 impl Tended {
+    fn new(context: &Context, group: &RaftGroup) -> Self {
+        let mut tended = Self::default();
+        (tended.alarms, tended.group) = (context.alarms.clone(), Some(group.id.0));
+        tended.installs = group.core.installs();
+        tended
+    }
+
+    /// Raises or clears the replica's alarms to match what is known.
+    fn update_alarms(&self) {
+        match self.alarm_at.is_some_and(|at| at <= Instant::now()) {
+            true => self.alarms.raise(AlarmKind::BlobsMissing, self.group, MISSING_DETAIL),
+            false => self.alarms.clear(AlarmKind::BlobsMissing, self.group),
+        }
+        if self.lost.is_empty() {
+            return self.alarms.clear(AlarmKind::BlobsLost, self.group);
+        }
+        let detail = format!(
+            "No replica has a copy of {} blob(s) (large messages or files). Copy the files back \
+             from a backup, or run `heliograph cluster accept-blob-loss --yes-lose-data`.",
+            self.lost.len()
+        );
+        self.alarms.raise(AlarmKind::BlobsLost, self.group, detail);
+    }
+
+    /// Returns the next rows to audit, which together cost about `budget`.
+    fn next_audit(&mut self, group: &RaftGroup, budget: usize) -> Option<Vec<(BlobId, BlobRow)>> {
+        let is_due = self.audited.is_none_or(|audited| audited.elapsed() >= AUDIT_PAUSE);
+        let from = self.audit_from.or(is_due.then(|| blob_id(0, 0)))?;
+        let mut page = read(group, |rows| held(rows, from, budget + 1))?;
+        let mut spent = 0;
+        let end = page.iter().position(|(blob, row)| {
+            let is_spent = spent >= budget;
+            let cost = if self.lost.contains(blob) { AUDIT_LOST_COST } else { 1 };
+            spent += cost * (row.pieces() as usize).max(1);
+            is_spent
+        });
+        self.audit_from = end.map(|end| page[end].0);
+        self.audited = Some(Instant::now());
+        page.truncate(end.unwrap_or(page.len()));
+        page.retain(|(_, row)| !row.is_written_off());
+        // Blobs in this range that were released or written off no longer count as lost.
+        let range = self.lost.range(from..).copied();
+        let range = range.take_while(|blob| self.audit_from.is_none_or(|end| *blob < end));
+        let resolved = range.filter(|blob| page.binary_search_by_key(blob, |row| row.0).is_err());
+        for blob in resolved.collect::<Vec<_>>() {
+            self.lost.remove(&blob);
+        }
+        Some(page)
+    }
+
     /// Takes in what was found damaged. Answers from which name on all blobs are to be looked at, beside the
     /// suspects before it.
     fn begin(&mut self, suspects: BTreeSet<BlobId>) -> BlobId {
@@ -95,6 +182,8 @@ impl Tended {
 impl Drop for Tended {
     fn drop(&mut self) {
         self.note(0);
+        self.alarms.clear(AlarmKind::BlobsMissing, self.group);
+        self.alarms.clear(AlarmKind::BlobsLost, self.group);
     }
 }
 
@@ -115,6 +204,10 @@ pub(crate) struct Keeper {
     pub(super) behind_ms: AtomicU64,
     tended: Mutex<BTreeMap<ReplicaKey, Arc<tokio::sync::Mutex<Tended>>>>,
     suspects: Mutex<BTreeMap<ReplicaKey, BTreeSet<BlobId>>>,
+    /// Groups whose blobs this process has checked, and tried to repair, at least once.
+    checked: Mutex<BTreeSet<GroupId>>,
+    /// When a read of a lost blob was last logged, and how many reads were not logged since.
+    lost_reads: Mutex<(Option<Instant>, u64)>,
 }
 
 impl Default for Keeper {
@@ -128,6 +221,8 @@ impl Default for Keeper {
             behind_ms: AtomicU64::new(0),
             tended: Mutex::default(),
             suspects: Mutex::default(),
+            checked: Mutex::default(),
+            lost_reads: Mutex::default(),
         }
     }
 }
@@ -146,11 +241,12 @@ pub(crate) async fn keep(context: Arc<Context>) {
         }
         let groups = context.all_groups();
         context.keeper.forget_others(&groups);
+        let budget = (AUDIT_FILES_PER_TICK / groups.len().max(1)).max(AUDIT_FILES_MIN);
         for group in groups {
             if group.id != META && !context.fitness.has_failed() {
                 let context = Arc::clone(&context);
                 // Ends by itself; one at a time for each replica.
-                tokio::spawn(async move { context.keeper.look(&context, &group).await });
+                tokio::spawn(async move { context.keeper.look(&context, &group, budget).await });
             }
         }
     }
@@ -168,26 +264,95 @@ impl Keeper {
         self.suspects.lock().entry(key(group)).or_default().insert(blob);
     }
 
-    /// Brings a replica's blobs to what its rows say, unless somebody is at it.
-    async fn look(&self, context: &Context, group: &Arc<RaftGroup>) {
-        let tended = Arc::clone(self.tended.lock().entry(key(group)).or_default());
-        if let Ok(tended) = tended.try_lock() {
-            self.tend(context, group, tended).await;
+    /// Returns whether the first check and repair of a group's blobs since startup has ended.
+    pub(crate) fn has_checked(&self, group: GroupId) -> bool {
+        self.checked.lock().contains(&group)
+    }
+
+    /// Counts and logs a read that found every copy of a blob lost. The recipient may acknowledge
+    /// the message before any replica raises its alarm, and the operator must still find out.
+    pub(super) fn report_lost_read(&self, group: GroupId) {
+        ::metrics::counter!(metrics::LOST_BLOB_READS_TOTAL).increment(1);
+        let (logged, suppressed) = &mut *self.lost_reads.lock();
+        if logged.is_some_and(|logged| logged.elapsed() < LOST_READ_LOG_INTERVAL) {
+            *suppressed += 1;
+            return;
         }
+        *logged = Some(Instant::now());
+        let suppressed = std::mem::take(suppressed);
+        tracing::error!(group = group.0, suppressed, "read failed, every copy of a blob is lost");
+    }
+
+    fn tended(&self, context: &Context, group: &RaftGroup) -> Arc<tokio::sync::Mutex<Tended>> {
+        let new = || Arc::new(Tended::new(context, group).into());
+        Arc::clone(self.tended.lock().entry(key(group)).or_insert_with(new))
+    }
+
+    /// Repairs a replica's blobs and continues its audit, unless another task is doing so.
+    async fn look(&self, context: &Context, group: &Arc<RaftGroup>, budget: usize) {
+        let tended = self.tended(context, group);
+        let Ok(mut tended) = tended.try_lock() else { return };
+        // The rows are read before the repair and their files checked after it. If the repair
+        // succeeds, a file that is absent then was deleted, and is not merely still on its way.
+        let page = tended.next_audit(group, budget).unwrap_or_default();
+        let was_whole = self.tend(context, group, &mut tended).await.is_some();
+        let (lost, page): (Vec<_>, Vec<_>) =
+            page.into_iter().partition(|(blob, _)| tended.lost.contains(blob));
+        let mut deleted = absent(context, group.id, page).await;
+        deleted.retain(|blob| read(group, |rows| is_held(rows, *blob)) == Some(true));
+        if was_whole && !deleted.is_empty() {
+            (tended.from, tended.whole_at) = (None, None);
+            tended.alarm_at = Some(Instant::now());
+        }
+        deleted.into_iter().for_each(|blob| self.suspect(group, blob));
+        tended.update_alarms();
+        // An operator may have copied the files back to one of the replicas.
+        for (blob, row) in lost {
+            if repair(context, group, (blob, &row)).await == Some(Repair::Done) {
+                tended.lost.remove(&blob);
+            }
+        }
+    }
+
+    /// Returns up to `limit` lost blobs of a replica, each confirmed with every replica just now.
+    pub(crate) async fn confirm_lost(
+        &self,
+        context: &Context,
+        group: &Arc<RaftGroup>,
+        limit: usize,
+    ) -> Option<Vec<BlobId>> {
+        let tended = self.tended(context, group);
+        let mut tended = tended.lock().await;
+        let (mut confirmed, mut from) = (Vec::new(), blob_id(0, 0));
+        while confirmed.len() < limit
+            && let Some(blob) = tended.lost.range(from..).next().copied()
+        {
+            from = next_id(blob);
+            let repaired = match read(group, |rows| blobs::read(rows, blob))? {
+                Some(row) if !row.is_written_off() => repair(context, group, (blob, &row)).await?,
+                _ => Repair::Done,
+            };
+            match repaired {
+                Repair::Done => _ = tended.lost.remove(&blob),
+                Repair::Lost => confirmed.push(blob),
+                Repair::Unavailable => return None,
+            }
+        }
+        Some(confirmed)
     }
 
     /// Up to which index of the log a replica's blobs are whole; `None` where some are missing. Whoever is at it is
     /// waited for: a busy replica would never be found whole otherwise.
     pub(super) async fn whole_at(&self, context: &Context, group: &Arc<RaftGroup>) -> Option<u64> {
-        let tended = Arc::clone(self.tended.lock().entry(key(group)).or_default());
-        self.tend(context, group, tended.lock().await).await
+        let tended = self.tended(context, group);
+        self.tend(context, group, &mut *tended.lock().await).await
     }
 
     async fn tend(
         &self,
         context: &Context,
         group: &Arc<RaftGroup>,
-        mut tended: MutexGuard<'_, Tended>,
+        tended: &mut Tended,
     ) -> Option<u64> {
         self.remove_released(context, group).await?;
         // Until then its rows tell of blobs that are long gone.
@@ -197,7 +362,7 @@ impl Keeper {
         let (index, installs) = (group.core.applied().index(), group.core.installs());
         let now_ms = group.core.time_ms();
         if tended.installs != installs {
-            *tended = Tended::default();
+            *tended = Tended::new(context, group);
             tended.installs = installs;
         }
         let suspects = self.suspects.lock().remove(&key(group));
@@ -213,23 +378,23 @@ impl Keeper {
         }
         let mut missing = 0;
         for blob in tended.suspects.clone() {
-            let row = read(group, |rows| held(rows, blob, 1))?;
-            let row = row.into_iter().find(|(found, _)| *found == blob);
-            if let Some((_, row)) = row
-                && !complete(context, group, blob, &row).await?
+            if let Some(row) = read(group, |rows| blobs::read(rows, blob))?
+                && !complete(context, group, (blob, &row), tended).await?
             {
                 missing += 1;
             } else {
                 tended.suspects.remove(&blob);
             }
         }
-        missing += look_from(context, group, (from, now_ms), &mut tended).await?;
+        missing += look_from(context, group, (from, now_ms), tended).await?;
         tended.note(missing);
+        self.checked.lock().insert(group.id);
         if missing > 0 {
             return None;
         }
         tended.from = Some(blob_id(now_ms, 0));
         tended.whole_at = Some(index);
+        tended.alarm_at = None;
         Some(index)
     }
 
@@ -277,7 +442,7 @@ async fn look_from(
         let is_last = page.len() < PAGE;
         for (blob, row) in page {
             from = next_id(blob);
-            missing += usize::from(!complete(context, group, blob, &row).await?);
+            missing += usize::from(!complete(context, group, (blob, &row), tended).await?);
             if missing == 0 && until_ms(blob) < now_ms {
                 tended.from = Some(from);
             }
@@ -321,25 +486,104 @@ async fn sweep(context: &Context, group: &Arc<RaftGroup>, now_ms: u64) -> Option
     swept.inspect_err(|error| tracing::error!(%error, "pieces of blobs cannot be listed")).ok()
 }
 
-/// Fetches a blob where this replica does not have it whole. Answers whether it has it now, or nobody
-/// holds it any more.
+/// Returns the blobs of which at least one file does not exist.
+async fn absent(context: &Context, group: GroupId, page: Vec<(BlobId, BlobRow)>) -> Vec<BlobId> {
+    if page.is_empty() {
+        return Vec::new();
+    }
+    let store = Arc::clone(&context.storages.blobs);
+    offload(move || {
+        let is_absent = |(blob, row): &(BlobId, BlobRow)| {
+            (0..row.pieces()).any(|index| store.is_absent(group, *blob, index))
+        };
+        page.into_iter().filter(is_absent).map(|(blob, _)| blob).collect()
+    })
+    .await
+}
+
+/// Returns whether this replica has all pieces of a blob, judging by their headers.
+async fn has_all(context: &Context, group: GroupId, (blob, row): (BlobId, &BlobRow)) -> bool {
+    let (store, pieces) = (Arc::clone(&context.storages.blobs), row.pieces());
+    offload(move || store.root(group, blob, pieces)).await == Some(row.root)
+}
+
+/// Repairs a blob if necessary. Returns `false` while the blob is missing and may still be found.
 async fn complete(
     context: &Context,
     group: &Arc<RaftGroup>,
-    blob: BlobId,
-    row: &BlobRow,
+    (blob, row): (BlobId, &BlobRow),
+    tended: &mut Tended,
 ) -> Option<bool> {
-    let (store, id, pieces) = (Arc::clone(&context.storages.blobs), group.id, row.pieces());
-    if offload(move || store.root(id, blob, pieces)).await == Some(row.root) {
+    // The audit checks lost blobs again, within its budget.
+    let is_lost = row.is_written_off() || tended.lost.contains(&blob);
+    if is_lost || has_all(context, group.id, (blob, row)).await {
         return Some(true);
     }
-    for node in holders(context, group.id) {
-        if node != context.local() && fetch(context, group, (blob, row), node).await? {
-            ::metrics::counter!(metrics::BLOBS_FETCHED_TOTAL).increment(1);
-            return Some(true);
+    // A large repair takes hours, so the alarm cannot wait for its end.
+    tended.alarm_at.get_or_insert_with(|| Instant::now() + ALARM_DELAY);
+    tended.update_alarms();
+    let repaired = repair(context, group, (blob, row)).await?;
+    if repaired == Repair::Lost {
+        tended.lost.insert(blob);
+    }
+    Some(repaired != Repair::Unavailable)
+}
+
+/// The result of an attempt to repair a blob.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Repair {
+    /// The replica has the blob, or no longer needs it.
+    Done,
+    /// A replica that may have a missing piece did not provide it.
+    Unavailable,
+    /// No replica has one of the pieces. The other pieces were repaired.
+    Lost,
+}
+
+/// Fetches each missing piece of a blob from any replica that has it.
+async fn repair(
+    context: &Context,
+    group: &Arc<RaftGroup>,
+    (blob, row): (BlobId, &BlobRow),
+) -> Option<Repair> {
+    let mut repaired = fetch_missing_pieces(context, group, (blob, row)).await?;
+    if repaired == Repair::Done && !has_all(context, group.id, (blob, row)).await {
+        // A piece is left over from another attempt at the upload. Only the root shows this, so
+        // the whole blob must come from one replica.
+        repaired = Repair::Unavailable;
+        for node in holders(context, group.id) {
+            if node != context.local() && fetch(context, group, (blob, row), node).await? {
+                repaired = Repair::Done;
+                break;
+            }
         }
     }
-    Some(!read(group, |rows| is_held(rows, blob))?)
+    if repaired == Repair::Done {
+        ::metrics::counter!(metrics::BLOBS_FETCHED_TOTAL).increment(1);
+    }
+    Some(if read(group, |rows| is_held(rows, blob))? { repaired } else { Repair::Done })
+}
+
+async fn fetch_missing_pieces(
+    context: &Context,
+    group: &Arc<RaftGroup>,
+    (blob, row): (BlobId, &BlobRow),
+) -> Option<Repair> {
+    let _fetch = context.keeper.fetches.acquire().await.ok()?;
+    let mut repaired = Repair::Done;
+    for index in 0..row.pieces() {
+        let (store, id) = (Arc::clone(&context.storages.blobs), group.id);
+        if offload(move || store.checksum(id, blob, index)).await.is_some() {
+            continue;
+        }
+        let deadline = Instant::now() + FETCH * PIECE_TIMEOUTS;
+        match find_piece(context, (id, blob, index), FETCH, deadline, Some).await {
+            Ok(piece) => store_piece(context, group, (blob, index), piece).await?,
+            Err(Missing::Lost | Missing::WrittenOff) => repaired = Repair::Lost,
+            Err(Missing::Gone | Missing::Unavailable) => return Some(Repair::Unavailable),
+        }
+    }
+    Some(repaired)
 }
 
 /// Fetches a whole blob from another node; whether that has it.
@@ -356,8 +600,7 @@ async fn fetch(
             return Some(false);
         }
     }
-    let (store, id) = (Arc::clone(&context.storages.blobs), group.id);
-    Some(offload(move || store.root(id, blob, pieces)).await == Some(row.root))
+    Some(has_all(context, group.id, (blob, row)).await)
 }
 
 /// Fetches what a replica lacks of a blob that nobody holds yet, from whoever has it.
@@ -390,29 +633,43 @@ async fn fetch_piece(
     let asking = Asking::new(BlobRequest::Get { group: group.id, blob, index });
     let answer = asking.ask(context, node, Instant::now() + FETCH).await;
     let Some(BlobAnswer::Piece(piece)) = answer else { return Some(false) };
+    store_piece(context, group, (blob, index), piece).await.map(|()| true)
+}
+
+async fn store_piece(
+    context: &Context,
+    group: &RaftGroup,
+    (blob, index): (BlobId, u32),
+    piece: Bytes,
+) -> Option<()> {
     let _turn = context.keeper.turns.acquire().await.ok()?;
     let _pieces = group.core.pieces().await?;
     let (store, id) = (Arc::clone(&context.storages.blobs), group.id);
-    offload(move || store.put(id, blob, index, &piece)).await.ok()?;
-    Some(true)
+    offload(move || store.put(id, blob, index, &piece)).await.ok().map(drop)
 }
 
-/// Reads a piece of this replica. Where that is none, answers whether it should be there; then it is fetched
-/// anew.
+/// Reads a piece of this replica, and schedules a repair if the replica should have it and does
+/// not. Returns `None` if the piece may exist but cannot be read at the moment.
 pub(super) async fn piece(
     context: &Context,
     group: &RaftGroup,
     (blob, index): (BlobId, u32),
-) -> Option<(Option<Bytes>, bool)> {
+) -> Option<BlobAnswer> {
     let _turn = context.keeper.turns.acquire().await.ok()?;
     let (store, id) = (Arc::clone(&context.storages.blobs), group.id);
-    let piece = offload(move || store.get(id, blob, index)).await;
-    // What was let go meanwhile is no damage, and a replica that fetches it is at it already.
-    let is_damaged = piece.is_none() && read(group, |rows| is_held(rows, blob)) == Some(true);
-    if is_damaged {
-        context.keeper.suspect(group, blob);
+    let get = move || store.get(id, blob, index).ok_or_else(|| store.is_absent(id, blob, index));
+    let is_absent = match offload(get).await {
+        Ok(piece) => return Some(BlobAnswer::Piece(piece)),
+        Err(is_absent) => is_absent,
+    };
+    match read(group, |rows| blobs::read(rows, blob))? {
+        None => Some(BlobAnswer::Missing),
+        Some(row) if row.is_written_off() => Some(BlobAnswer::WrittenOff),
+        Some(_) => {
+            context.keeper.suspect(group, blob);
+            is_absent.then_some(BlobAnswer::Absent)
+        }
     }
-    Some((piece, is_damaged))
 }
 
 /// What a scrub of one piece came to.
@@ -434,11 +691,14 @@ pub(crate) async fn scrub(
 ) -> Option<Scrubbed> {
     let (blob, row) = read(group, |rows| held(rows, at.0, 1))?.pop()?;
     let index = if blob == at.0 { at.1 } else { 0 };
-    if index >= row.pieces() {
+    if index >= row.pieces() || row.is_written_off() {
         return Some(Scrubbed { bytes: 0, is_damaged: false, next: (next_id(blob), 0) });
     }
-    let (piece, is_damaged) = piece(context, group, (blob, index)).await?;
-    let bytes = piece.map_or(0, |piece| piece.len() as u64);
+    let (bytes, is_damaged) = match piece(context, group, (blob, index)).await {
+        Some(BlobAnswer::Piece(piece)) => (piece.len() as u64, false),
+        Some(BlobAnswer::Absent) | None => (0, true),
+        Some(_) => (0, false),
+    };
     Some(Scrubbed { bytes, is_damaged, next: (blob, index + 1) })
 }
 

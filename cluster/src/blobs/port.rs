@@ -172,6 +172,7 @@ impl Blobs for BlobPort {
                     Ok(piece.slice(part.start.min(piece.len())..part.end.min(piece.len())))
                 }
                 Err(Missing::Gone) => Err(BlobError::Gone),
+                Err(Missing::Lost | Missing::WrittenOff) => Err(BlobError::Lost),
                 Err(Missing::Unavailable) => Err(BlobError::Unavailable),
             }
         })

@@ -26,6 +26,12 @@ pub(crate) enum Missing {
     /// Every replica says that it does not have it: nobody holds it any more.
     #[error("no replica has it")]
     Gone,
+    /// The shard still holds the blob, and every replica has confirmed that it has no copy.
+    #[error("every copy is lost")]
+    Lost,
+    /// The blob is lost, and an operator has accepted the loss.
+    #[error("the blob was written off")]
+    WrittenOff,
     /// Nobody who has it answered in time.
     #[error("no replica that has it answers")]
     Unavailable,
@@ -52,14 +58,38 @@ pub(crate) async fn read_piece(
     deadline: Instant,
     open: impl Fn(Bytes) -> Option<Bytes> + Clone + Send + 'static,
 ) -> Result<Bytes, Missing> {
-    let asking = Asking::new(BlobRequest::Get { group, blob, index });
     let turn = tokio::time::timeout_at(deadline, context.keeper.going.acquire()).await;
     let _turn = turn.ok().and_then(Result::ok).ok_or(Missing::Unavailable)?;
     loop {
-        let nodes = holders(context, group);
-        let mut is_gone = !nodes.is_empty();
-        for node in nodes {
-            let until = deadline.min(Instant::now() + ATTEMPT);
+        match find_piece(context, (group, blob, index), ATTEMPT, deadline, open.clone()).await {
+            Err(Missing::Unavailable) if Instant::now() + PAUSE < deadline => {
+                tokio::time::sleep(PAUSE).await;
+            }
+            Err(Missing::Lost) => {
+                context.keeper.report_lost_read(group);
+                return Err(Missing::Lost);
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Requests a piece from one replica after another, allowing each replica `timeout`.
+///
+/// A loss is reported only after two rounds. In a single round, a replica could repair its copy
+/// just after it responded, from a replica that then loses its own copy before it is asked.
+pub(super) async fn find_piece(
+    context: &Context,
+    (group, blob, index): (GroupId, BlobId, u32),
+    timeout: Duration,
+    deadline: Instant,
+    open: impl Fn(Bytes) -> Option<Bytes> + Clone + Send + 'static,
+) -> Result<Bytes, Missing> {
+    let asking = Asking::new(BlobRequest::Get { group, blob, index });
+    for _ in 0..2 {
+        let mut answers = Vec::new();
+        for node in holders(context, group) {
+            let until = deadline.min(Instant::now() + timeout);
             let asked = tokio::time::timeout_at(until, asking.ask(context, node, until)).await;
             match asked.ok().flatten() {
                 Some(BlobAnswer::Piece(sealed)) => {
@@ -68,17 +98,56 @@ pub(crate) async fn read_piece(
                         return Ok(piece);
                     }
                     tracing::error!(%node, "a piece of a blob does not open: this is a defect");
+                    // A copy that cannot be decrypted is as useless as a deleted one.
+                    answers.push(Some(BlobAnswer::Absent));
                 }
-                Some(BlobAnswer::Missing) => {}
-                _ => is_gone = false,
+                answer => answers.push(answer),
             }
         }
-        if is_gone {
-            return Err(Missing::Gone);
+        match classify(&answers) {
+            Missing::Lost => {}
+            missing => return Err(missing),
         }
-        if Instant::now() + PAUSE >= deadline {
-            return Err(Missing::Unavailable);
+    }
+    Err(Missing::Lost)
+}
+
+/// Decides why no replica returned a piece. `None` stands for a replica that did not respond.
+///
+/// Both `Gone` and `Lost` need the agreement of every replica. Replicas disagree while a release
+/// is being applied, and a replica that does not respond may have the last copy.
+fn classify(answers: &[Option<BlobAnswer>]) -> Missing {
+    let all = |wanted| {
+        !answers.is_empty() && answers.iter().all(|answer| answer.as_ref() == Some(wanted))
+    };
+    if answers.contains(&Some(BlobAnswer::WrittenOff)) {
+        Missing::WrittenOff
+    } else if all(&BlobAnswer::Missing) {
+        Missing::Gone
+    } else if all(&BlobAnswer::Absent) {
+        Missing::Lost
+    } else {
+        Missing::Unavailable
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blob_is_lost_or_gone_only_if_every_replica_agrees() {
+        let [absent, missing, written_off] =
+            [BlobAnswer::Absent, BlobAnswer::Missing, BlobAnswer::WrittenOff].map(Some);
+        for (answers, expected) in [
+            (vec![absent.clone(); 3], Missing::Lost),
+            (vec![missing.clone(); 3], Missing::Gone),
+            (vec![absent.clone(), absent.clone(), None], Missing::Unavailable),
+            (vec![absent.clone(), missing.clone(), missing], Missing::Unavailable),
+            (vec![absent, written_off, None], Missing::WrittenOff),
+            (vec![], Missing::Unavailable),
+        ] {
+            assert_eq!(classify(&answers), expected, "{answers:?}");
         }
-        tokio::time::sleep(PAUSE).await;
     }
 }

@@ -9,11 +9,16 @@ use super::{
     keeper,
     wire::{self, BlobAnswer, BlobRequest},
 };
-use crate::{context::Context, machine::blobs::until_ms, raft::offload};
+use crate::{context::Context, features::Feature, machine::blobs::until_ms, raft::offload};
 
 /// Answers a peer (without the envelope); `None` refuses.
 pub(crate) async fn serve(context: Arc<Context>, request: Bytes) -> Option<Bytes> {
     let answer = answer(&context, wire::decode(&request)?).await?;
+    // Release 0.2 cannot decode `Absent` and would take `Missing` for a released blob. A rejected
+    // request makes the reader retry, which is the safe outcome.
+    if answer == BlobAnswer::Absent && !context.is_active(Feature::LostBlobs) {
+        return None;
+    }
     Some(wire::encode_answer(&answer))
 }
 
@@ -25,8 +30,7 @@ pub(super) async fn answer(context: &Context, request: BlobRequest) -> Option<Bl
         }
         BlobRequest::Get { group, blob, index } => {
             let replica = context.group(group)?;
-            let (piece, _) = keeper::piece(context, &replica, (blob, index)).await?;
-            Some(piece.map_or(BlobAnswer::Missing, BlobAnswer::Piece))
+            keeper::piece(context, &replica, (blob, index)).await
         }
         BlobRequest::Root { group, blob, pieces, completes } => {
             let replica = context.group(group)?;

@@ -20,7 +20,7 @@ const HEAD_BYTES: usize = 64;
 pub(crate) enum BlobRequest {
     /// Keep this piece. Answer: `Kept`, `Short` or `Over`.
     Put { group: GroupId, blob: BlobId, index: u32, piece: Bytes },
-    /// Give a piece. Answer: `Piece` or `Missing`.
+    /// Give a piece. Answer: `Piece`, `Missing`, `Absent` or `WrittenOff`.
     Get { group: GroupId, blob: BlobId, index: u32 },
     /// What has this replica of a blob of so many pieces? Where it is to complete it, it gets what it lacks
     /// from the others first. Answer: `Has`.
@@ -48,6 +48,11 @@ pub(crate) enum BlobAnswer {
     Has { replica: u64, root: Option<Bytes> },
     /// Whether it is so.
     Whole(bool),
+    /// The shard still holds the blob, but this replica's file of the piece does not exist. Sent
+    /// to peers only with `Feature::LostBlobs`.
+    Absent,
+    /// The replica has no copy, and an operator has accepted the loss of the blob.
+    WrittenOff,
 }
 
 /// The request with its envelope.

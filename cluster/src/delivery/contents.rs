@@ -77,23 +77,34 @@ pub(super) fn is_to_be_repeated(request: &mut RelayRequest, answer: &RelayAnswer
     is_refused
 }
 
-/// The message with its content.
+/// Fetches the content of a message. Returns `None` if the message has left its mailbox meanwhile.
+///
+/// A message whose content is lost is returned without it: see [`Message::is_content_lost`].
+///
+/// # Errors
+/// [`RelayError::Unavailable`] if a replica that may have the content does not respond in time.
 pub(super) async fn whole(
     router: &Router,
     shard: ShardId,
     message: &Message,
     deadline: Instant,
-) -> Result<Message, Missing> {
+) -> Result<Option<Message>, RelayError> {
     let mut message = message.clone();
-    if let Some(blob) = message.blob.take() {
-        let content = blobs::read(router.context(), shard, &blob, 0, deadline).await?;
-        // Copies for linked devices have something before it.
-        message.content = match message.content.is_empty() {
-            true => content,
-            false => [message.content, content].concat().into(),
-        };
+    let Some(blob) = &message.blob else { return Ok(Some(message)) };
+    match blobs::read(router.context(), shard, blob, 0, deadline).await {
+        Ok(content) => {
+            message.blob = None;
+            // Copies for linked devices have something before it.
+            message.content = match message.content.is_empty() {
+                true => content,
+                false => [message.content, content].concat().into(),
+            };
+            Ok(Some(message))
+        }
+        Err(Missing::Lost | Missing::WrittenOff) => Ok(Some(message)),
+        Err(Missing::Gone) => Ok(None),
+        Err(Missing::Unavailable) => Err(RelayError::Unavailable),
     }
-    Ok(message)
 }
 
 /// Hands a push to its connection, in its turn: where a content has to be fetched, all that follows waits.
@@ -167,13 +178,13 @@ async fn fetch_each(
             match whole(owner.router(), entry.link.shard, &messages[at], Instant::now() + PATIENCE)
                 .await
             {
-                Ok(whole) => Arc::new(whole),
-                Err(Missing::Gone) => {
+                Ok(Some(whole)) => Arc::new(whole),
+                Ok(None) => {
                     // It left its mailbox meanwhile: nobody waits for it.
                     entry.written(&[(messages[at].priority, messages[at].seq)]);
                     continue;
                 }
-                Err(Missing::Unavailable) => return Err(CloseReason::TryAgainLater),
+                Err(_) => return Err(CloseReason::TryAgainLater),
             };
         if entry.sink.push(Push::Messages(vec![message])).is_err() {
             return refused(entry, Push::Messages(messages.split_off(at)));

@@ -12,10 +12,7 @@ use super::{
     service::WAIT_MAX,
     wire::{RelayAnswer, RelayRequest},
 };
-use crate::{
-    blobs::Missing,
-    model::{DeviceId, MailboxKey, Message},
-};
+use crate::model::{DeviceId, MailboxKey, Message};
 
 /// The longest long poll, whatever a door asks for.
 const FETCH_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -83,11 +80,10 @@ impl ClusterHandle {
                 continue;
             }
             match Box::pin(contents::whole(&self.router, shard, &message, deadline)).await {
-                Ok(message) => whole.push(message),
-                Err(Missing::Gone) => {}
+                Ok(message) => whole.extend(message),
                 // What comes before it is there.
-                Err(Missing::Unavailable) if !whole.is_empty() => return Ok(whole),
-                Err(Missing::Unavailable) => return Err(RelayError::Unavailable),
+                Err(_) if !whole.is_empty() => return Ok(whole),
+                Err(error) => return Err(error),
             }
         }
         Ok(whole)

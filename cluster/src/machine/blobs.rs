@@ -23,6 +23,9 @@ use crate::model::{MailboxKey, Priority, ShardId, Uploaded, pieces};
 /// leaves.
 const FORGOTTEN_BY_EACH: usize = 2;
 
+/// The root of a blob whose loss an operator has accepted. No real blob has this BLAKE3 hash.
+const WRITTEN_OFF: Checksum = [0; 32];
+
 /// Whose a blob is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Holder {
@@ -53,6 +56,12 @@ impl BlobRow {
     /// How many pieces it has.
     pub fn pieces(&self) -> u32 {
         pieces(self.bytes)
+    }
+
+    /// Returns whether an operator has accepted the loss of the blob. Replicas no longer need its
+    /// pieces, but the row stays so that readers can tell the blob from a released one.
+    pub fn is_written_off(&self) -> bool {
+        self.root == WRITTEN_OFF
     }
 }
 
@@ -151,7 +160,26 @@ impl Blobs {
     }
 }
 
-fn read(source: &(impl RowsRead + ?Sized), id: BlobId) -> Result<Option<BlobRow>, storage::Error> {
+/// Writes off those of the blobs that the shard still holds. Returns how many rows changed.
+pub(super) fn write_off(
+    target: &mut (impl RowsWrite + ?Sized),
+    ids: &[BlobId],
+) -> Result<u32, storage::Error> {
+    let mut count = 0;
+    for id in ids {
+        if let Some(row) = read(target, *id)?.filter(|row| !row.is_written_off()) {
+            write(target, *id, &BlobRow { root: WRITTEN_OFF, ..row });
+            count += 1;
+        }
+    }
+    Ok(count)
+}
+
+/// Returns the row of a blob, if the shard holds the blob.
+pub(crate) fn read(
+    source: &(impl RowsRead + ?Sized),
+    id: BlobId,
+) -> Result<Option<BlobRow>, storage::Error> {
     source.get(&layout::blob(id))?.map(|value| rows::decode(&value)).transpose()
 }
 

@@ -124,3 +124,17 @@ fn what_is_larger_than_a_message_may_be_is_refused() {
         Outcome::Enqueued { .. }
     ));
 }
+
+#[test]
+fn written_off_blob_keeps_its_row_until_its_message_is_acknowledged() {
+    let mut bench = bench(&[&[1, 2, 3]]);
+    let message = large(message(1, "a", "1", "x"), 50, 500_000);
+    let id = BlobId(message.blob.as_ref().unwrap().blob.id);
+    send(&mut bench, message);
+    let write_off = || Command::WriteOffBlobs(vec![id, blob_id(1_000, 8)]);
+    assert_eq!(bench.one(write_off()), Outcome::BlobsWrittenOff(1));
+    assert_eq!(bench.one(write_off()), Outcome::BlobsWrittenOff(0));
+    assert!(read(&bench.current(), id).unwrap().unwrap().is_written_off());
+    acknowledge(&mut bench, 1);
+    assert_eq!(ids(&bench), []);
+}

@@ -100,6 +100,9 @@ pub enum Command {
         /// The retention time, in milliseconds of shard time.
         retention_ms: u64,
     },
+    /// Records that an operator accepted the loss of these blobs (idempotent). Requires
+    /// `Feature::LostBlobs`.
+    WriteOffBlobs(Vec<heliograph_storage::BlobId>),
 }
 
 impl Command {
@@ -143,6 +146,7 @@ impl Command {
             | Self::Bound(_)
             | Self::Link(_) => 0,
             Self::Rooms(rooms) => rooms.0.len() * 30,
+            Self::WriteOffBlobs(blobs) => blobs.len() * 18,
         }
     }
 }

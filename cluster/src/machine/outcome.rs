@@ -89,6 +89,8 @@ pub enum Outcome {
     Linked,
     /// The device is linked with as many others as it may be. Nothing was done.
     LinksFull,
+    /// The number of blobs that [`super::Command::WriteOffBlobs`] wrote off.
+    BlobsWrittenOff(u32),
 }
 
 /// What the leader's actors have to know of a change.

@@ -304,6 +304,9 @@ impl ShardMachine {
                 super::recovery::apply(target, command, &self.limits, self.time_ms)
             }
             Command::Link(command) => linked::apply(target, command),
+            Command::WriteOffBlobs(blobs) => {
+                super::blobs::write_off(target.rows, blobs).map(Outcome::BlobsWrittenOff)
+            }
             Command::Cancel { mailbox, place } => self.cancel(target, mailbox, *place),
             Command::Bound(bounds) => {
                 self.bounds = **bounds;

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use heliograph_contracts::{
-    Outgoing, RelayError,
+    Fetch, Outgoing, RelayError,
+    admin::{AdminError, AlarmKind, BlobPiece, ClusterHealth},
     blobs::BlobError,
     entities::{ChangeError, EntityError, EntityId, EntityKind, Rows, Stop},
     model::{Blob, CONTENT_BYTES_MAX, PIECE_BYTES, Priority, Uploaded},
@@ -179,5 +180,174 @@ fn sim_a_row_of_an_entity_holds_what_was_written_through_any_node() {
         eventually("nothing is left", || cluster.pieces() == [0; NODES]).await;
         let gone = cluster.node(0).blobs().read(&album, &blob, 0..1, deadline()).await;
         assert_eq!(gone, Err(BlobError::Gone));
+    });
+}
+
+fn has_alarm(cluster: &Cluster, index: usize, kind: AlarmKind) -> bool {
+    cluster.node(index).alarms().is_active(kind)
+}
+
+async fn health(cluster: &Cluster) -> ClusterHealth {
+    cluster.node(0).admin().status(deadline()).await.unwrap().health
+}
+
+async fn alarms_clear(cluster: &Cluster) {
+    let is_quiet = |index| cluster.node(index).alarms().list(0).is_empty();
+    eventually("the alarms clear", || (0..NODES).all(is_quiet)).await;
+    assert_eq!(health(cluster).await, ClusterHealth::Healthy);
+}
+
+/// Starts a cluster in which a large message and then a small one wait for Bob.
+async fn start_with_waiting_messages(seed: u64) -> (Cluster, Device) {
+    let (cluster, alice, bob) = start(seed).await;
+    cluster.relay(0).send(large(&alice, &bob, "large", 90_000), deadline()).await.unwrap();
+    alice.send(&cluster, 0, &bob, "small").await.unwrap();
+    tokio::time::sleep(TENDED).await;
+    assert_eq!(cluster.pieces(), [1; NODES]);
+    (cluster, bob)
+}
+
+async fn lose_every_copy(cluster: &Cluster) {
+    (0..NODES).for_each(|index| cluster.delete_pieces(index));
+    let is_raised = |index| {
+        has_alarm(cluster, index, AlarmKind::BlobsLost)
+            && !has_alarm(cluster, index, AlarmKind::BlobsMissing)
+    };
+    eventually("every node reports the loss", || (0..NODES).all(is_raised)).await;
+}
+
+/// Returns whether each of Bob's waiting messages has lost its content.
+async fn contents_lost(cluster: &Cluster, bob: &Device) -> Vec<bool> {
+    let messages = bob.receive(cluster, 1, Duration::ZERO).await;
+    messages.iter().map(|message| message.is_content_lost()).collect()
+}
+
+#[test]
+fn sim_blobs_deleted_on_each_node_in_turn_are_repaired_without_a_read() {
+    simulate(75, |seed| async move {
+        let (cluster, bob) = start_with_waiting_messages(seed).await;
+        for index in 0..NODES {
+            let deleted = tokio::time::Instant::now();
+            cluster.delete_pieces(index);
+            eventually("an alarm", || has_alarm(&cluster, index, AlarmKind::BlobsMissing)).await;
+            assert_eq!(health(&cluster).await, ClusterHealth::Degraded);
+            eventually("the repair", || cluster.pieces()[index] == 1).await;
+            assert!(deleted.elapsed() < Duration::from_secs(6), "{:?}", deleted.elapsed());
+            alarms_clear(&cluster).await;
+        }
+        assert_eq!(bob.receive(&cluster, 0, Duration::ZERO).await[0].content.len(), 90_000);
+    });
+}
+
+#[test]
+fn sim_blob_whose_last_copy_is_unreachable_is_not_lost() {
+    simulate(76, |seed| async move {
+        let (mut cluster, bob) = start_with_waiting_messages(seed).await;
+        cluster.crash(2);
+        (0..2).for_each(|index| cluster.delete_pieces(index));
+        tokio::time::sleep(Duration::from_secs(30)).await;
+        for index in 0..2 {
+            assert!(has_alarm(&cluster, index, AlarmKind::BlobsMissing));
+            assert!(!has_alarm(&cluster, index, AlarmKind::BlobsLost));
+            assert_eq!(cluster.relay(index).status().not_ready, None, "it serves other mailboxes");
+        }
+        let fetch = Fetch { limit: 10, wait: Duration::ZERO, after: None };
+        let received = cluster.relay(0).receive(&bob.id, fetch, deadline()).await;
+        assert_eq!(received, Err(RelayError::Unavailable));
+        cluster.boot(2).await;
+        cluster.ready().await;
+        alarms_clear(&cluster).await;
+        assert_eq!(cluster.pieces(), [1; NODES]);
+    });
+}
+
+#[test]
+fn sim_recipient_and_operator_are_told_when_every_copy_is_lost() {
+    simulate(77, |seed| async move {
+        let (cluster, bob) = start_with_waiting_messages(seed).await;
+        lose_every_copy(&cluster).await;
+        assert_eq!(health(&cluster).await, ClusterHealth::Degraded);
+        assert_eq!(contents_lost(&cluster, &bob).await, [true, false]);
+        let mut connection = bob.connect(&cluster, 2, WINDOW).await;
+        connection.read_to(2).await;
+        assert_eq!(connection.ids(), ["large", "small"]);
+        assert!(connection.got[0].is_content_lost() && connection.got[0].content.is_empty());
+        assert_eq!(bob.acknowledge(&cluster, 0, &["large"]).await, 1);
+        alarms_clear(&cluster).await;
+    });
+}
+
+#[test]
+fn sim_lost_blob_copied_back_to_one_node_is_repaired_everywhere() {
+    simulate(78, |seed| async move {
+        let (cluster, bob) = start_with_waiting_messages(seed).await;
+        let (place, file) = cluster.blob_disk(0).files().pop_first().unwrap();
+        lose_every_copy(&cluster).await;
+        cluster.blob_disk(1).overwrite(place, file);
+        alarms_clear(&cluster).await;
+        assert_eq!(cluster.pieces(), [1; NODES]);
+        assert_eq!(contents_lost(&cluster, &bob).await, [false, false]);
+    });
+}
+
+#[test]
+fn sim_accepted_blob_loss_clears_the_alarm_for_good_and_still_tells_the_recipient() {
+    simulate(79, |seed| async move {
+        let (mut cluster, bob) = start_with_waiting_messages(seed).await;
+        let ((group, blob, piece), _) = cluster.blob_disk(0).files().pop_first().unwrap();
+        let admin = cluster.node(0).admin();
+        assert_eq!(admin.accept_blob_loss(deadline()).await, Ok(0));
+        lose_every_copy(&cluster).await;
+        let blob = format!("{:032x}", u128::from_be_bytes(blob.0));
+        let backed_up = admin.blob(BlobPiece { group: group.0, blob, piece }, deadline()).await;
+        assert_eq!(backed_up, Err(AdminError::BlobLost(group.0)));
+
+        // The files may have been copied back to the node that is down.
+        cluster.crash(2);
+        tokio::time::sleep(TENDED).await;
+        assert!(admin.accept_blob_loss(deadline()).await.is_err());
+        cluster.boot(2).await;
+        cluster.ready().await;
+        tokio::time::sleep(TENDED).await;
+
+        assert_eq!(admin.accept_blob_loss(deadline()).await, Ok(1));
+        alarms_clear(&cluster).await;
+        cluster.stop(1).await;
+        cluster.boot(1).await;
+        cluster.ready().await;
+        tokio::time::sleep(2 * TENDED).await;
+        assert_eq!(health(&cluster).await, ClusterHealth::Healthy);
+        assert_eq!(contents_lost(&cluster, &bob).await, [true, false]);
+    });
+}
+
+#[test]
+fn sim_blob_is_repaired_when_no_replica_has_all_of_its_pieces() {
+    simulate(80, |seed| async move {
+        let (cluster, _, bob) = start(seed).await;
+        let album = EntityId::new(EntityKind(1), bob.id.as_str()).unwrap();
+        let (blobs, entities) = (cluster.node(0).blobs(), cluster.node(0).entities());
+        let upload = blobs.begin(&album).unwrap();
+        for index in 0..3 {
+            let piece = vec![7; PIECE_BYTES].into();
+            blobs.write(&album, &upload, index, piece, deadline()).await.unwrap();
+        }
+        let bytes = 3 * PIECE_BYTES as u64;
+        let uploaded = blobs.finish(&album, &upload, bytes, deadline()).await.unwrap();
+        let hold = |rows: &mut Rows<'_>| -> Result<(), Stop> {
+            rows.put_blob("picture", &uploaded, |blob| blob);
+            Ok(())
+        };
+        entities.change(&album, entities.once(), deadline(), hold).await.unwrap();
+        tokio::time::sleep(TENDED).await;
+        for index in 0..NODES {
+            let disk = cluster.blob_disk(index);
+            let others = disk.files().into_keys().filter(|place| place.2 as usize != index);
+            others.for_each(|place| disk.lose(place));
+        }
+        eventually("the repair", || cluster.pieces() == [3; NODES]).await;
+        lose_every_copy(&cluster).await;
+        let lost = blobs.read(&album, &uploaded.blob, 0..1, deadline()).await;
+        assert_eq!(lost, Err(BlobError::Lost));
     });
 }

@@ -195,6 +195,17 @@ impl Cluster {
         self.disks[index].3.overwrite(place, vec![0].into());
     }
 
+    /// Returns the disk on which a node stores blobs.
+    pub(crate) fn blob_disk(&self, index: usize) -> &MemoryBlobDisk {
+        &self.disks[index].3
+    }
+
+    /// Deletes every blob file of a node.
+    pub(crate) fn delete_pieces(&self, index: usize) {
+        let disk = self.blob_disk(index);
+        disk.files().into_keys().for_each(|place| disk.lose(place));
+    }
+
     /// Damages all pieces on a node's disk.
     pub(crate) fn damage_pieces(&self, index: usize) {
         let disk = &self.disks[index].3;

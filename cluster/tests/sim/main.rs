@@ -117,6 +117,22 @@ fn sim_accepted_messages_survive_partitions_and_crashes() {
     });
 }
 
+#[test]
+fn sim_deleted_blobs_are_repaired_during_partitions_and_crashes() {
+    for_each_seed(seeds_or(0..3), |seed| {
+        simulate(seed, |seed| async move {
+            let mut world = World::start(seed).await;
+            world.store_unread_blobs().await;
+            let stored = world.blob_ids();
+            world.lose_blobs_for(Duration::from_secs(8));
+            world.run_with_faults(Duration::from_secs(8)).await;
+            world.heal_and_settle().await;
+            world.check().await;
+            world.check_blobs_repaired(&stored).await;
+        });
+    });
+}
+
 /// What happened in a run of `seed`, as a number.
 fn history(seed: u64) -> u64 {
     simulate(seed, |seed| async move {

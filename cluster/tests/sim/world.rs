@@ -2,6 +2,7 @@
 //! changes who its members are is in `life`, clients at work are in `work`.
 
 mod backup;
+mod blobs;
 mod health;
 mod life;
 mod work;

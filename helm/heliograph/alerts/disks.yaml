@@ -64,13 +64,28 @@ groups:
           action: Find out who else uses it. `heliograph cluster drain` has others lead meanwhile.
       # A new replica lacks many and fetches them, which may take hours: then they become fewer.
       - alert: HeliographBlobsMissing
-        expr: min_over_time(heliograph_cluster_missing_blobs[1h]) > 0 and delta(heliograph_cluster_missing_blobs[1h]) >= 0
+        expr: >-
+          (min_over_time(heliograph_cluster_missing_blobs[1h]) > 0 and delta(heliograph_cluster_missing_blobs[1h]) >= 0)
+          or (heliograph_cluster_alarms{kind="blobs-missing"} > 0
+          unless ignoring (kind) rate(heliograph_cluster_fetched_blobs_total[15m]) > 0)
         for: 30m
         labels: {severity: warning}
         annotations:
           summary: A node lacks contents of large messages or files, and does not get them from others
           runbook: docs/runbooks.md#heliographblobsmissing
           action: Bring nodes back that are away, with their disks. `heliograph cluster status` names them.
+      # A recipient can acknowledge a lost message before the alarm is scraped, so reads count too.
+      - alert: HeliographBlobsLost
+        expr: >-
+          heliograph_cluster_alarms{kind="blobs-lost"} > 0
+          or ignoring (kind) increase(heliograph_cluster_lost_blob_reads_total[1h]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: Every copy of a large message or file is lost
+          runbook: docs/runbooks.md#heliographblobslost
+          action: >-
+            Copy the files back from a backup, or run
+            `heliograph cluster accept-blob-loss --yes-lose-data`.
       # Twice `storage.key-epoch`, as each node tells it.
       - alert: HeliographKeysNotDestroyed
         expr: heliograph_storage_oldest_key_age_seconds > 2 * heliograph_node_key_epoch_seconds

@@ -114,6 +114,9 @@ fn received_text(message: &Received, seal: &Seal) -> String {
     let content = match (&message.report, &message.file, seal) {
         (Some(report), ..) => report_text(report),
         (None, Some(file), _) => file_text(file),
+        _ if message.content_lost => {
+            "(the gateway lost the content: ask the sender to send it again)".to_owned()
+        }
         _ if message.content_missing => "(too large to be copied: that device has it)".to_owned(),
         (None, None, Seal::Opened) => printable(&message.content),
         (None, None, Seal::None) => format!("(not sealed) {}", printable(&message.content)),
@@ -178,6 +181,9 @@ fn received_json(message: &Received, seal: &Seal) -> String {
     }
     if let Some(device) = &message.copy_for {
         line["copy_for"] = json!(device.as_str());
+    }
+    if message.content_lost {
+        line["content_lost"] = json!(true);
     }
     if message.content_missing {
         line["content_missing"] = json!(true);

@@ -44,6 +44,8 @@ pub(super) enum ClusterCommand {
     Settings(StatusArgs),
     /// Show what waits for a person, and decide about messages that were set aside
     Stuck(StuckArgs),
+    /// Accept the loss of blobs of which no replica has a copy, and clear their alarm
+    AcceptBlobLoss(AcceptBlobLossArgs),
     /// Show until when certificates are good, and have nodes renew their own
     Certificates(CertificatesArgs),
     /// Show what operators changed lately
@@ -206,6 +208,19 @@ impl FromStr for Which {
     fn from_str(text: &str) -> Result<Self, NoMessageNumber> {
         if text == "all" { Ok(Self(None)) } else { Ok(Self(Some(text.parse()?))) }
     }
+}
+
+/// Arguments of `cluster accept-blob-loss`.
+#[derive(Debug, Args)]
+#[command(after_help = "Blobs store large messages and files. Recipients are still told that the \
+    content is lost. See docs/runbooks.md, HeliographBlobsLost.")]
+pub(super) struct AcceptBlobLossArgs {
+    /// Confirm that the cluster stops trying to repair the lost blobs
+    #[arg(long, required = true)]
+    yes_lose_data: bool,
+    /// The cluster to connect to.
+    #[command(flatten)]
+    pub(super) admin: AdminArgs,
 }
 
 /// Arguments of `cluster rebalance`.

@@ -54,6 +54,7 @@ pub(crate) fn run(args: &ClusterArgs) -> Result<(), Failure> {
         ClusterCommand::Set(args) => block_on(set(args)),
         ClusterCommand::Settings(args) => block_on(settings(&args.admin)),
         ClusterCommand::Stuck(args) => block_on(stuck::run(args)),
+        ClusterCommand::AcceptBlobLoss(args) => block_on(accept_blob_loss(&args.admin)),
         ClusterCommand::Certificates(args) => block_on(certificates::run(args)),
         ClusterCommand::Audit(args) => block_on(audit::run(args)),
         ClusterCommand::Join(args) => block_on(join(args)),
@@ -109,6 +110,19 @@ async fn set(args: &SetArgs) -> Result<(), Failure> {
     let setting = args.parse().or_exit(Reason::Configuration)?;
     Target::find(&args.admin)?.set(setting).await?;
     done(args.admin.output, "it is in force on all nodes within a second");
+    Ok(())
+}
+
+async fn accept_blob_loss(args: &AdminArgs) -> Result<(), Failure> {
+    let (target, mut count) = (Target::find(args)?, 0);
+    // Each request handles one batch, and a blob is written off only once.
+    while let batch @ 1.. = target.accept_blob_loss().await? {
+        count += batch;
+    }
+    match args.output {
+        Output::Text => say!("done: accepted the loss of {count} blob(s)"),
+        Output::Json => say!("{}", json!({ "outcome": "done", "count": count })),
+    }
     Ok(())
 }
 

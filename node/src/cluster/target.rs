@@ -326,6 +326,11 @@ impl Target {
         self.ask(is_unanswered, async |client| client.audit().await).await
     }
 
+    /// Accepts the loss of a batch of blobs and returns their number.
+    pub(super) async fn accept_blob_loss(&self) -> Result<u64, Failure> {
+        self.ask(is_unanswered, async |client| client.accept_blob_loss().await).await
+    }
+
     /// Has the load evened out.
     pub(super) async fn rebalance(&self) -> Result<(), Failure> {
         self.ask(is_unanswered, async |client| client.rebalance().await).await

@@ -20,6 +20,7 @@ mod forgetting;
 mod hostile_frontends;
 mod life;
 mod log;
+mod lost_blobs;
 mod metrics;
 mod mosaic;
 mod mosaic_roles;

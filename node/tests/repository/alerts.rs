@@ -94,7 +94,9 @@ fn commands_in_alerts_and_runbooks_exist() {
         spans.filter_map(|span| span.strip_prefix("heliograph ")).collect();
     assert!(commands.len() > 10, "{commands:?}");
     for command in commands {
-        let is_word = |word: &&str| word.bytes().all(|byte| byte.is_ascii_lowercase());
+        let is_word = |word: &&str| {
+            !word.starts_with('-') && word.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'-'))
+        };
         let words = command.split(' ').take_while(is_word);
         let help =
             Command::new(env!("CARGO_BIN_EXE_heliograph")).args(words).arg("--help").output();

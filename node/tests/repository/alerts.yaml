@@ -266,6 +266,23 @@ tests:
       - {expr: *firing, eval_time: 60m, exp_samples: []}
       - {expr: *firing, eval_time: 120m, exp_samples: [{labels: '{alertname="HeliographBlobsMissing"}', value: 1}]}
 
+  # A repair of blobs makes progress for an hour and then stalls.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_cluster_alarms{kind="blobs-missing"}', values: '1x120'}
+      - {series: 'heliograph_cluster_fetched_blobs_total', values: '0+10x60 600x60'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 60m, exp_samples: []}
+      - {expr: *firing, eval_time: 115m, exp_samples: [{labels: '{alertname="HeliographBlobsMissing"}', value: 1}]}
+  # A lost blob raises the alarm. Later, only a read reveals another one.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_cluster_alarms{kind="blobs-lost"}', values: '0x10 1x10 0x40'}
+      - {series: 'heliograph_cluster_lost_blob_reads_total', values: '0x40 1x20'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 15m, exp_samples: [{labels: '{alertname="HeliographBlobsLost"}', value: 1}]}
+      - {expr: *firing, eval_time: 30m, exp_samples: []}
+      - {expr: *firing, eval_time: 50m, exp_samples: [{labels: '{alertname="HeliographBlobsLost"}', value: 1}]}
   # One failure in two minutes is a fifth of what few clients ask for, and wakes nobody.
   - interval: 1m
     input_series:

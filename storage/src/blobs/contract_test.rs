@@ -175,9 +175,36 @@ fn what_was_not_finished_is_gone_after_a_start_and_a_failed_write_is_final() {
     let store = dir.open();
     assert_eq!(fs::read_dir(&new).unwrap().count(), 0);
     fs::remove_dir(&new).unwrap();
+    fs::write(&new, b"not a directory").unwrap();
     assert!(matches!(store.put(GROUP, blob(2), 0, b"piece"), Err(crate::Error::Io { .. })));
+    fs::remove_file(&new).unwrap();
     fs::create_dir(&new).unwrap();
     assert!(matches!(store.put(GROUP, blob(2), 0, b"piece"), Err(crate::Error::FailSafe)));
     assert!(matches!(store.health(), crate::Health::FailSafe(_)));
     assert_eq!(store.get(GROUP, blob(1), 0).as_deref(), Some(&b"piece"[..]));
+}
+
+#[test]
+fn piece_is_absent_only_if_its_file_does_not_exist() {
+    on_each(|disk| {
+        let store = disk.open();
+        assert!(store.is_absent(GROUP, blob(1), 0));
+        store.put(GROUP, blob(1), 0, b"piece").unwrap();
+        assert!(!store.is_absent(GROUP, blob(1), 0));
+        store.remove(GROUP, blob(1), 0);
+        assert!(store.is_absent(GROUP, blob(1), 0));
+    });
+}
+
+#[test]
+fn deleted_directories_are_recreated_without_failing_the_disk() {
+    for deleted in ["blobs/3", "blobs/new", "blobs"] {
+        let dir = tempfile::tempdir().unwrap();
+        let store = dir.open();
+        store.put(GROUP, blob(1), 0, b"piece").unwrap();
+        fs::remove_dir_all(dir.path().join(deleted)).unwrap();
+        store.each(GROUP, &mut |_, _| {}).unwrap();
+        store.put(GROUP, blob(1), 0, b"piece").unwrap();
+        assert_eq!(store.get(GROUP, blob(1), 0).as_deref(), Some(&b"piece"[..]), "{deleted}");
+    }
 }

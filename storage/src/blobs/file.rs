@@ -95,11 +95,29 @@ impl FileBlobs {
         Ok(())
     }
 
+    /// Creates the store's own directories again if they were deleted while the node was running.
+    /// Deleted pieces are fetched from other replicas, and this must not fail the disk.
+    fn recreate_directories(&self) -> Result<(), Error> {
+        for dir in [self.dir.clone(), self.dir.join(NEW)] {
+            if !is_absent(&dir) {
+                continue;
+            }
+            match fs::create_dir(&dir) {
+                Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
+                    return Err(io_error("create", &dir, error));
+                }
+                _ => sync_dir(&dir.join(".."))?,
+            }
+        }
+        Ok(())
+    }
+
     /// Gives a synced file its name, durably.
     fn publish(&self, group: GroupId, part: &Path, target: &Path) -> Result<(), Error> {
         loop {
             let groups = self.groups.read();
-            if groups.contains(&group) {
+            // The directory may have been deleted while the node was running.
+            if groups.contains(&group) && !is_absent(&self.group(group)) {
                 fs::rename(part, target).map_err(|error| io_error("rename", target, error))?;
                 return sync_dir(&self.group(group));
             }
@@ -131,7 +149,9 @@ impl BlobStore for FileBlobs {
         let checksum = piece::checksum(blob, index, piece);
         let header = piece::header(piece.len(), &checksum);
         let part = self.dir.join(NEW).join(self.next.fetch_add(1, Ordering::Relaxed).to_string());
-        let put = write(&part, [&header, piece])
+        let put = self
+            .recreate_directories()
+            .and_then(|()| write(&part, [&header, piece]))
             .and_then(|()| self.publish(group, &part, &self.path(group, blob, index)));
         put.inspect_err(|error| self.note(error))?;
         Ok(checksum)
@@ -172,6 +192,10 @@ impl BlobStore for FileBlobs {
         piece::read_header(&header, file.metadata().ok()?.len())
     }
 
+    fn is_absent(&self, group: GroupId, blob: BlobId, index: u32) -> bool {
+        is_absent(&self.path(group, blob, index))
+    }
+
     fn remove(&self, group: GroupId, blob: BlobId, index: u32) {
         let path = self.path(group, blob, index);
         match fs::remove_file(&path) {
@@ -183,7 +207,7 @@ impl BlobStore for FileBlobs {
     }
 
     fn each(&self, group: GroupId, take: &mut dyn FnMut(BlobId, u32)) -> Result<(), Error> {
-        if !self.groups.read().contains(&group) {
+        if is_absent(&self.group(group)) {
             return Ok(());
         }
         for entry in list(&self.group(group))? {
@@ -220,6 +244,11 @@ fn write(path: &Path, parts: [&[u8]; 2]) -> Result<(), Error> {
         file.write_all(bytes).map_err(|error| io_error("write", path, error))?;
     }
     file.sync_all().map_err(|error| io_error("fsync", path, error))
+}
+
+/// Returns whether the file system reports that `path` does not exist.
+fn is_absent(path: &Path) -> bool {
+    matches!(fs::exists(path), Ok(false))
 }
 
 /// Whether an error says nothing of the file.

@@ -107,6 +107,10 @@ impl BlobStore for MemoryBlobs {
         piece::read_header(file.first_chunk()?, file.len() as u64)
     }
 
+    fn is_absent(&self, group: GroupId, blob: BlobId, index: u32) -> bool {
+        !self.disk.files.lock().contains_key(&(group, blob, index))
+    }
+
     fn remove(&self, group: GroupId, blob: BlobId, index: u32) {
         if !self.is_crashed() {
             self.disk.files.lock().remove(&(group, blob, index));

@@ -54,6 +54,12 @@ pub trait BlobStore: Send + Sync + 'static {
     /// inside shows when it is read.
     fn checksum(&self, group: GroupId, blob: BlobId, index: u32) -> Option<Checksum>;
 
+    /// Returns whether the piece's file certainly does not exist. Opens and reads nothing.
+    ///
+    /// A piece that cannot be read at the moment, for example for lack of file descriptors, is not
+    /// absent.
+    fn is_absent(&self, group: GroupId, blob: BlobId, index: u32) -> bool;
+
     /// [`root_of`] the first `pieces` pieces by their headers, or none where one is missing.
     fn root(&self, group: GroupId, blob: BlobId, pieces: u32) -> Option<Checksum> {
         let checksums = (0..pieces).map(|index| self.checksum(group, blob, index));

@@ -72,6 +72,7 @@ impl Gateway {
             true => Arc::default(),
             false => self.store.blobs_of(&holder, &file).await?,
         };
+        let mut first = self.read_first_part(&holder, &blobs, &range).await?;
         let source = Arc::new(Source {
             store: self.store.clone(),
             reader: is_new.then(|| device.clone()),
@@ -81,8 +82,9 @@ impl Gateway {
             end: AtomicU64::new(range.start),
         });
         // One at a time: whoever reads slowly holds up nobody else.
-        let pieces = stream::iter(parts(blobs, range.clone()))
-            .then(move |(blob, part, end)| Arc::clone(&source).piece(blob, part, end));
+        let pieces = stream::iter(parts(blobs, range.clone())).then(move |(blob, part, end)| {
+            Arc::clone(&source).piece(blob, part, end, first.take())
+        });
         let bytes = range.end - range.start;
         let mut response = Answer::new(Content::pieces(bytes, 2 * PIECE_BYTES, pieces));
         *response.status_mut() = status;
@@ -91,9 +93,7 @@ impl Gateway {
         let mime = mime.unwrap_or(HeaderValue::from_static("application/octet-stream"));
         headers.insert(header::CONTENT_TYPE, mime);
         // A stranger made it: no browser shall take it for a page of ours.
-        let name = utf8_percent_encode(&file.name, NON_ALPHANUMERIC);
-        let disposition = HeaderValue::from_str(&format!("attachment; filename*=UTF-8''{name}"));
-        headers.insert(header::CONTENT_DISPOSITION, disposition.expect("it is plain ASCII"));
+        headers.insert(header::CONTENT_DISPOSITION, attachment(&file.name));
         headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("private, no-store"));
@@ -109,6 +109,32 @@ impl Gateway {
 }
 
 impl Gateway {
+    /// Reads the first part of a download before the response begins, so that a lost file gets an
+    /// error status. Returns `None` if the range is empty or the part is unavailable for now.
+    async fn read_first_part(
+        &self,
+        holder: &EntityId,
+        blobs: &Arc<[Blob]>,
+        range: &Range<u64>,
+    ) -> Result<Option<Bytes>, Problem> {
+        let read = async |part: Option<(Blob, Range<u64>, u64)>| {
+            let Some((blob, part, _)) = part else { return Ok(None) };
+            match self.store.blobs.read(holder, &blob, part, self.deadline()).await {
+                Err(BlobError::Lost) => Err(Problem::from(codes::FILE_LOST)),
+                read => Ok(read.ok()),
+            }
+        };
+        let all = || parts(Arc::clone(blobs), range.clone());
+        let known = self.store.lost.list();
+        if !known.is_empty() {
+            // The piece is read again because an operator may have restored it.
+            let was_lost = all().find(|(blob, part, _)| known.contains(&piece_of(blob, part)));
+            read(was_lost).await?;
+        }
+        let first = all().next();
+        read(first).await
+    }
+
     /// The file if it is for a device that is linked with this one. That one has yet to fetch it.
     async fn find_for_linked(
         &self,
@@ -180,6 +206,18 @@ fn parts(blobs: Arc<[Blob]>, range: Range<u64>) -> impl Iterator<Item = (Blob, R
     })
 }
 
+/// Returns the `Content-Disposition` value that makes a browser save the file under `name`.
+fn attachment(name: &str) -> HeaderValue {
+    let name = utf8_percent_encode(name, NON_ALPHANUMERIC);
+    let value = HeaderValue::from_str(&format!("attachment; filename*=UTF-8''{name}"));
+    value.expect("it is plain ASCII")
+}
+
+/// Returns the blob's name and the number of the piece in which `part` begins.
+fn piece_of(blob: &Blob, part: &Range<u64>) -> ([u8; 16], u32) {
+    (blob.id, blob.part(part).map_or(0, |(index, _)| index))
+}
+
 /// Where the pieces of an answer come from.
 struct Source {
     store: Store,
@@ -201,10 +239,15 @@ impl Source {
         blob: Blob,
         part: Range<u64>,
         end: u64,
+        already_read: Option<Bytes>,
     ) -> Result<Bytes, Broken> {
         let deadline = Instant::now() + PATIENCE;
         // A slow download can outlive its API key by hours.
         self.store.relay.confirm(&self.principal, deadline).await.map_err(|_| Broken)?;
+        if let Some(piece) = already_read {
+            self.end.store(end, Ordering::Relaxed);
+            return Ok(piece);
+        }
         loop {
             match self.store.blobs.read(&self.holder, &blob, part.clone(), deadline).await {
                 Ok(piece) => {
@@ -212,6 +255,10 @@ impl Source {
                     return Ok(piece);
                 }
                 Err(BlobError::Unavailable) if Instant::now() < deadline => {}
+                Err(BlobError::Lost) => {
+                    self.store.lost.add(piece_of(&blob, &part));
+                    return Err(Broken);
+                }
                 Err(_) => return Err(Broken),
             }
         }

@@ -37,6 +37,8 @@ use crate::{
 const ATTEMPTS: usize = 3;
 /// Chunks and files that are remembered: some megabytes.
 const FETCHED_MAX: usize = 100_000;
+/// Lost parts that a node remembers. A client retries within seconds, so a few are enough.
+const LOST_PARTS_MAX: usize = 1024;
 
 /// Why a chunk that was written is not taken.
 #[derive(Debug, thiserror::Error)]
@@ -73,6 +75,7 @@ pub(crate) struct Store {
     /// How long each step may take.
     pub(crate) step_timeout: Duration,
     pub(crate) fetched: Arc<Fetched>,
+    pub(crate) lost: Arc<LostParts>,
 }
 
 /// The chunks of files that were fetched lately, by [`rows::File::tag`]: whole files do not change, and are fetched in
@@ -92,6 +95,26 @@ impl Fetched {
         while known.iter().map(|(_, blobs)| blobs.len() + 1).sum::<usize>() > FETCHED_MAX {
             known.pop_front();
         }
+    }
+}
+
+/// Pieces at which downloads recently failed because every copy is lost, by blob and piece number.
+///
+/// A response that has already begun can only be aborted. The client's retry then finds the piece
+/// here and gets a proper error.
+#[derive(Default)]
+pub(crate) struct LostParts(Mutex<VecDeque<([u8; 16], u32)>>);
+
+impl LostParts {
+    pub(super) fn list(&self) -> Vec<([u8; 16], u32)> {
+        self.0.lock().iter().copied().collect()
+    }
+
+    pub(super) fn add(&self, piece: ([u8; 16], u32)) {
+        let mut lost = self.0.lock();
+        lost.retain(|known| *known != piece);
+        lost.truncate(LOST_PARTS_MAX - 1);
+        lost.push_front(piece);
     }
 }
 

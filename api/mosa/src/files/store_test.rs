@@ -63,6 +63,7 @@ impl Bench {
             surroundings: cluster.surroundings,
             step_timeout: HOUR,
             fetched: Arc::default(),
+            lost: Arc::default(),
         };
         Self { store, blobs, relay }
     }

@@ -331,7 +331,9 @@ impl Desk {
             Content::Here(bytes) => bytes,
             Content::Blob(blob) => {
                 match self.blobs.read(holder, &blob, 0..blob.bytes, self.deadline()).await {
-                    Err(BlobError::Gone) => return Ok(None),
+                    // Mosaic has no error for a single record, and a lost record must not fail
+                    // every query that matches it.
+                    Err(BlobError::Gone | BlobError::Lost) => return Ok(None),
                     read => read?,
                 }
             }

@@ -75,6 +75,15 @@ pub enum AdminError {
     /// Nobody who has a blob of the group answers.
     #[error("nobody answers who has a blob of group {0}: bring its other nodes back, then repeat")]
     BlobUnavailable(u32),
+    /// A backup needs a blob of which every copy is lost.
+    #[error(
+        "every copy of a blob of group {0} is lost. Restore its files, or run \
+         `heliograph cluster accept-blob-loss --yes-lose-data`, then retry."
+    )]
+    BlobLost(u32),
+    /// The operation needs a feature that is not enabled yet.
+    #[error("the upgrade is not finished. Run `heliograph cluster finish-upgrade`, then retry.")]
+    UpgradeUnfinished,
     /// Something else changed at the same time, or does not fit.
     #[error("the registry has changed meanwhile: look at the status, then repeat")]
     Conflict,
@@ -122,6 +131,7 @@ impl AdminError {
                 | Self::CopyGone { .. }
                 | Self::NoCut
                 | Self::OldNodes
+                | Self::UpgradeUnfinished
                 | Self::OlderRelease(_)
                 | Self::UnknownRelease(_)
                 | Self::BlobUnavailable(_)

@@ -52,6 +52,12 @@ pub trait ClusterAdmin: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<u64, AdminError>>;
 
+    /// Accepts the loss of blobs of which no replica has a copy, which clears their alarm.
+    ///
+    /// Handles a bounded batch per shard and returns the number of blobs. Repeat the call until it
+    /// returns 0. Recipients are still told that the content is lost.
+    fn accept_blob_loss(&self, deadline: Instant) -> BoxFuture<'_, Result<u64, AdminError>>;
+
     /// Has the leaders of all groups begin copies, the registry's first: they hold all that was accepted
     /// before, and are one cut. What entities of different shards tell each other waits meanwhile, mostly
     /// for some ten milliseconds, and for seconds at most; messages to mailboxes do not.

@@ -34,8 +34,8 @@ pub struct Message {
     pub expires_ms: u64,
     /// The ciphertext.
     pub content: Bytes,
-    /// Where the content is while it is not here. Front doors get messages whole: for them this is
-    /// `None`.
+    /// The blob that stores a large content. The cluster fetches the blob before it gives the
+    /// message to a frontend, so frontends see `None` unless the content is lost.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blob: Option<Box<Blob>>,
 }
@@ -44,6 +44,12 @@ impl Message {
     /// Its place in the mailbox.
     pub fn place(&self) -> (Priority, u64) {
         (self.priority, self.seq)
+    }
+
+    /// Returns whether every copy of the content is lost, for a message that a frontend received
+    /// from the cluster. The frontend must tell the recipient.
+    pub fn is_content_lost(&self) -> bool {
+        self.blob.is_some()
     }
 
     /// Bytes of its content, wherever that is.

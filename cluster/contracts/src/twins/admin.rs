@@ -51,6 +51,10 @@ impl ClusterAdmin for NoAdmin {
         no()
     }
 
+    fn accept_blob_loss(&self, _: Instant) -> BoxFuture<'_, Result<u64, AdminError>> {
+        no()
+    }
+
     fn cut(&self, _: Instant) -> BoxFuture<'_, Result<Vec<GroupCut>, AdminError>> {
         no()
     }

@@ -1,0 +1,60 @@
+//! Deletes the blob files of a running node and waits for the node to repair them.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::{Result, ensure};
+use tokio::time::{Instant, sleep};
+
+use super::Inflicted;
+use crate::cluster::LocalCluster;
+
+/// Timeout for a node to notice and repair. It needs about 5 s on an idle machine.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Deletes every blob file of `node`, then waits until the node again has each of those files that
+/// all other nodes still have.
+///
+/// Files that another node lacks are not awaited: their blob was released, or was never accepted.
+pub(super) async fn lose(cluster: &mut LocalCluster, node: u16) -> Result<Inflicted> {
+    let dir_of = |id| anyhow::Ok(cluster.node(id)?.data_dir.join("blobs"));
+    let dir = dir_of(node)?;
+    let others = cluster.ids().into_iter().filter(|id| *id != node);
+    let others: Vec<PathBuf> = others.map(dir_of).collect::<Result<_>>()?;
+    let mut deleted = files(&dir)?;
+    // The node removes the files of released blobs at the same time.
+    deleted.retain(|file| fs::remove_file(dir.join(file)).is_ok());
+    let is_awaited = |file: &&PathBuf| {
+        !dir.join(file).exists() && others.iter().all(|other| other.join(file).exists())
+    };
+    if !deleted.iter().any(|file| is_awaited(&file)) {
+        return Ok(Inflicted::Skipped("the node stored no blob that all nodes have".to_owned()));
+    }
+    let started = Instant::now();
+    while let missing @ 1.. = deleted.iter().filter(is_awaited).count() {
+        ensure!(started.elapsed() < REPAIR_TIMEOUT, "node {node} did not repair {missing} files");
+        sleep(POLL_INTERVAL).await;
+    }
+    let (count, took) = (deleted.len(), started.elapsed());
+    Ok(Inflicted::Installed(Some(format!("{count} files deleted, repaired after {took:.1?}"))))
+}
+
+/// Lists the stored pieces, relative to the blob directory.
+fn files(dir: &Path) -> Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for group in fs::read_dir(dir)? {
+        let group = group?;
+        // That directory has the files that are still being written.
+        if group.file_name() == "new" {
+            continue;
+        }
+        for piece in fs::read_dir(group.path())? {
+            files.push(Path::new(&group.file_name()).join(piece?.file_name()));
+        }
+    }
+    Ok(files)
+}

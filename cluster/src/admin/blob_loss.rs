@@ -1,0 +1,63 @@
+//! Lets an operator accept the loss of blobs of which no replica has a copy.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use heliograph_contracts::admin::AdminError;
+use heliograph_transport::Lane;
+use tokio::time::{Instant, timeout_at};
+
+use super::{
+    ask::ask_leader,
+    wire::{AdminAnswer, AdminRequest},
+};
+use crate::{
+    context::Context,
+    features::Feature,
+    groups::group_of,
+    machine::{Command, Outcome},
+    model::ShardId,
+};
+
+/// Blobs that one request writes off per shard. Each is first confirmed with every replica, which
+/// takes a few milliseconds, and the request must finish within its deadline.
+const BATCH_MAX: usize = 64;
+
+/// Has the leader of every shard write off a batch of lost blobs. Returns their number.
+pub(super) async fn accept(context: &Arc<Context>, deadline: Instant) -> Result<u64, AdminError> {
+    let topology = context.topology().ok_or(AdminError::NotFormed)?;
+    if !topology.has(Feature::LostBlobs) {
+        return Err(AdminError::UpgradeUnfinished);
+    }
+    let requests = topology.shards().map(|shard| async move {
+        let (group, request) = (group_of(shard), AdminRequest::AcceptBlobLoss { shard: shard.0 });
+        match ask_leader(context, group, Lane::Urgent, &request, deadline).await {
+            Some(AdminAnswer::BlobLossAccepted(Some(count))) => Ok(count),
+            Some(_) => Err(AdminError::BlobUnavailable(group.0)),
+            None => Err(AdminError::GroupWithoutLeader(group.0)),
+        }
+    });
+    join_all(requests).await.into_iter().sum()
+}
+
+/// Writes off a batch of lost blobs in a shard that this node leads.
+pub(super) async fn accept_here(
+    context: &Context,
+    shard: ShardId,
+    deadline: Instant,
+) -> Option<AdminAnswer> {
+    let leading = context.shards.get(shard).filter(|shard| shard.fence().is_some());
+    let Some((leading, group)) = leading.zip(context.group(group_of(shard))) else {
+        return Some(AdminAnswer::NotLeader);
+    };
+    let lost = timeout_at(deadline, context.keeper.confirm_lost(context, &group, BATCH_MAX)).await;
+    let count = match lost.ok().flatten() {
+        None => None,
+        Some(lost) if lost.is_empty() => Some(0),
+        Some(lost) => match leading.propose(Command::WriteOffBlobs(lost), deadline).await {
+            Ok(Outcome::BlobsWrittenOff(count)) => Some(count.into()),
+            _ => return None,
+        },
+    };
+    Some(AdminAnswer::BlobLossAccepted(count))
+}

@@ -1,0 +1,93 @@
+//! Deletes blob files under simulated nodes and checks that they are repaired.
+
+use std::time::Duration;
+
+use heliograph_contracts::{
+    Fetch, Outgoing,
+    admin::AlarmKind,
+    model::{MessageId, Priority},
+};
+use heliograph_storage::BlobId;
+use rand::{Rng, SeedableRng, rngs::SmallRng};
+use tokio::time::Instant;
+
+use super::{MAILBOXES, PATIENCE, REPLICAS, World};
+use crate::clients;
+
+/// Large messages that no client reads, so that only a replica's own audit can repair them.
+const UNREAD: u8 = 4;
+/// Their size, which is too large for a row.
+const UNREAD_BYTES: usize = 70_000;
+
+impl World {
+    /// Stores large messages in a mailbox that no client reads.
+    pub(crate) async fn store_unread_blobs(&self) {
+        let relay = self.live.iter().flatten().next().unwrap().node.relay();
+        clients::register(relay.as_ref(), MAILBOXES).await;
+        for number in 0..UNREAD {
+            let message = Outgoing {
+                sender: clients::device(0),
+                is_newcomer: false,
+                notes_contacts: false,
+                recipient: clients::device(MAILBOXES),
+                message_id: MessageId::new(&format!("unread-{number}")).unwrap(),
+                priority: Priority::Normal,
+                ttl: None,
+                content: vec![number; UNREAD_BYTES].into(),
+                annex_bytes: 0,
+                receipt: None,
+            };
+            relay.send(message, Instant::now() + PATIENCE).await.unwrap();
+        }
+    }
+
+    /// For `span`, deletes the blob files of random nodes but never the last copy of a file.
+    ///
+    /// The last copy is often on a node that is down or partitioned. Clients fail the test if they
+    /// are told that a content is lost.
+    pub(crate) fn lose_blobs_for(&mut self, span: Duration) {
+        let disks: Vec<_> = self.disks.iter().map(|disk| disk.blobs.clone()).collect();
+        let (mut rng, end) = (SmallRng::seed_from_u64(self.rng.random()), Instant::now() + span);
+        self.clients.spawn_local(async move {
+            while Instant::now() < end {
+                tokio::time::sleep(Duration::from_millis(rng.random_range(100..1500))).await;
+                let files: Vec<_> = disks.iter().map(|disk| disk.files()).collect();
+                let victim = rng.random_range(0..disks.len());
+                for place in files[victim].keys() {
+                    if files.iter().filter(|files| files.contains_key(place)).count() > 1 {
+                        disks[victim].lose(*place);
+                    }
+                }
+            }
+        });
+    }
+
+    /// Checks that the unread messages are on every replica again, intact and without an alarm.
+    pub(crate) async fn check_blobs_repaired(&self, stored: &[BlobId]) {
+        let copies = || self.blob_ids().into_iter().filter(|blob| stored.contains(blob)).count();
+        let has_alarm = || {
+            let mut alarms = self.live.iter().flatten().map(|live| live.node.alarms());
+            alarms.any(|alarms| {
+                assert!(!alarms.is_active(AlarmKind::BlobsLost), "seed {}", self.seed);
+                alarms.is_active(AlarmKind::BlobsMissing)
+            })
+        };
+        let deadline = Instant::now() + PATIENCE;
+        while has_alarm() || copies() < usize::from(UNREAD) * REPLICAS {
+            assert!(Instant::now() < deadline, "seed {}: {} copies", self.seed, copies());
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        let relay = self.live.iter().flatten().next().unwrap().node.relay();
+        let fetch = Fetch { limit: 16, wait: Duration::ZERO, after: None };
+        let device = clients::device(MAILBOXES);
+        let messages = relay.receive(&device, fetch, Instant::now() + PATIENCE).await.unwrap();
+        let expected = (0..UNREAD).map(|number| vec![number; UNREAD_BYTES]);
+        assert!(messages.iter().map(|message| message.content.to_vec()).eq(expected));
+    }
+
+    /// Returns the blob of each file on each disk.
+    pub(crate) fn blob_ids(&self) -> Vec<BlobId> {
+        let files = self.disks.iter().flat_map(|disk| disk.blobs.files().into_keys());
+        files.map(|(_, blob, _)| blob).collect()
+    }
+}
