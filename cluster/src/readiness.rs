@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use heliograph_contracts::admin::AlarmKind;
+use heliograph_contracts::admin::{AlarmKind, NO_CLIENT_CERTIFICATE};
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 use tokio::time::Instant;
@@ -65,7 +65,12 @@ impl Context {
         let stalled = self.fitness.is_stalled().then_some(Problem::Alarm(AlarmKind::DiskStalled));
         let unhealthy = || self.voter_problem().map(Problem::describe);
         let reason = stalled.map(Problem::describe).or_else(|| self.unready_reason());
-        reason.or_else(catching_up).or_else(unhealthy)
+        reason.or_else(catching_up).or_else(unhealthy).or_else(|| self.certificate_reason())
+    }
+
+    /// Returns a reason while clients cannot complete a TLS handshake with this node.
+    fn certificate_reason(&self) -> Option<&'static str> {
+        self.config.host.lacks_client_certificate().then_some(NO_CLIENT_CERTIFICATE)
     }
 
     /// Why clients had better go to another node. Past its start that is no lack of a few leaders: all nodes lack them, and
@@ -82,6 +87,7 @@ impl Context {
         self.voter_problem()
             .filter(|problem| *problem != Problem::CatchingUp)
             .map(Problem::describe)
+            .or_else(|| self.certificate_reason())
     }
 
     /// As [`Self::not_ready_reason`], but for catching up.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use heliograph_contracts::Relay;
+use heliograph_contracts::{Relay, admin::NO_CLIENT_CERTIFICATE};
 use http::{HeaderValue, Response, header};
 use metrics_exporter_prometheus::PrometheusHandle;
 
@@ -63,20 +63,22 @@ impl Desk {
     }
 
     async fn ready(&self, call: &mut Call) -> Result<Answer, Problem> {
-        self.tell(call.asker())
+        self.tell(call.asker(), excludes_certificate(call))
     }
 
     /// Strangers are told, and not remembered: they would hold up a restart, and take the places of proxies.
     async fn ready_for_anybody(&self, call: &mut Call) -> Result<Answer, Problem> {
         let is_proxy = call.is_from_proxy() || call.is_from(&self.watchers);
-        self.tell(call.asker().filter(|_| is_proxy))
+        self.tell(call.asker().filter(|_| is_proxy), excludes_certificate(call))
     }
 
-    fn tell(&self, who: Option<Who>) -> Result<Answer, Problem> {
+    fn tell(&self, who: Option<Who>, excludes_certificate: bool) -> Result<Answer, Problem> {
         let reason = match self.departures.is_stopping() {
             true => Some("the node is shutting down"),
             false => self.relay.status().not_ready,
         };
+        let reason =
+            reason.filter(|reason| !(excludes_certificate && *reason == NO_CLIENT_CERTIFICATE));
         if let Some(who) = who {
             self.departures.watchers.answered(who, reason.is_none());
         }
@@ -96,6 +98,15 @@ impl Desk {
             false => Err(codes::FOR_WATCHERS.into()),
         }
     }
+}
+
+/// Returns whether the request is `/readyz?exclude=certificate`.
+///
+/// A load balancer that also carries ACME challenges must route to nodes that have no certificate
+/// yet, or the cluster would never get one.
+fn excludes_certificate(call: &Call) -> bool {
+    let query = call.parts.uri.query().unwrap_or_default();
+    query.split('&').any(|parameter| parameter == "exclude=certificate")
 }
 
 fn text(body: impl Into<Bytes>) -> Answer {

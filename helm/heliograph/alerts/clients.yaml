@@ -60,3 +60,12 @@ groups:
           summary: Somebody with a new phone waits to be let in under their old id
           runbook: docs/runbooks.md#heliographphoneswait
           action: "`heliograph devices waiting` lists them. Let in whom you know."
+      # The second ACME attempt comes after 2 minutes and may succeed.
+      - alert: HeliographCertificateMissing
+        expr: heliograph_cluster_alarms{kind="certificate-missing"} > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: A node has no valid client certificate, so clients cannot connect to it
+          runbook: docs/runbooks.md#heliographcertificatemissing
+          action: Run `heliograph cluster status` and search the logs for `got no certificate`.

@@ -133,7 +133,12 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
+            {{- if .Values.acme.names }}
+            # ACME challenges arrive through the Service, which routes only to ready pods.
+            httpGet: { path: "/readyz?exclude=certificate", port: health }
+            {{- else }}
             httpGet: { path: /readyz, port: health }
+            {{- end }}
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 2

@@ -4,11 +4,11 @@
 use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use heliograph_contracts::admin::{CertificateEnd, CertificateKind as Kind};
+use heliograph_contracts::admin::{AlarmKind, Alarms, CertificateEnd, CertificateKind as Kind};
 use heliograph_server::Server;
 use heliograph_transport::QuicNetwork;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{parts, renewal};
@@ -23,6 +23,17 @@ use crate::{
 
 /// How often the log warns of one that ends soon.
 const PAUSE: Duration = Duration::from_secs(DAY);
+/// The interval at which the node checks that it has a valid client certificate.
+const ALARM_INTERVAL: Duration = Duration::from_secs(1);
+/// The time after startup in which a missing ACME certificate raises no alarm. The node must first
+/// read the certificate from the cluster, or complete the first order.
+const ACME_GRACE: Duration = Duration::from_secs(15);
+
+const NOT_ISSUED: &str = "The node has no certificate from the ACME certificate authority, so \
+    clients cannot connect. Search the logs of all nodes for `got no certificate`, and check that \
+    `acme.names` resolve to the cluster.";
+const EXPIRED: &str = "The client certificate has expired, so clients cannot connect. Check the \
+    node's clock and renew the certificate: see docs/operations.md, Certificates.";
 
 /// The files with the certificates that a node serves with.
 pub(crate) fn certificate_files(config: &Config) -> Vec<(Kind, PathBuf)> {
@@ -101,8 +112,29 @@ impl Certificates {
         self.read.lock().iter().copied().chain(issued).collect()
     }
 
-    /// Warns once a day of those that end soon, until `stopping`.
-    pub(super) async fn watch(self: Arc<Self>, stopping: CancellationToken) {
+    /// Returns whether the client certificate comes from ACME and the node does not have it yet.
+    pub(super) fn awaits_acme(&self) -> bool {
+        self.acme.as_ref().is_some_and(|acme| acme.end().borrow().is_none())
+    }
+
+    /// Raises or clears the alarm for the client certificate. `now` is in Unix seconds.
+    fn update_alarm(&self, alarms: &Alarms, uptime: Duration, now: u64) {
+        let is_expired = |certificate: &CertificateEnd| {
+            matches!(certificate.kind, Kind::Client | Kind::Acme) && certificate.end <= now
+        };
+        if self.awaits_acme() && uptime >= ACME_GRACE {
+            alarms.raise(AlarmKind::CertificateMissing, None, NOT_ISSUED);
+        } else if self.ends().iter().any(is_expired) {
+            alarms.raise(AlarmKind::CertificateMissing, None, EXPIRED);
+        } else {
+            alarms.clear(AlarmKind::CertificateMissing, None);
+        }
+    }
+
+    /// Keeps the alarm up to date and warns daily of certificates that expire soon.
+    pub(super) async fn watch(self: Arc<Self>, alarms: Alarms, stopping: CancellationToken) {
+        let (started, mut checks) = (Instant::now(), tokio::time::interval(ALARM_INTERVAL));
+        checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut days = tokio::time::interval(PAUSE);
         let mut issued = self.acme.as_ref().map(Acme::end);
         let watch = async {
@@ -110,6 +142,10 @@ impl Certificates {
                 tokio::select! {
                     _ = days.tick() => self.warn(clock::since_epoch().as_secs()),
                     () = changed(&mut issued) => self.measure(),
+                    _ = checks.tick() => {
+                        let now = clock::since_epoch().as_secs();
+                        self.update_alarm(&alarms, started.elapsed(), now);
+                    }
                 }
             }
         };
@@ -142,5 +178,25 @@ async fn changed(issued: &mut Option<watch::Receiver<Option<u64>>>) {
     };
     if !is_there {
         std::future::pending().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn expired_client_certificate_raises_the_alarm_until_it_is_renewed() {
+        let (certificates, alarms) = (Certificates::default(), Alarms::default());
+        for (kind, end, is_raised) in [
+            (Kind::Client, 101, false),
+            (Kind::Client, 100, true),
+            (Kind::Client, 200, false),
+            (Kind::Peer, 100, false),
+        ] {
+            *certificates.read.lock() = vec![CertificateEnd { kind, end }];
+            certificates.update_alarm(&alarms, Duration::ZERO, 100);
+            assert_eq!(alarms.is_active(AlarmKind::CertificateMissing), is_raised, "{kind} {end}");
+        }
     }
 }

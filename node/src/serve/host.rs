@@ -40,6 +40,10 @@ impl Host for Machine {
     fn certificates(&self) -> Vec<CertificateEnd> {
         self.certificates.ends()
     }
+
+    fn lacks_client_certificate(&self) -> bool {
+        self.certificates.awaits_acme()
+    }
 }
 
 /// What the files of a directory take on disk: segments are preallocated.

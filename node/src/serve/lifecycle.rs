@@ -172,7 +172,7 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<Running, F
     let node = Node::start(cluster, storages, Arc::clone(&network) as _, Surroundings::system())
         .await
         .map_err(not_started)?;
-    tokio::spawn(Arc::clone(&certificates).watch(stopping.clone()));
+    tokio::spawn(Arc::clone(&certificates).watch(node.alarms(), stopping.clone()));
     let upkeep = tokio::spawn(telemetry::upkeep(recorder, stopping.clone()));
     let cluster = Cluster {
         alarms: node.alarms(),

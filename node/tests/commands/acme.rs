@@ -139,3 +139,38 @@ fn a_cluster_behind_a_foreign_proxy_gets_it_by_plain_http() {
         assert!(answer.starts_with("HTTP/1.1 308") && answer.contains(&to), "{answer}");
     }
 }
+
+#[test]
+fn node_without_a_certificate_is_neither_ready_nor_healthy() {
+    let dir = tempfile::tempdir().unwrap();
+    support::init_tls(dir.path());
+    let token = dir.path().join("token");
+    fs::write(&token, "0123456789abcdef".repeat(2)).unwrap();
+    let [client, health, admin] = [0; 3].map(|_| format!("127.0.0.1:{}", support::free_port()));
+    let sections = format!(
+        "[client]\nlisten = \"{client}\"\n[health]\nlisten = \"{health}\"\n\
+         [admin]\nlisten = \"{admin}\"\ntoken-file = \"../token\"\n\
+         [acme]\nnames = [\"{}\"]\ndirectory = \"https://127.0.0.1:{NOBODY}/dir\"\n",
+        trio::HOST
+    );
+    let _node = Beside(support::serve_alone(dir.path(), "replicas = 1\nshards = 1", &sections));
+    let port = support::HttpNode::new(&format!("http://{health}"));
+    support::within(120, || match port.get("/readyz?exclude=certificate", "") {
+        Some((200, _)) => Ok(()),
+        other => Err(other),
+    });
+    let (code, problem) = port.get("/readyz", "").unwrap();
+    assert!(code == 503 && problem.to_string().contains("client certificate"), "{problem}");
+
+    let url = format!("http://{admin}");
+    let args = ["cluster", "status", "--url", &url, "--token-file", token.to_str().unwrap()];
+    let status = || support::text(&support::heliograph(&args).stdout);
+    assert!(status().contains(": degraded, "), "{}", status());
+    support::within(120, || match status() {
+        status if status.contains("ALARM certificate-missing") => Ok(()),
+        status => Err(status),
+    });
+    let metrics = port.get("/metrics", "").unwrap().1;
+    let alarm = "heliograph_cluster_alarms{kind=\"certificate-missing\"} 1";
+    assert!(metrics.as_str().unwrap().contains(alarm));
+}

@@ -266,6 +266,13 @@ tests:
       - {expr: *firing, eval_time: 60m, exp_samples: []}
       - {expr: *firing, eval_time: 120m, exp_samples: [{labels: '{alertname="HeliographBlobsMissing"}', value: 1}]}
 
+  # A node gets its certificate at the second attempt. Later, the certificate expires.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_cluster_alarms{kind="certificate-missing"}', values: '0x8 1x3 0x20 1x30'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 15m, exp_samples: []}
+      - {expr: *firing, eval_time: 50m, exp_samples: [{labels: '{alertname="HeliographCertificateMissing"}', value: 1}]}
   # A repair of blobs makes progress for an hour and then stalls.
   - interval: 1m
     input_series:

@@ -298,3 +298,12 @@ fn commands_of_the_charts_own_test_are_understood() {
         assert!(text(&heliograph).contains(lacks), "{}", text(&heliograph));
     }
 }
+
+#[test]
+fn acme_challenges_reach_pods_that_have_no_certificate_yet() {
+    let acme = json!({ "acme": { "names": ["relay.example.org"] } });
+    for (values, is_excluded) in [(acme, true), (json!({}), false)] {
+        let Some(made) = made(&values) else { return };
+        assert_eq!(made.unwrap().contains("/readyz?exclude=certificate"), is_excluded);
+    }
+}

@@ -293,6 +293,11 @@ pub struct DiskUse {
     pub total_bytes: u64,
 }
 
+/// The reason that a node without a client certificate gives for not being ready. It is given only
+/// if there is no other reason.
+pub const NO_CLIENT_CERTIFICATE: &str =
+    "waiting for a client certificate from the ACME certificate authority";
+
 /// What a node's process knows of itself and of the machine it is on.
 pub trait Host: fmt::Debug + Send + Sync + 'static {
     /// The release that runs.
@@ -304,6 +309,11 @@ pub trait Host: fmt::Debug + Send + Sync + 'static {
     /// The certificates that the process serves with.
     fn certificates(&self) -> Vec<CertificateEnd> {
         Vec::new()
+    }
+
+    /// Returns whether the client port uses TLS and has no certificate to present yet.
+    fn lacks_client_certificate(&self) -> bool {
+        false
     }
 }
 
