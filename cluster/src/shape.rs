@@ -174,7 +174,7 @@ impl Settings {
     }
 
     /// All of them as they are, for operators.
-    pub(crate) fn all(&self) -> Vec<Setting> {
+    pub fn all(&self) -> Vec<Setting> {
         let (allowed, shape, bounds) = (&self.allowed, &self.shape, self.bounds());
         vec![
             Setting::MessageBytes(allowed.message_bytes),

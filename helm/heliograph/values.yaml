@@ -1,3 +1,7 @@
+# Values marked "Initial" take effect only when the cluster is first formed. `helm upgrade` does not
+# change them in an existing cluster. Nodes report a value that is set here but not in force as
+# configuration drift, with the command that fixes it. See docs/operations.md, Configuration drift.
+
 # The image: built from helm/Dockerfile.
 image:
   repository: heliograph
@@ -14,9 +18,10 @@ removedNodes: []
 # The secret with the tokens to join, also for who lost a disk, each under its node's number. It need not be there before the first
 # of them is.
 joinSecretName: heliograph-join
-# How many of them hold each mailbox: 1 (for trying out), 3 or 5.
+# Initial. How many nodes store each mailbox: 1 (for trying out), 3 or 5. To change it, restore a
+# backup into a new cluster.
 replicas: 3
-# How many shards the mailboxes are spread over. Fixed once the cluster has formed.
+# Initial. How many shards the mailboxes are spread over. It cannot be changed later.
 shards: 16
 # Where nodes stand, in turn: of three zones node 4 is in the first again. Replicas are spread over them. Each has a storage
 # class whose volumes are there alone, e.g. { name: eu-west-1a, storageClass: disks-1a }. A node's zone does not change.
@@ -31,10 +36,12 @@ tls:
   secretName: heliograph-tls
 
 client:
-  # open, signed, invite or closed: who may register a device.
-  registration: open
-  # pong, or explicit behind a proxy that answers WebSocket Pings itself.
-  acknowledgement: pong
+  # Initial. Who may register a device: open (if empty), signed, invite or closed. In an existing
+  # cluster, run `heliograph cluster set registration`.
+  registration: ""
+  # Initial. pong (if empty), or explicit behind a proxy that answers WebSocket Pings itself. In an
+  # existing cluster, run `heliograph cluster set acknowledgement`.
+  acknowledgement: ""
   # Where clients reach the cluster, e.g. https://relay.example.org.
   publicUrl: ""
   # A secret of the type kubernetes.io/tls, such as cert-manager keeps: the client port's certificate in all pods, in place
@@ -69,7 +76,8 @@ operator:
 
 # How phones that sleep are woken.
 push:
-  enabled: true
+  # Initial. true (if null) or false. In an existing cluster, run `heliograph cluster set push`.
+  enabled: null
   # An e-mail address at which push services reach you; client.publicUrl when empty.
   contact: ""
   # Networks of yours in which push services may be, e.g. 10.0.0.0/8.
@@ -77,10 +85,12 @@ push:
 
 # What calls need behind home routers.
 calls:
-  # e.g. stun:turn.example.org:3478
-  stunUrls: []
-  # e.g. turn:turn.example.org:3478
-  turnUrls: []
+  # Initial. A list such as [stun:turn.example.org:3478]. In an existing cluster, run
+  # `heliograph cluster set stun-urls`.
+  stunUrls: null
+  # Initial. A list such as [turn:turn.example.org:3478]. In an existing cluster, run
+  # `heliograph cluster set turn-urls`.
+  turnUrls: null
   # The secret with the key `turn-secret`, which the TURN servers have as well. Needed with turnUrls.
   turnSecretName: ""
 
@@ -256,7 +266,7 @@ tolerations: []
 priorityClassName: ""
 podAnnotations: {}
 # More variables for the nodes. Each key of the configuration has one, also those that have no value here, e.g.
-# { name: HELIOGRAPH_LIMITS__MAILBOX_SIZE, value: 128MiB }.
+# { name: HELIOGRAPH_LIMITS__MAILBOX_SIZE, value: 128MiB }. All `limits` keys are initial values.
 extraEnv: []
 
 serviceAccount:

@@ -15,6 +15,9 @@ pub(crate) const START_TIME: &str = "heliograph_node_start_time_seconds";
 /// When a certificate ends, seconds since the Unix epoch.
 pub(crate) const CERTIFICATE_EXPIRY_TIME: &str = "heliograph_node_certificate_expiry_time_seconds";
 
+/// Configured values that are not in force, by configuration key.
+pub(crate) const CONFIG_DRIFT: &str = "heliograph_node_config_drift";
+
 /// How long a storage key seals, in seconds.
 pub(crate) const KEY_EPOCH: &str = "heliograph_node_key_epoch_seconds";
 
@@ -27,12 +30,14 @@ const METRICS: Metrics = Metrics {
     gauges: &[
         (BUILD_INFO, "1, labelled with the version of the running binary"),
         (START_TIME, "When the process began to serve, since the Unix epoch"),
+        (CONFIG_DRIFT, "Configured values that are not in force in the cluster, by key"),
         (KEY_EPOCH, "How long a storage key seals: storage.key-epoch"),
         (CERTIFICATE_EXPIRY_TIME, "When a certificate ends, since the Unix epoch, by certificate"),
     ],
     histograms: &[],
     labels: &[
         (BUILD_INFO, "version", &[env!("CARGO_PKG_VERSION")]),
+        (CONFIG_DRIFT, "key", crate::config::drift::KEYS),
         // Begun by whoever reads them: none has ended in 1970.
         (CERTIFICATE_EXPIRY_TIME, "certificate", &[]),
     ],

@@ -44,6 +44,15 @@ groups:
           summary: A node runs, but has not been ready for clients for twenty minutes
           runbook: docs/runbooks.md#heliographnodenotready
           action: Ask its `/readyz` why. A node that was drained says so, and waits for `heliograph cluster undrain`.
+      # The delay leaves time to run the commands that belong to a change of the configuration.
+      - alert: HeliographConfigDrift
+        expr: heliograph_cluster_alarms{kind="config-drift"} > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: A value in a node's configuration is not in force in the cluster
+          runbook: docs/runbooks.md#heliographconfigdrift
+          action: Run `heliograph doctor` on the node. It lists each value with its fix.
       # Each start may last too short for any of the alerts above.
       - alert: HeliographNodeRestarts
         expr: changes(heliograph_node_start_time_seconds[1h]) > 5

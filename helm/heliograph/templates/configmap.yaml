@@ -39,8 +39,12 @@ data:
     certificate-file = "/etc/heliograph/client/tls.crt"
     private-key-file = "/etc/heliograph/client/tls.key"
     {{- end }}
-    registration = {{ .Values.client.registration | quote }}
-    acknowledgement = {{ .Values.client.acknowledgement | quote }}
+    {{- with .Values.client.registration }}
+    registration = {{ . | quote }}
+    {{- end }}
+    {{- with .Values.client.acknowledgement }}
+    acknowledgement = {{ . | quote }}
+    {{- end }}
     connections-max = {{ int .Values.client.connectionsMax }}
     {{- with .Values.client.publicUrl }}
     public-url = {{ . | quote }}
@@ -81,15 +85,21 @@ data:
     {{- end }}
 
     [push]
+    {{- if kindIs "bool" .Values.push.enabled }}
     enabled = {{ .Values.push.enabled }}
+    {{- end }}
     networks = {{ toJson .Values.push.networks }}
     {{- with .Values.push.contact }}
     contact = {{ . | quote }}
     {{- end }}
 
     [calls]
+    {{- if kindIs "slice" .Values.calls.stunUrls }}
     stun-urls = {{ toJson .Values.calls.stunUrls }}
+    {{- end }}
+    {{- if kindIs "slice" .Values.calls.turnUrls }}
     turn-urls = {{ toJson .Values.calls.turnUrls }}
+    {{- end }}
     {{- if .Values.calls.turnSecretName }}
     turn-secret-file = "/etc/heliograph/calls/turn-secret"
     {{- end }}

@@ -69,7 +69,8 @@ pub(super) fn settings(settings: &[Setting]) -> String {
 fn alarms(status: &ClusterStatus) -> String {
     let mut merged = BTreeMap::<_, (BTreeSet<_>, BTreeSet<_>)>::new();
     for alarm in &status.alarms {
-        let (nodes, groups) = merged.entry((alarm.kind, &alarm.detail)).or_default();
+        let (nodes, groups) =
+            merged.entry((alarm.kind, alarm.detail.replace('\n', "\n  "))).or_default();
         nodes.insert(alarm.node);
         groups.extend(alarm.group);
     }

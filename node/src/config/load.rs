@@ -15,7 +15,7 @@ use figment::{
 use super::{
     Config,
     check::{self, CheckError},
-    place,
+    drift, place,
 };
 
 /// What every variable that overrides a key begins with.
@@ -77,6 +77,7 @@ pub(crate) fn load(
         }
     }
     let mut config: Config = figment.extract().map_err(|error| explain(path, &text, error))?;
+    config.written = drift::KEYS.iter().copied().filter(|key| figment.contains(key)).collect();
     let base = path.parent().unwrap_or(Path::new("")).to_owned();
     config.paths_mut().for_each(|path| *path = base.join(&*path));
     check::check(&config).map_err(|problem| {

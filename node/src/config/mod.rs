@@ -6,6 +6,7 @@
 
 mod check;
 mod defaults;
+pub(crate) mod drift;
 mod load;
 mod log;
 mod mesh;
@@ -13,7 +14,7 @@ mod mosaic;
 mod place;
 mod storage;
 
-use std::{net::SocketAddr, path::PathBuf, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf, time::Duration};
 
 use heliograph_cluster::{
     Allowed, Settings, Shape,
@@ -89,6 +90,9 @@ pub(crate) struct Config {
     /// How it ends.
     #[serde(default)]
     pub(crate) shutdown: ShutdownSection,
+    /// Those of [`drift::KEYS`] that the file or the environment sets.
+    #[serde(skip)]
+    pub(crate) written: BTreeSet<&'static str>,
 }
 
 /// This node.
@@ -124,6 +128,9 @@ pub(crate) struct ClusterSection {
     /// How long a node may be silent before its replicas are made anew on others.
     #[serde(default = "defaults::replace_after", with = "humantime_serde")]
     pub(crate) replace_after: Duration,
+    /// Keys that only provide initial values, and are not reported if the cluster has other values.
+    #[serde(default)]
+    pub(crate) ignore_drift: Vec<String>,
 }
 
 /// One first member.

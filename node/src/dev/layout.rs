@@ -10,6 +10,7 @@
 //! ```
 
 use std::{
+    collections::BTreeSet,
     fs, io,
     net::{Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
@@ -240,7 +241,7 @@ impl Layout {
     /// Writes each node's configuration anew: the HTTP ports may have changed.
     pub(super) fn write_configs(&self) -> Result<(), Failure> {
         for node in &self.nodes {
-            let text = toml::to_string(&self.config_of(node)).context("cannot write TOML")?;
+            let text = to_toml(self.config_of(node)).context("cannot write TOML")?;
             let text = format!("# Written by `heliograph dev` at each start.\n\n{text}");
             let cannot = || format!("cannot write {}", node.config().display());
             files::private_dir(&node.dir)
@@ -274,6 +275,7 @@ impl Layout {
                 shards: shards(self.nodes.len()),
                 replicas,
                 replace_after: REPLACE_AFTER,
+                ignore_drift: Vec::new(),
             },
             peer: PeerSection {
                 listen: node.peer,
@@ -316,6 +318,7 @@ impl Layout {
             log: LogSection::default(),
             traces: TracesSection::default(),
             shutdown: ShutdownSection { deadline: NODE_SHUTDOWN, ..Default::default() },
+            written: BTreeSet::new(),
         }
     }
 
@@ -451,6 +454,27 @@ fn make_token(path: &Path) -> Result<(), Failure> {
             .or_exit(Reason::DataDirectory),
         _ => Ok(()),
     }
+}
+
+/// Writes a configuration so that `cluster set` causes no drift: the user wrote none of its values.
+///
+/// Cluster settings that have their default are left out, and the others are marked as initial.
+fn to_toml(mut config: Config) -> Result<String, toml::ser::Error> {
+    let defaults = toml::Table::try_from(LimitsSection::default())?;
+    let limits = toml::Table::try_from(&config.limits)?;
+    let changed = limits.iter().filter(|(key, value)| defaults.get(*key) != Some(value));
+    config.cluster.ignore_drift = changed.map(|(key, _)| format!("limits.{key}")).collect();
+    let mut table = toml::Table::try_from(&config)?;
+    for key in crate::config::drift::KEYS {
+        if let Some((section, name)) = key.split_once('.')
+            && section != "cluster"
+            && !config.cluster.ignore_drift.iter().any(|initial| initial == key)
+            && let Some(toml::Value::Table(section)) = table.get_mut(section)
+        {
+            section.remove(name);
+        }
+    }
+    toml::to_string(&table)
 }
 
 #[cfg(test)]

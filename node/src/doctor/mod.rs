@@ -15,7 +15,7 @@ use serde_json::json;
 
 use crate::{
     clock,
-    config::Config,
+    config::{Config, drift::InForce},
     console::{Output, say},
     exit::{Failure, Reason},
     pki::certificate,
@@ -84,6 +84,7 @@ pub(crate) fn run(args: &DoctorArgs) -> Result<(), Failure> {
     match serve::load_config(&args.config) {
         Ok(config) => {
             tell(files(&args.config, &config));
+            drift(&config).into_iter().for_each(&mut tell);
             certificates(&config).into_iter().for_each(&mut tell);
             machine::look(&config).into_iter().for_each(&mut tell);
             network::look(&config, tell);
@@ -126,6 +127,18 @@ fn files(path: &std::path::Path, config: &Config) -> Finding {
             "mend what it names; files must be readable for the user that runs the node",
         ),
     }
+}
+
+/// Compares the configuration with the values that the node last saw in force.
+fn drift(config: &Config) -> Vec<Finding> {
+    const WHAT: &str = "drift";
+    // A node that has not joined a cluster has nothing to compare with.
+    let Some(in_force) = InForce::load(&config.node.data_dir) else { return Vec::new() };
+    let drift = in_force.drift(config);
+    if drift.is_empty() {
+        return vec![Finding::ok(WHAT, "the configuration matches the cluster")];
+    }
+    drift.into_iter().map(|drift| Finding::warning(WHAT, drift.problem, drift.fix)).collect()
 }
 
 fn certificates(config: &Config) -> Vec<Finding> {

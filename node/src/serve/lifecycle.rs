@@ -209,6 +209,7 @@ async fn serve(
 ) -> End {
     let mut becoming_ready = Some(Box::pin(running.node.ready()));
     let mut disk_well = std::pin::pin!(recovered(running, config));
+    let mut drift = std::pin::pin!(super::drift::watch(&running.node, config));
     let renewed = || Box::pin(renewal::renewed(config, &running.entities));
     let mut renewal = renewed();
     let mut notice = Instant::now() + NOT_READY_NOTICE;
@@ -234,6 +235,7 @@ async fn serve(
             () = ended(parent) => return End::Asked,
             failure = running.node.failed() => return End::Failed(failure),
             begun = &mut disk_well => return End::DiskWell { begun },
+            never = &mut drift => match never {},
             ready = pending_unless(&mut becoming_ready) => {
                 becoming_ready = None;
                 if let Err(failure) = ready {

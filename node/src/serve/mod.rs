@@ -4,6 +4,7 @@
 //! - [`parts`]: opens what a node is made of, each with its own way to fail.
 //! - [`parent`]: ends with the process that started it, where that was asked.
 //! - [`disk`]: whether the disk is well, and what is done until it is.
+//! - [`drift`]: reports configured values that are not in force.
 //! - [`room`]: what the system allows, and what of it is for clients.
 //! - [`certificates`]: until when they are good.
 //! - [`service`]: tells systemd.
@@ -14,6 +15,7 @@
 mod args;
 mod certificates;
 mod disk;
+mod drift;
 mod host;
 mod lifecycle;
 mod parent;

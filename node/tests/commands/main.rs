@@ -14,6 +14,7 @@ mod console;
 mod dev;
 mod devices;
 mod document;
+mod drift;
 mod drills;
 mod files;
 mod forgetting;

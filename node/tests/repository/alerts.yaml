@@ -273,6 +273,13 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 15m, exp_samples: []}
       - {expr: *firing, eval_time: 50m, exp_samples: [{labels: '{alertname="HeliographCertificateMissing"}', value: 1}]}
+  # One configuration drift is fixed within minutes, and another one stays.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_cluster_alarms{kind="config-drift"}', values: '1x10 0x20 1x30'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 10m, exp_samples: []}
+      - {expr: *firing, eval_time: 55m, exp_samples: [{labels: '{alertname="HeliographConfigDrift"}', value: 1}]}
   # A repair of blobs makes progress for an hour and then stalls.
   - interval: 1m
     input_series:

@@ -103,6 +103,9 @@ fn a_node_takes_what_the_chart_makes_of_its_values() {
     let (dir, mut values) = (mounted(), values());
     check(&dir, &values);
     for (key, value) in [
+        ("/client/registration", json!("closed")),
+        ("/client/acknowledgement", json!("explicit")),
+        ("/push/enabled", json!(false)),
         ("/client/publicUrl", json!("https://relay.example.org")),
         ("/client/trustedProxies", json!(["10.0.0.0/8"])),
         ("/operator/name", json!("The \"harbour\" club")),

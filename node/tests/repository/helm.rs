@@ -307,3 +307,27 @@ fn acme_challenges_reach_pods_that_have_no_certificate_yet() {
         assert_eq!(made.unwrap().contains("/readyz?exclude=certificate"), is_excluded);
     }
 }
+
+/// A default in the nodes' configuration would be reported as drift after `cluster set`.
+#[test]
+fn chart_writes_cluster_settings_only_if_they_are_set() {
+    let set = json!({
+        "client": { "registration": "open", "acknowledgement": "pong" },
+        "push": { "enabled": true },
+        "calls": { "stunUrls": [], "turnUrls": [] },
+    });
+    for (values, is_written) in [(json!({}), false), (set, true)] {
+        let Some(made) = made(&values) else { return };
+        let made = made.unwrap();
+        for key in ["registration", "acknowledgement", "enabled", "stun-urls", "turn-urls"] {
+            assert_eq!(made.contains(&format!("    {key} = ")), is_written, "{key}");
+        }
+    }
+}
+
+#[test]
+fn notes_do_not_claim_that_values_are_in_force() {
+    let notes = fs::read_to_string(Path::new(CHART).join("templates/NOTES.txt")).unwrap();
+    assert!(!notes.contains("each mailbox on"), "{notes}");
+    assert!(notes.contains("existing cluster") && notes.contains("heliograph doctor"), "{notes}");
+}

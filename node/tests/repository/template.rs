@@ -78,6 +78,12 @@ fn value(path: &str, dot: &Value) -> Value {
     if let Some(path) = path.strip_prefix("not ") {
         return Value::Bool(!is_true(&value(path, dot)));
     }
+    if let Some(path) = path.strip_prefix("kindIs \"bool\" ") {
+        return Value::Bool(value(path, dot).is_boolean());
+    }
+    if let Some(path) = path.strip_prefix("kindIs \"slice\" ") {
+        return Value::Bool(value(path, dot).is_array());
+    }
     if path == "." {
         return dot.clone();
     }

@@ -1,0 +1,256 @@
+//! Configuration drift: values in a node's configuration that are not in force in the cluster.
+//!
+//! Some keys only take effect when a cluster is formed or a node joins. A running node compares
+//! them with the cluster's metadata, which it also saves in its data directory for `doctor`.
+//!
+//! Only a key that the operator wrote, in the file or in the environment, can drift. A default that
+//! was changed with `cluster set` is not drift.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs, io,
+    path::Path,
+    time::Duration,
+};
+
+use heliograph_cluster::{MemberState, Settings, Topology};
+use heliograph_contracts::Setting;
+use serde::{Deserialize, Serialize};
+
+use super::Config;
+use crate::files::{self, Access};
+
+/// The file in the data directory that records what was last in force.
+const FILE: &str = "in-force.json";
+
+const REPLICAS: &str = "cluster.replicas";
+const SHARDS: &str = "cluster.shards";
+const MEMBERS: &str = "cluster.members";
+const ZONE: &str = "cluster.members.zone";
+const DEDUP_WINDOW: &str = "limits.dedup-window";
+const PUSH: &str = "push.enabled";
+
+/// Every key that only takes effect when a cluster is formed or a node joins.
+///
+/// A member's address is not among them, because a node prefers the address in its own file.
+pub(crate) const KEYS: &[&str] = &[
+    REPLICAS,
+    SHARDS,
+    MEMBERS,
+    ZONE,
+    DEDUP_WINDOW,
+    PUSH,
+    "calls.stun-urls",
+    "calls.turn-urls",
+    "client.acknowledgement",
+    "client.registration",
+    "client.timestamp-skew",
+    "limits.banned-networks",
+    "limits.connections-by-address",
+    "limits.files",
+    "limits.live-frames",
+    "limits.mailbox-messages",
+    "limits.mailbox-size",
+    "limits.message-size",
+    "limits.newcomers-room",
+    "limits.newcomers-share",
+    "limits.registrations-burst",
+    "limits.registrations-per-hour",
+    "limits.requests-burst",
+    "limits.requests-per-second",
+    "limits.sender-files-size",
+    "limits.sender-messages",
+    "limits.sender-share",
+    "limits.sender-size",
+    "limits.shared-networks",
+    "limits.ttl-default",
+    "limits.ttl-max",
+    "limits.unregistered-messages",
+    "limits.unregistered-size",
+];
+
+/// A configured value that is not in force.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Drift {
+    /// One of [`KEYS`].
+    pub(crate) key: &'static str,
+    /// The difference, as a sentence.
+    pub(crate) problem: String,
+    /// How to remove the difference, as a sentence.
+    pub(crate) fix: String,
+}
+
+/// The values that are in force in a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
+pub(crate) struct InForce {
+    /// The replica count; 0 in old clusters, whose nodes use their own configuration.
+    replicas: u8,
+    shards: usize,
+    dedup_window_ms: u64,
+    /// The zone of each node that has joined.
+    members: BTreeMap<u16, String>,
+    /// Configured members that an operator has removed from the cluster. They are not drift.
+    removed: BTreeSet<u16>,
+    /// The value of each cluster setting, by its name.
+    settings: BTreeMap<String, String>,
+}
+
+impl InForce {
+    /// Reads the values from the cluster's metadata. `previous` shows which nodes were removed.
+    pub(crate) fn new(topology: &Topology, config: &Config, previous: &Self) -> Self {
+        let joined = topology.members.iter().filter(|member| member.state != MemberState::Invited);
+        let members: BTreeMap<_, _> =
+            joined.map(|member| (member.id.0, member.zone.clone())).collect();
+        let was_member =
+            |id: &u16| previous.members.contains_key(id) || previous.removed.contains(id);
+        let configured = config.cluster.members.iter().map(|member| member.id);
+        Self {
+            replicas: topology.settings.replicas,
+            shards: topology.shards.len(),
+            dedup_window_ms: topology.settings.limits.dedup_window_ms,
+            removed: configured.filter(|id| was_member(id) && !members.contains_key(id)).collect(),
+            members,
+            settings: values(&topology.settings),
+        }
+    }
+
+    /// Reads the values that the node last saved. Returns `None` if there are none.
+    pub(crate) fn load(data_dir: &Path) -> Option<Self> {
+        serde_json::from_slice(&fs::read(data_dir.join(FILE)).ok()?).ok()
+    }
+
+    /// Saves the values in the data directory. Blocks until they are on disk.
+    pub(crate) fn save(&self, data_dir: &Path) -> io::Result<()> {
+        files::replace(&data_dir.join(FILE), &serde_json::to_vec_pretty(self)?, Access::Public)
+    }
+
+    /// Lists the values of `config` that differ from those in force.
+    pub(crate) fn drift(&self, config: &Config) -> Vec<Drift> {
+        let drift = self.fixed_drift(config).into_iter().chain(self.member_drift(config));
+        let drift = drift.chain(self.setting_drift(config));
+        let ignored = &config.cluster.ignore_drift;
+        drift.filter(|drift| !ignored.iter().any(|key| key == drift.key)).collect()
+    }
+
+    /// Compares the values that no command can change.
+    fn fixed_drift(&self, config: &Config) -> Vec<Drift> {
+        let (cluster, mut drift) = (&config.cluster, Vec::new());
+        let is_written = |key| config.written.contains(key);
+        let mut add = |key, configured: String, in_force: String, alternative: &str| {
+            drift.push(Drift {
+                key,
+                problem: difference(key, &configured, &in_force),
+                fix: format!(
+                    "It cannot be changed in an existing cluster: set it back to {in_force}\
+                     {alternative}."
+                ),
+            });
+        };
+        // An operator who relies on the default must also learn that there are fewer copies.
+        let has_fewer = self.replicas < cluster.replicas;
+        if ![0, cluster.replicas].contains(&self.replicas) && (is_written(REPLICAS) || has_fewer) {
+            let restore = ", or move to a new cluster with `heliograph backup` and \
+                           `heliograph restore`";
+            add(REPLICAS, cluster.replicas.to_string(), self.replicas.to_string(), restore);
+        }
+        if is_written(SHARDS) && self.shards != usize::from(cluster.shards) {
+            add(SHARDS, cluster.shards.to_string(), self.shards.to_string(), "");
+        }
+        let windows = [config.settings().limits.dedup_window_ms, self.dedup_window_ms];
+        if is_written(DEDUP_WINDOW) && windows[0] != windows[1] {
+            let [configured, in_force] =
+                windows.map(|ms| humantime::format_duration(Duration::from_millis(ms)).to_string());
+            add(DEDUP_WINDOW, configured, in_force, "");
+        }
+        drift
+    }
+
+    fn member_drift(&self, config: &Config) -> Vec<Drift> {
+        let configured = config.cluster.members.iter();
+        let drift = configured.filter(|member| !self.removed.contains(&member.id));
+        let drift = drift.filter_map(|super::MemberSection { id, address, zone }| {
+            let flag = if zone.is_empty() { String::new() } else { format!(" --zone {zone:?}") };
+            let join = format!("`heliograph cluster join {id} --address {address}{flag}`");
+            match self.members.get(id) {
+                None => Some(Drift {
+                    key: MEMBERS,
+                    problem: format!("`{MEMBERS}` lists node {id}, which has not joined."),
+                    fix: format!(
+                        "Run {join} and start the node with the token, or remove it from the list."
+                    ),
+                }),
+                Some(in_force) if !zone.is_empty() && zone != in_force => Some(Drift {
+                    key: ZONE,
+                    problem: format!(
+                        "`{MEMBERS}` puts node {id} in zone {zone:?}, but {in_force:?} is in force."
+                    ),
+                    fix: format!(
+                        "Set it back, or run `heliograph cluster remove {id} --wait` and then \
+                         {join} for a node with an empty disk."
+                    ),
+                }),
+                Some(_) => None,
+            }
+        });
+        drift.collect()
+    }
+
+    fn setting_drift(&self, config: &Config) -> Vec<Drift> {
+        let configured = values(&config.settings());
+        let drift = config.written.iter().filter_map(|&key| {
+            let name = setting_name(key);
+            let (configured, in_force) = (configured.get(name)?, self.settings.get(name)?);
+            let value = if configured.contains(' ') { "NETWORK,..." } else { configured };
+            (configured != in_force).then(|| Drift {
+                key,
+                problem: difference(key, configured, in_force),
+                fix: format!(
+                    "Run `heliograph cluster set {name} {value}`, or remove the key from the \
+                     configuration."
+                ),
+            })
+        });
+        drift.collect()
+    }
+}
+
+fn difference(key: &str, configured: &str, in_force: &str) -> String {
+    format!("`{key}` is {configured}, but {in_force} is in force.")
+}
+
+/// Returns the name that `cluster set` uses for a key.
+fn setting_name(key: &str) -> &str {
+    if key == PUSH { "push" } else { key.rsplit('.').next().unwrap_or(key) }
+}
+
+/// Returns the value of each setting as text that can be compared and logged.
+///
+/// Leaves out the settings that an old cluster never stored. Each node uses its own file for those.
+fn values(settings: &Settings) -> BTreeMap<String, String> {
+    let shape = &settings.shape;
+    let is_stored = |setting: &Setting| match setting {
+        Setting::Registration(_) => shape.registration.is_some(),
+        Setting::TimestampSkewMs(_) => shape.timestamp_skew_ms.is_some(),
+        Setting::Acknowledgement(_) => shape.acknowledgement.is_some(),
+        Setting::StunUrls(_) => shape.stun_urls.is_some(),
+        Setting::TurnUrls(_) => shape.turn_urls.is_some(),
+        _ => true,
+    };
+    let text = |setting: &Setting| match setting {
+        // These are the addresses of clients, which must not reach a log.
+        Setting::SharedNetworks(list) | Setting::BannedNetworks(list) if !list.is_empty() => {
+            let sorted: BTreeSet<_> = list.iter().map(ToString::to_string).collect();
+            let text = Vec::from_iter(sorted).join(",");
+            let digest = blake3::hash(text.as_bytes()).to_hex();
+            format!("a list of networks with the digest {}", &digest[..6])
+        }
+        _ => setting.text(),
+    };
+    let stored = settings.all().into_iter().filter(is_stored);
+    stored.map(|setting| (setting.name().to_owned(), text(&setting))).collect()
+}
+
+#[cfg(test)]
+#[path = "drift_test.rs"]
+mod tests;

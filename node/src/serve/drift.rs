@@ -1,0 +1,63 @@
+//! Reports configuration drift while the node runs: as an alarm, in the log and in a metric.
+
+use std::{convert::Infallible, time::Duration};
+
+use heliograph_cluster::Node;
+use heliograph_contracts::admin::{AlarmKind, Alarms};
+
+use crate::{
+    config::{
+        Config,
+        drift::{Drift, InForce, KEYS},
+    },
+    metrics::CONFIG_DRIFT,
+};
+
+/// The interval at which the node checks whether the cluster's metadata has changed.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The longest wait for the node to be ready before the first check. A node that has just started
+/// replays old metadata, but one that never becomes ready should still report drift.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Compares the configuration with the cluster's metadata whenever that changes.
+pub(super) async fn watch(node: &Node, config: &Config) -> Infallible {
+    let data_dir = config.node.data_dir.clone();
+    let loaded = tokio::task::spawn_blocking(move || InForce::load(&data_dir)).await;
+    let mut saved = loaded.ok().flatten().unwrap_or_default();
+    let _ = tokio::time::timeout(READY_TIMEOUT, node.ready()).await;
+    let (mut version, mut reported) = (None, Vec::new());
+    loop {
+        if let Some(topology) = node.topology()
+            && version.replace(topology.version) != Some(topology.version)
+        {
+            let in_force = InForce::new(&topology, config, &saved);
+            let drift = in_force.drift(config);
+            report(&node.alarms(), &drift, &reported);
+            reported = drift;
+            if in_force != saved {
+                saved = in_force.clone();
+                let data_dir = config.node.data_dir.clone();
+                let result = tokio::task::spawn_blocking(move || in_force.save(&data_dir)).await;
+                if let Ok(Err(error)) = result {
+                    tracing::warn!(%error, "cannot save the values in force for `doctor`");
+                }
+            }
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+fn report(alarms: &Alarms, drift: &[Drift], reported: &[Drift]) {
+    for Drift { key, problem, fix } in drift.iter().filter(|drift| !reported.contains(drift)) {
+        tracing::warn!(key, problem, fix, "configured value is not in force");
+    }
+    for &key in KEYS {
+        let count = drift.iter().filter(|drift| drift.key == key).count();
+        metrics::gauge!(CONFIG_DRIFT, "key" => key).set(count as f64);
+    }
+    if drift.is_empty() {
+        return alarms.clear(AlarmKind::ConfigDrift, None);
+    }
+    let lines = drift.iter().map(|Drift { problem, fix, .. }| format!("{problem} {fix}"));
+    alarms.raise(AlarmKind::ConfigDrift, None, lines.collect::<Vec<_>>().join("\n"));
+}
