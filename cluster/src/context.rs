@@ -27,6 +27,7 @@ use crate::{
     features::Feature,
     fitness::Fitness,
     holds::Holds,
+    integrity::Integrity,
     member::MemberState,
     neighbours::{About, Neighbours, Stance},
     raft::{
@@ -104,6 +105,8 @@ pub(crate) struct Context {
     pub(crate) disk: [u8; 16],
     /// Damaged replicas, by incarnation, that wait for the registry's leave to begin anew.
     pub(crate) damaged: Mutex<BTreeMap<GroupId, u32>>,
+    /// The checks for rolled-back disks and diverged replicas.
+    pub(crate) integrity: Integrity,
     /// Starts and stops replicas.
     pub(crate) actor: OnceLock<ActorRef<NodeMessage>>,
 }
@@ -279,6 +282,7 @@ impl Context {
         let snapshots = Arc::clone(&self.storages.snapshots);
         let log = GroupLog::new(Arc::clone(&self.storages.log), id, incarnation);
         let log = log.traced(self.config.traces.as_ref());
+        let log = log.saving_history_when(&self.integrity.is_enabled);
         let rows = Arc::clone(&self.storages.state);
         // Rows are read, which may take a second or, where a snapshot is installed, far longer.
         let state = offload(move || GroupState::open(rows, id)).await.map_err(io::Error::other)?;
@@ -303,6 +307,7 @@ impl Context {
             confirmed: Arc::default(),
             reverted: Arc::clone(&self.reverted),
             disk_stalled: self.fitness.stall_flag(),
+            gate: self.integrity.gate_of(id, incarnation),
         };
         let raft_id = raft_id(self.local(), incarnation);
         let config = Arc::clone(&self.raft_config);
@@ -336,9 +341,14 @@ impl Context {
     /// Lets a running replica begin anew: it is damaged. It stops at once, and begins empty as soon as the
     /// registry has given leave, which it does not where too few sound replicas would be left.
     pub(crate) fn reseed(&self, replica: &RaftGroup) {
+        self.notify_actor(NodeMessage::Reseed(replica.id, replica.incarnation()));
+    }
+
+    /// Sends a message to the node actor.
+    pub(crate) fn notify_actor(&self, message: NodeMessage) {
         if let Some(actor) = self.actor.get() {
             // The actor is gone only when the node stops.
-            let _ = actor.cast(NodeMessage::Reseed(replica.id, replica.incarnation()));
+            let _ = actor.cast(message);
         }
     }
 }

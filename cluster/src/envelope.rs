@@ -13,6 +13,8 @@ pub(crate) const NODE: u8 = 3;
 pub(crate) const ADMIN: u8 = 4;
 /// Pieces of blobs.
 pub(crate) const BLOBS: u8 = 5;
+/// Checks for rolled-back disks and diverged replicas.
+pub(crate) const INTEGRITY: u8 = 6;
 
 /// Splits the envelope from the body; `None` for an empty payload.
 pub(crate) fn open(mut payload: Bytes) -> Option<(u8, Bytes)> {

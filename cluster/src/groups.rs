@@ -1,11 +1,25 @@
 //! Which Raft group is whose: 0 is the registry's, the shards' follow.
 
+use std::ops::Range;
+
 use heliograph_storage::GroupId;
 
 use crate::model::ShardId;
 
 /// The meta group.
 pub(crate) const META: GroupId = GroupId(0);
+
+/// The log groups that hold copies of diverged replicas: enough for four copies of every group.
+pub(crate) const QUARANTINE: Range<u32> = 0x8_0000..0x8_0404;
+/// The log group whose vote holds this node's progress counter.
+pub(crate) const OWN_COUNTER: GroupId = GroupId(0xF_FFFD);
+/// The log group whose vote holds the progress counters of this node's peers.
+pub(crate) const PEER_COUNTERS: GroupId = GroupId(0xF_FFFC);
+
+/// Returns whether a log group holds the node's own records instead of a Raft log.
+pub(crate) fn is_reserved(group: GroupId) -> bool {
+    group.0 >= QUARANTINE.start
+}
 
 /// The group of a shard.
 pub(crate) fn group_of(shard: ShardId) -> GroupId {

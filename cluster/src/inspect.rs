@@ -6,7 +6,7 @@ use heliograph_storage::{BlobId, BlobStore, Error, GroupId, GroupState, StateSto
 
 use crate::{
     disk_mark::MARKS,
-    groups::{META, group_of},
+    groups::{META, QUARANTINE, group_of, is_reserved},
     machine::{BlobRow, blobs::held, queries},
     meta::MetaMachine,
     raft::Applied,
@@ -33,6 +33,8 @@ pub fn group_name(group: GroupId) -> String {
     match group.0.checked_sub(1) {
         None => "meta".to_owned(),
         Some(_) if MARKS.contains(&group) => "the disk's mark".to_owned(),
+        Some(_) if QUARANTINE.contains(&group.0) => "a quarantined copy".to_owned(),
+        Some(_) if is_reserved(group) => "the progress counters".to_owned(),
         Some(shard) => format!("shard {shard}"),
     }
 }

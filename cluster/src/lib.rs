@@ -8,6 +8,7 @@
 //! - `placement`, `detector`, `formation`: which node holds what, who seems dead, how it began.
 //! - `actors`: shard, checkpointer, pulse, mailbox, and the node that supervises them.
 //! - `admin`: how operators are answered.
+//! - `integrity`: detection of rolled-back disks and diverged replicas, and salvage.
 //! - [`recovery`]: new quorums out of what is left, offline.
 //! - `delivery`: router, subscriptions, live frames, key leases.
 
@@ -41,6 +42,7 @@ mod health;
 mod health_monitor;
 mod holds;
 mod inspect;
+mod integrity;
 mod key_retirement;
 pub mod machine;
 mod member;

@@ -33,6 +33,8 @@ pub(crate) const SCRUB_DAMAGES_TOTAL: &str = "heliograph_cluster_scrub_damages_t
 pub(crate) const SCRUB_PASS_AGE_SECONDS: &str = "heliograph_cluster_scrub_pass_age_seconds";
 /// Replicas that were found damaged.
 pub(crate) const DAMAGED_REPLICAS_TOTAL: &str = "heliograph_cluster_damaged_replicas_total";
+/// Rollbacks of this node's disk that peers have reported.
+pub(crate) const DISK_ROLLBACKS_TOTAL: &str = "heliograph_cluster_disk_rollbacks_total";
 /// Seconds a checkpoint took.
 pub(crate) const CHECKPOINT_SECONDS: &str = "heliograph_cluster_checkpoint_duration_seconds";
 /// Seconds from the end of a key epoch to the end of its keys.
@@ -123,6 +125,7 @@ pub const COUNTERS: &[(&str, &str)] = &[
     (SUSPICIONS_TOTAL, "Peers newly suspected"),
     (SCRUB_BYTES_TOTAL, "Bytes the scrub has read"),
     (SCRUB_DAMAGES_TOTAL, "Damaged places the scrub has found"),
+    (DISK_ROLLBACKS_TOTAL, "Rollbacks of this node's disk that peers have reported"),
     (
         DAMAGED_REPLICAS_TOTAL,
         "Replicas of this node that were found damaged, each to be seeded anew",

@@ -37,6 +37,7 @@ use crate::{
     features, formation,
     groups::META,
     health_monitor,
+    integrity::{self, Integrity},
     node_handler::NodeHandler,
     raft::GroupLog,
     readiness,
@@ -122,6 +123,8 @@ impl Node {
         tasks.spawn(health_monitor::run(Arc::clone(&context)));
         tasks.spawn(drain::end_by_restart(Arc::clone(&context)));
         tasks.spawn(blobs::keep(Arc::clone(&context)));
+        tasks.spawn(integrity::monitor(Arc::clone(&context)));
+        tasks.spawn(integrity::compare_periodically(Arc::clone(&context)));
         let placing = Arc::clone(&context);
         tasks.spawn(async move {
             tokio::select! {
@@ -154,7 +157,7 @@ impl Node {
 
     /// The cluster as its operators see it.
     pub fn admin(&self) -> Arc<dyn ClusterAdmin> {
-        Arc::new(Admin::new(&self.context))
+        Arc::new(Admin::new(&self.context, &self.delivery))
     }
 
     /// Returns this node's alarms.
@@ -304,6 +307,7 @@ fn new_context(
         copies: Default::default(),
         holds: Arc::default(),
         alarms: Alarms::exported_as(crate::metrics::ALARMS),
+        integrity: Integrity::load(storages.log.as_ref()),
         config,
         storages,
         network,

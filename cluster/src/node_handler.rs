@@ -11,7 +11,7 @@ use crate::{
     admin, blobs,
     context::Context,
     delivery::Delivery,
-    envelope, formation,
+    envelope, formation, integrity,
     node_wire::{self, Beat, NodeRequest},
     raft,
 };
@@ -34,7 +34,9 @@ impl Handler for NodeHandler {
             Some((envelope::RAFT, body)) => Box::pin(async move {
                 let (kind, asked, body) = raft::decode_head(body)?;
                 let group = self.context.group(asked.group)?;
-                if group.incarnation() != asked.incarnation {
+                if group.incarnation() != asked.incarnation
+                    || !integrity::admits(&self.context, &group, from, kind, &body).await
+                {
                     return None;
                 }
                 group.serve(kind, body).await
@@ -47,11 +49,16 @@ impl Handler for NodeHandler {
                 Some(node_wire::encode(&answer).slice(1..))
             }),
             Some((envelope::ADMIN, body)) => {
-                Box::pin(admin::answer(Arc::clone(&self.context), body, deadline))
+                let (context, delivery) = (Arc::clone(&self.context), Arc::clone(&self.delivery));
+                Box::pin(admin::answer(context, delivery, body, deadline))
             }
             // On a stalled disk, each request would block another thread.
             Some((envelope::BLOBS, body)) if !self.context.fitness.is_stalled() => {
                 Box::pin(blobs::serve(Arc::clone(&self.context), body))
+            }
+            Some((envelope::INTEGRITY, body)) => {
+                let (context, delivery) = (Arc::clone(&self.context), Arc::clone(&self.delivery));
+                Box::pin(integrity::serve(context, delivery, from, body, deadline))
             }
             _ => Box::pin(std::future::ready(None)),
         }
@@ -70,6 +77,9 @@ impl Handler for NodeHandler {
     }
 
     fn peer(&self, event: PeerEvent) {
+        if let PeerEvent::Connected(peer) = event {
+            integrity::peer_connected(&self.context, peer);
+        }
         pulse::take_peer_event(&self.context, event);
         self.delivery.peer(event);
     }

@@ -69,6 +69,11 @@ impl MemoryDisk {
         Arc::default()
     }
 
+    /// Returns an independent copy of the disk, as a volume snapshot would.
+    pub fn duplicate(&self) -> Arc<MemoryDisk> {
+        Arc::new(Self { groups: Mutex::new(self.groups.lock().clone()) })
+    }
+
     /// The end of the log is gone, and whose records were there cannot be told: every group is damaged,
     /// as the real log finds at its next open.
     pub fn lose_end(&self) {

@@ -6,6 +6,7 @@ use heliograph_contracts::{
     Quota,
     admin::{
         AdminCommand, AdminOutcome, ClusterAdmin, DrainEnd, MessageNumber, NodeNumber, Resolution,
+        SalvageAction,
     },
     entities::{Domain, Untold},
     model::DeviceId,
@@ -87,6 +88,7 @@ impl Door for Admin {
             .post("/admin/v1/nodes/{node}/drain", "admin_drain", &desk, Desk::drain)
             .post("/admin/v1/nodes/{node}/undrain", "admin_undrain", &desk, Desk::undrain)
             .post("/admin/v1/nodes/{node}/remove", "admin_remove", &desk, Desk::remove)
+            .post("/admin/v1/nodes/{node}/salvage", "admin_salvage", &desk, Desk::salvage)
             .get("/admin/v1/stuck", "admin_stuck", &desk, Desk::stuck)
             .post("/admin/v1/stuck/{message}/repeat", "admin_repeat", &desk, Desk::repeat)
             .post("/admin/v1/stuck/{message}/drop", "admin_drop", &desk, Desk::drop)
@@ -133,6 +135,13 @@ struct Drain {
     until: DrainEnd,
 }
 
+/// The body of a salvage request.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Salvage {
+    action: SalvageAction,
+}
+
 /// The body of a quota.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -177,6 +186,16 @@ impl Desk {
 
     async fn remove(&self, call: &mut Call) -> Result<Answer, Problem> {
         self.change(AdminCommand::Remove { node: node(call)? }).await
+    }
+
+    async fn salvage(&self, call: &mut Call) -> Result<Answer, Problem> {
+        let node = node(call)?;
+        let advice = "Send {\"action\": …} with \"replay\", \"discard\" or \"force-discard\".";
+        let Salvage { action } = call.json(advice).await?;
+        let deadline = Instant::now() + backup::COPY_TIMEOUT;
+        let report = self.admin.salvage(node, action, deadline).await.map_err(problem)?;
+        tracing::info!(node, ?action, ?report, "salvage finished");
+        Ok(answer_json(StatusCode::OK, &report))
     }
 
     async fn stuck(&self, _: &mut Call) -> Result<Answer, Problem> {

@@ -7,7 +7,7 @@ use heliograph_contracts::{
     ApiKey, Quota, Setting,
     admin::{
         BlobPiece, ClusterStatus, DrainEnd, GroupCopy, GroupCut, MessageNumber, NodeNumber,
-        Resolution, Stuck,
+        Resolution, SalvageAction, SalvageReport, Stuck,
     },
 };
 use http::Method;
@@ -266,6 +266,20 @@ impl AdminClient {
         let path = "/admin/v1/blobs/accept-loss";
         let answer = self.client.keyed(Method::POST, path, None, Duration::ZERO).await?;
         parse(&answer).map(|Accepted { count }| count)
+    }
+
+    /// Replays or discards the copies that a node has saved of its diverged replicas.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if a node is unreachable or rejects the request. The call is safe
+    /// to retry.
+    pub async fn salvage(
+        &self,
+        node: NodeNumber,
+        action: SalvageAction,
+    ) -> Result<SalvageReport, ClientError> {
+        let (path, body) = (format!("/admin/v1/nodes/{node}/salvage"), json!({ "action": action }));
+        parse(&self.client.keyed(Method::POST, &path, Some(&body), COPY_WAIT).await?)
     }
 
     /// Has the leaders of all groups begin copies, the registry's first, which are one cut.

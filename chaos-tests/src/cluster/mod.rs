@@ -17,6 +17,7 @@ pub mod pods;
 mod ports;
 mod process;
 mod replicas;
+mod rollback;
 mod standing;
 mod upkeep;
 

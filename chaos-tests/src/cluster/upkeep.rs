@@ -68,7 +68,10 @@ impl LocalCluster {
     }
 
     /// Runs `heliograph cluster` with these words.
-    async fn operate(&self, words: &[&str]) -> Result<()> {
+    ///
+    /// # Errors
+    /// Fails with the command's error output if the command fails.
+    pub async fn operate(&self, words: &[&str]) -> Result<()> {
         finish(self.cluster_command(words)?).await
     }
 

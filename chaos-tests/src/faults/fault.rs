@@ -147,6 +147,12 @@ pub enum Fault {
         /// The node.
         node: u16,
     },
+    /// A node restarts from an older copy of its data directory. The fault is complete when the
+    /// node has noticed the rollback and is re-seeded.
+    Rollback {
+        /// The node.
+        node: u16,
+    },
     /// The certificates of all nodes become due; complete when each has renewed its own.
     Renew,
     /// The running cluster is backed up.
@@ -223,6 +229,7 @@ impl Fault {
             Self::Leave { .. } => "leave",
             Self::Upgrade { .. } => "upgrade",
             Self::Drain { .. } => "drain",
+            Self::Rollback { .. } => "rollback",
             Self::Renew => "renew",
             Self::Backup => "backup",
             Self::Restore { .. } => "restore",
@@ -256,6 +263,7 @@ impl Fault {
             Self::Stop { .. }
                 | Self::Upgrade { .. }
                 | Self::Drain { .. }
+                | Self::Rollback { .. }
                 | Self::Renew
                 | Self::Join { .. }
                 | Self::LoseBlobs { .. }
@@ -289,6 +297,7 @@ impl Fault {
             | Self::Join { node }
             | Self::Leave { node }
             | Self::Drain { node }
+            | Self::Rollback { node }
             | Self::Upgrade { node, .. } => vec![*node],
             Self::Partition { cuts, clients, .. } => {
                 let ends = cuts.iter().flat_map(|(from, to)| [*from, *to]);
@@ -328,6 +337,7 @@ impl Fault {
             // One node is away at a time, and comes back before the fault is complete.
             Self::Upgrade { .. }
             | Self::Drain { .. }
+            | Self::Rollback { .. }
             // Who comes or goes is none of those that a majority needs at that moment.
             | Self::Join { .. }
             | Self::Leave { .. }

@@ -164,6 +164,7 @@ impl Nemesis {
                 let why = format!("{} nodes serve with new certificates", cluster.renew().await?);
                 return Ok(Inflicted::Installed(Some(why)));
             }
+            Fault::Rollback { node } => cluster.roll_back(*node).await?,
             Fault::Backup => cluster.back_up().await?,
             Fault::Restore { .. } => cluster.restore().await?,
             Fault::Settle => self.settle(cluster, workload).await?,

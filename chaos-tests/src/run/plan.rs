@@ -112,6 +112,9 @@ pub(super) fn faults(spec: &Spec, field: &mut Field, rng: &mut SmallRng) -> Vec<
         Spec::Drain { target } => {
             return choose(*target, rng).into_iter().map(|node| Fault::Drain { node }).collect();
         }
+        Spec::Rollback { target } => {
+            return choose(*target, rng).into_iter().map(|node| Fault::Rollback { node }).collect();
+        }
         Spec::Renew {} => return vec![Fault::Renew],
         Spec::LoseBlobs { target } => {
             let nodes = choose(*target, rng).into_iter();

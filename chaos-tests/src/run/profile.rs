@@ -216,6 +216,11 @@ pub enum Spec {
         /// Whose; one node.
         target: Target,
     },
+    /// A node's data directory is restored from a copy that is a few seconds old.
+    Rollback {
+        /// The node to roll back.
+        target: Target,
+    },
     /// A node joins; it leaves again when the step ends.
     Join {},
     /// A member leaves; it joins again when the step ends.
@@ -415,6 +420,7 @@ impl Spec {
             Self::Storm { .. } => "storm",
             Self::Upgrade { .. } => "upgrade",
             Self::Drain { .. } => "drain",
+            Self::Rollback { .. } => "rollback",
             Self::Renew {} => "renew",
             Self::Restore {} => "restore",
         }

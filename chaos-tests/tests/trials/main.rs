@@ -13,6 +13,7 @@ mod load;
 mod log_end;
 mod low_space;
 mod mesh;
+mod rollback;
 mod rolling;
 mod stall;
 mod subscribers;

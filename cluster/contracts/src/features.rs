@@ -34,6 +34,8 @@ pub enum Feature {
     MosaicExpiry,
     /// Replicas tell a lost blob from a released one, and an operator can accept the loss.
     LostBlobs,
+    /// Nodes store progress counters and replica histories to detect rolled-back disks.
+    RollbackDetection,
 }
 
 impl Feature {
@@ -55,6 +57,7 @@ impl Feature {
             Self::UnregisteredShares => 1 << 23,
             Self::MosaicExpiry => 1 << 24,
             Self::LostBlobs => 1 << 20,
+            Self::RollbackDetection => 1 << 14,
         }
     }
 }
@@ -74,4 +77,5 @@ pub const FEATURES_KNOWN: u64 = Feature::BeatsTellRegistry.bit()
     | Feature::RetainedMessages.bit()
     | Feature::UnregisteredShares.bit()
     | Feature::MosaicExpiry.bit()
+    | Feature::RollbackDetection.bit()
     | Feature::AwaitedFiles.bit();

@@ -19,7 +19,7 @@ use super::{
     controller::ControllerActor,
     election,
     keys::KeysActor,
-    node_message::NodeMessage,
+    node_message::{NodeMessage, Quarantine},
     pulse::PulseActor,
     reconciler::ReconcilerActor,
     scrubber::ScrubberActor,
@@ -33,6 +33,7 @@ use crate::{
     failure::{NodeFailure, OpenError},
     formation,
     groups::{META, group_of, shard_of},
+    integrity,
     meta::{MetaCommand, MetaOutcome},
     metrics,
     model::ShardId,
@@ -121,6 +122,14 @@ impl Actor for NodeActor {
                 }
                 Ok(())
             }
+            NodeMessage::Quarantine(group, incarnation, reason) => {
+                let running = state.context.group(group).map(|group| group.incarnation());
+                if running == Some(incarnation) {
+                    state.stop(&myself, group).await;
+                    state.quarantine(group, incarnation, reason);
+                }
+                Ok(())
+            }
         };
         if let Err(failure) = done {
             state.context.fail(failure);
@@ -166,7 +175,7 @@ impl NodeState {
                 (Move::Start(incarnation), None) => self.start_meta(myself, incarnation).await?,
                 (Move::Drop, _) => {
                     self.stop(myself, group).await;
-                    self.drop_data(group).await;
+                    self.drop_unless_diverged(group, &residence).await;
                 }
             }
         }
@@ -272,8 +281,41 @@ impl NodeState {
         }
     }
 
+    /// Drops a stopped replica, but saves a copy first if the replica has diverged. If the
+    /// leader cannot be reached, the data stays until a later attempt.
+    async fn drop_unless_diverged(&mut self, group: GroupId, residence: &Residence) {
+        let has_diverged = match residence.is_damaged {
+            true => Some(false),
+            false => integrity::has_diverged(&self.context, group).await,
+        };
+        match (has_diverged, residence.held) {
+            (None, _) => {}
+            (Some(true), Some(held)) => self.quarantine(group, held, Quarantine::Divergence),
+            (Some(_), _) => drop(self.drop_data(group).await),
+        }
+    }
+
+    /// Has a stopped replica re-seeded. A diverged replica is copied first.
+    fn quarantine(&self, group: GroupId, incarnation: u32, reason: Quarantine) {
+        tracing::warn!(group = group.0, ?reason, "replica quarantined, re-seeding from the leader");
+        let (context, observer) = (Arc::clone(&self.context), Arc::clone(&self.observer));
+        context.damaged.lock().insert(group, incarnation);
+        if reason == Quarantine::Divergence {
+            context.integrity.copying.lock().insert(group);
+        }
+        self.tasks.spawn(async move {
+            if reason == Quarantine::Divergence {
+                integrity::save_copy(&context, observer, group, incarnation).await;
+            }
+            ask_leave(&context, group, incarnation).await;
+        });
+    }
+
     /// Drops what the disk holds of a stopped replica; whether that worked.
     async fn drop_data(&mut self, group: GroupId) -> bool {
+        if self.context.integrity.copying.lock().contains(&group) {
+            return false;
+        }
         match self.context.drop_group(group).await {
             Ok(()) => {
                 self.context.damaged.lock().remove(&group);

@@ -19,4 +19,15 @@ pub(crate) enum NodeMessage {
     /// The running replica of this group, with its incarnation, is damaged. Whoever meets that says so: by the
     /// time it is heard, another one may have begun anew.
     Reseed(GroupId, u32),
+    /// Stop the running replica of this group and incarnation, and have it re-seeded.
+    Quarantine(GroupId, u32, Quarantine),
+}
+
+/// The reason why a replica with intact files must be re-seeded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Quarantine {
+    /// The disk was rolled back, so the replica has forgotten votes and entries.
+    Rollback,
+    /// The replica has state that the majority lacks. A copy is saved first.
+    Divergence,
 }

@@ -6,7 +6,8 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use heliograph_contracts::admin::{
     AdminCommand, AdminError, AdminOutcome, BlobPiece, ClusterAdmin, ClusterStatus, GroupCopy,
-    GroupCut, GroupStatus, MessageNumber, Resolution, Stuck,
+    GroupCut, GroupStatus, MessageNumber, NodeNumber, Resolution, SalvageAction, SalvageReport,
+    Stuck,
 };
 use heliograph_transport::{BoxFuture, Lane, NodeId};
 use tokio::time::Instant;
@@ -22,7 +23,7 @@ use super::{
     stuck,
     wire::{self, AdminAnswer, AdminRequest, NodeReport},
 };
-use crate::{context::Context, model::ShardId, topology::Topology};
+use crate::{context::Context, delivery::Delivery, integrity, model::ShardId, topology::Topology};
 
 /// How long a node may take to tell how it does. A busy one answers in milliseconds; one that
 /// takes longer is shown as not answering.
@@ -36,11 +37,12 @@ const PEER_STATUS_TIMEOUT: Duration = HAND_OVER.saturating_add(REPORT_DEADLINE);
 /// The node's [`ClusterAdmin`].
 pub(crate) struct Admin {
     context: Arc<Context>,
+    delivery: Arc<Delivery>,
 }
 
 impl Admin {
-    pub(crate) fn new(context: &Arc<Context>) -> Self {
-        Self { context: Arc::clone(context) }
+    pub(crate) fn new(context: &Arc<Context>, delivery: &Arc<Delivery>) -> Self {
+        Self { context: Arc::clone(context), delivery: Arc::clone(delivery) }
     }
 
     /// Fetches the status from a peer if this node's disk does not work. Such a node applies no
@@ -127,6 +129,15 @@ impl ClusterAdmin for Admin {
         Box::pin(blob_loss::accept(&self.context, deadline))
     }
 
+    fn salvage(
+        &self,
+        node: NodeNumber,
+        action: SalvageAction,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<SalvageReport, AdminError>> {
+        Box::pin(integrity::salvage(&self.context, &self.delivery, node, action, deadline))
+    }
+
     fn cut(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<GroupCut>, AdminError>> {
         Box::pin(copy::cut(&self.context, deadline))
     }
@@ -185,10 +196,16 @@ pub(super) async fn reported(
 }
 
 /// Answers a peer; none for what this build does not know.
-pub(crate) async fn answer(context: Arc<Context>, body: Bytes, deadline: Instant) -> Option<Bytes> {
+pub(crate) async fn answer(
+    context: Arc<Context>,
+    delivery: Arc<Delivery>,
+    body: Bytes,
+    deadline: Instant,
+) -> Option<Bytes> {
     let answer = match wire::decode(&body)? {
         AdminRequest::Status => {
-            AdminAnswer::Status(Admin::new(&context).compose_status(deadline).await.ok()?.into())
+            let status = Admin { context, delivery }.compose_status(deadline).await;
+            AdminAnswer::Status(status.ok()?.into())
         }
         request => serve(&context, request, deadline).await?,
     };

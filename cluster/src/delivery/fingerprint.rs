@@ -18,13 +18,17 @@ pub(crate) struct Fingerprints {
 impl Fingerprints {
     /// Those of `message` under the cluster's key. The same on every node.
     pub(crate) fn of(message: &Outgoing, key: &[u8; 32]) -> Self {
-        let content = digest(key, b"content", [&message.content[message.annex_bytes as usize..]]);
         Self {
             message: of_message(&message.recipient, &message.message_id, key),
             sender: of_sender(&message.sender, key),
-            content: narrow(&content),
+            content: of_content(&message.content[message.annex_bytes as usize..], key),
         }
     }
+}
+
+/// Returns the fingerprint of a message's content.
+pub(crate) fn of_content(content: &[u8], key: &[u8; 32]) -> u64 {
+    narrow(&digest(key, b"content", [content]))
 }
 
 /// That of a device as a sender.

@@ -25,6 +25,7 @@ mod outbound;
 mod pressure;
 mod recipients;
 mod recovery;
+mod replay;
 mod route_plan;
 mod router;
 mod senders;
@@ -55,7 +56,7 @@ use std::{
 use bytes::Bytes;
 use entities::{ClusterPort, Courier, Watches};
 use handle::ClusterHandle;
-use heliograph_contracts::{CloseReason, Relay, entities::Entities};
+use heliograph_contracts::{Accepted, CloseReason, Relay, RelayError, entities::Entities};
 use heliograph_transport::{BoxFuture, NodeId, PeerEvent};
 use live::Live;
 use router::Router;
@@ -67,7 +68,10 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use wire::{RelayNotice, RelayRequest};
 
 use crate::{
-    Leadership, ShardObserver, context::Context, machine::Effect, model::ShardId,
+    Leadership, ShardObserver,
+    context::Context,
+    machine::{Effect, queries::StoredMessage},
+    model::ShardId,
     peer_client::PeerClient,
 };
 
@@ -148,6 +152,25 @@ impl Delivery {
     /// The cluster's entities.
     pub(crate) fn entities(&self) -> Entities {
         self.entities.clone()
+    }
+
+    /// Returns whether a salvaged message waits in its mailbox or has recently left it.
+    pub(crate) async fn knows(
+        &self,
+        message: &StoredMessage,
+        deadline: Instant,
+    ) -> Result<bool, RelayError> {
+        replay::knows(&self.handle.router, message, deadline).await
+    }
+
+    /// Stores a salvaged message again.
+    pub(crate) async fn replay(
+        &self,
+        message: StoredMessage,
+        ttl_ms: u64,
+        deadline: Instant,
+    ) -> Result<Accepted, RelayError> {
+        replay::replay(&self.handle.router, message, ttl_ms, deadline).await
     }
 
     /// The node is going away: connections that are left are told to go elsewhere, and what they

@@ -14,7 +14,7 @@ use super::{
     rows::{self, DeviceRow, KeyRow, MailboxRow, MessageRow},
     senders,
 };
-use crate::model::{DeviceId, MailboxKey, Message, Priority, Slot};
+use crate::model::{Blob, DeviceId, MailboxKey, Message, MessageId, Priority, Slot};
 
 /// Rows of the first page: unread, a row may have 64 KiB, so a page has half a MiB at most.
 const FIRST_PAGE: usize = 8;
@@ -414,6 +414,48 @@ pub fn key(
     key_id: u64,
 ) -> Result<Option<KeyRow>, storage::Error> {
     rows.get(&layout::key(slot, key_id))?.map(|value| rows::decode(&value)).transpose()
+}
+
+/// A waiting message, as its sender submitted it.
+#[derive(Clone, Debug)]
+pub(crate) struct StoredMessage {
+    pub(crate) mailbox: MailboxKey,
+    pub(crate) priority: Priority,
+    pub(crate) sender: DeviceId,
+    pub(crate) message_id: MessageId,
+    /// The fingerprint of the recipient and the message id.
+    pub(crate) fingerprint: u128,
+    pub(crate) expires_ms: u64,
+    /// Empty if the content is in `blob`.
+    pub(crate) content: Bytes,
+    pub(crate) blob: Option<Blob>,
+}
+
+/// Decodes a row if it holds a pending or retained message. Copies for linked devices are skipped,
+/// because storing the original message creates them again.
+pub(crate) fn stored_message(
+    key: &[u8],
+    value: &Bytes,
+) -> Result<Option<StoredMessage>, storage::Error> {
+    if layout::row_kind(key) != Some(layout::RowKind::Message) {
+        return Ok(None);
+    }
+    let mailbox = layout::owner(key).ok_or(rows::damage("message key"))?;
+    let ((priority, _), row) = decode(key, value)?;
+    let message_id = MessageId::new(row.message_id).map_err(|_| rows::damage("message id"))?;
+    if message_id.mark() == Some(layout::found_by(row.fingerprint)) {
+        return Ok(None);
+    }
+    Ok(Some(StoredMessage {
+        mailbox,
+        priority,
+        sender: DeviceId::new(row.sender).map_err(|_| rows::damage("sender"))?,
+        message_id,
+        fingerprint: row.fingerprint,
+        expires_ms: row.expires_ms,
+        content: value.slice_ref(row.content),
+        blob: row.blob,
+    }))
 }
 
 fn decode<'a>(

@@ -1,6 +1,7 @@
 //! One group's applied state: its machine, its rows, and how far the log is applied.
 
 use std::{
+    collections::VecDeque,
     io,
     sync::{
         Arc,
@@ -15,7 +16,7 @@ use heliograph_storage::{
 };
 use openraft::{EntryPayload, entry::RaftPayload};
 use parking_lot::Mutex;
-use tokio::sync::{RwLock, RwLockReadGuard};
+use tokio::sync::{RwLock, RwLockReadGuard, oneshot};
 
 use super::{
     applied::Applied,
@@ -91,6 +92,8 @@ pub(crate) struct GroupCore {
     released: Mutex<Vec<Released>>,
     /// How often a snapshot replaced the rows.
     installs: AtomicU64,
+    /// The applied index and the digest of the latest checkpoints, oldest first.
+    digests: Mutex<VecDeque<(u64, u128)>>,
 }
 
 impl std::fmt::Debug for GroupCore {
@@ -101,6 +104,14 @@ impl std::fmt::Debug for GroupCore {
 
 /// Blobs whose pieces wait to be removed; those past it are found by the sweep.
 const RELEASED_MAX: usize = 65_536;
+/// Maximum number of checkpoint digests to keep. At most two checkpoints are written per second,
+/// and digests are compared every 30 s by default.
+const DIGESTS_MAX: usize = 64;
+/// Shard time between two checkpoints that all replicas write at the same index. This adds one
+/// checkpoint to every ten regular ones.
+const DIGEST_PERIOD_MS: u64 = 5 * 60 * 1000;
+/// Offset between the periods of consecutive shards, so that they do not checkpoint at once.
+const DIGEST_STAGGER_MS: u64 = 1100;
 
 fn load_machine(
     kind: &GroupKind,
@@ -150,6 +161,9 @@ impl GroupCore {
             installed.map_err(io::Error::other)?;
             applied = held;
         }
+        if let Some(log_id) = &applied.log_id {
+            log.record_applied(log_id, None);
+        }
         let (rows, known) = (state.clone(), applied.clone());
         let loading =
             move || load_machine(&kind, &rows.read(), &known).map(|machine| (kind, machine));
@@ -170,8 +184,10 @@ impl GroupCore {
             pieces: RwLock::new(true),
             released: Mutex::default(),
             installs: AtomicU64::new(0),
+            digests: Mutex::default(),
         };
         core.publish(&core.inner.lock());
+        core.record_digest(core.state.durable_digest());
         Ok(core)
     }
 
@@ -301,6 +317,11 @@ impl GroupCore {
         self.note_unwritten(&inner);
         // Whoever hears of the effects may read.
         drop(inner);
+        let commands = match &entry.payload {
+            EntryPayload::Normal(data) => Some(data.0.as_ref()),
+            _ => None,
+        };
+        self.log.record_applied(&entry.log_id, commands);
         if let GroupKind::Shard { shard, observer, .. } = &self.kind
             && !effects.is_empty()
         {
@@ -411,18 +432,55 @@ impl GroupCore {
 
     /// Writes what changed since the last checkpoint to disk.
     pub(crate) async fn checkpoint(&self) -> Result<(), Error> {
+        self.checkpoint_and_signal(()).await
+    }
+
+    /// Returns a number that changes at the same entries on all replicas, if digests are compared.
+    pub(super) fn digest_period(&self) -> Option<u64> {
+        let offset_ms = u64::from(self.group.0) * DIGEST_STAGGER_MS;
+        let period = self.time_ms().saturating_add(offset_ms) / DIGEST_PERIOD_MS;
+        self.log.saves_history().then_some(period)
+    }
+
+    /// Starts a checkpoint at exactly the current index, and returns once the rows are frozen.
+    pub(super) async fn start_checkpoint(self: &Arc<Self>) {
+        let (core, (signal, frozen)) = (Arc::clone(self), oneshot::channel::<()>());
+        // After an error the store is in fail-safe mode, which the node reports.
+        tokio::spawn(async move { drop(core.checkpoint_and_signal(signal).await) });
+        let _ = frozen.await;
+    }
+
+    /// Returns the applied index and the digest of the latest checkpoints, oldest first.
+    pub(crate) fn digests(&self) -> Vec<(u64, u128)> {
+        self.digests.lock().iter().copied().collect()
+    }
+
+    fn record_digest(&self, checkpoint: Option<(Bytes, u128)>) {
+        let Some((applied, digest)) = checkpoint else { return };
+        let Ok(applied) = Applied::decode(&applied) else { return };
+        let mut digests = self.digests.lock();
+        if digests.len() == DIGESTS_MAX {
+            digests.pop_front();
+        }
+        digests.push_back((applied.index(), digest));
+    }
+
+    /// Writes a checkpoint, and drops `signal` as soon as further entries may be applied.
+    async fn checkpoint_and_signal(&self, signal: impl Send) -> Result<(), Error> {
         // While a snapshot is written nothing can be frozen.
         let working = self.working.try_lock().ok().filter(|is_working| **is_working);
         if working.is_none() {
             return Ok(());
         }
         let Some(frozen) = self.freeze()? else { return Ok(()) };
+        drop(signal);
         // Or a power cut would leave rows of entries that the log has lost.
         self.log.durable().await?;
         let state = self.state.clone();
-        let committed = offload(move || state.commit(frozen)).await;
+        let committed =
+            offload(move || state.commit(frozen).map(|()| state.durable_digest())).await;
         self.note_unwritten(&self.inner.lock());
-        committed
+        committed.map(|checkpoint| self.record_digest(checkpoint))
     }
 
     /// Writes a snapshot file of the state as it is now.
@@ -469,6 +527,7 @@ impl GroupCore {
             // The snapshot file is durable. So is, from here on, that the log begins behind it: a
             // power cut must not leave rows past the end of the log.
             self.log.purge_upto(log_id).await.map_err(io::Error::other)?;
+            self.log.record_applied(log_id, None);
         }
         let (state, snapshots) = (self.state.clone(), Arc::clone(&self.snapshots));
         let installed = offload(move || snapshots.install(&state, &info)).await;

@@ -59,6 +59,7 @@ async fn replica_of(kind: GroupKind, index: u64) -> Replica {
     let state = GroupState::open(Arc::new(state), GROUP).unwrap();
     let snapshots = Arc::new(MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap());
     let log = GroupLog::new(log as Arc<dyn LogStore>, GROUP, 0);
+    let log = log.saving_history_when(&Arc::new(true.into()));
     let backlog = Arc::default();
     let core =
         GroupCore::open(kind, state, GROUP, snapshots.clone(), log.clone(), Arc::clone(&backlog));
@@ -224,4 +225,38 @@ impl ShardObserver for Nobody {
     fn applied(&self, _: ShardId, _: u64, _: Vec<Effect>) {}
 
     fn leadership(&self, _: ShardId, _: &Leadership) {}
+}
+
+#[tokio::test(start_paused = true)]
+async fn busy_replicas_record_the_same_digest_at_the_same_index() {
+    use openraft::storage::RaftStateMachine as _;
+
+    struct Silent;
+    impl ShardObserver for Silent {
+        fn applied(&self, _: ShardId, _: u64, _: Vec<Effect>) {}
+        fn leadership(&self, _: ShardId, _: &Leadership) {}
+    }
+
+    let mut digests = Vec::new();
+    for extra_checkpoint in [2, 4] {
+        let observer = Arc::new(Silent);
+        let kind = GroupKind::Shard { shard: ShardId(0), limits: Limits::default(), observer };
+        let replica = replica_of(kind, 0).await;
+        let mut machine = super::state_adapter::GroupStateMachine(Arc::clone(&replica.core));
+        // One entry per minute, so the fifth entry starts a new digest period.
+        for index in 1..=7 {
+            let commands = vec![Command::Enqueue(message(1, "alice", &format!("m{index}"), "hi"))];
+            let data = EntryData(CommandBatch { time_ms: index * 60_000, commands }.encode());
+            let log_id = LogId { leader_id: CommittedLeaderId::new(1), index };
+            let entry = Entry::new(log_id, EntryPayload::Normal(data));
+            machine.apply(futures_util::stream::iter([Ok((entry, None))])).await.unwrap();
+            if index == extra_checkpoint {
+                replica.core.checkpoint().await.unwrap();
+            }
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        digests.push(*replica.core.digests().last().unwrap());
+    }
+    assert_eq!(digests[0].0, 5);
+    assert_eq!(digests[0], digests[1]);
 }

@@ -10,13 +10,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use heliograph_storage::{GroupId, SnapshotReceiver, SnapshotStore};
+use heliograph_storage::{GroupId, Position, SnapshotReceiver, SnapshotStore};
 use heliograph_transport::NodeId;
 use openraft::{Instant, Raft, async_runtime::WatchReceiver, raft::TransferLeaderRequest};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use super::{
     core::GroupCore,
+    gate::ReplicaGate,
     log_adapter::GroupLog,
     network_adapter::GroupNetworkFactory,
     offload::offload,
@@ -49,6 +50,11 @@ pub(crate) struct RaftGroup {
     pub(crate) raft: GroupRaft,
     pub(crate) core: Arc<GroupCore>,
     pub(crate) log: GroupLog,
+    pub(crate) gate: ReplicaGate,
+    /// The leader and term whose log is known to contain this replica's history.
+    pub(crate) checked_leader: Mutex<Option<(NodeId, u64)>>,
+    /// The term and the end of the log when the replica started.
+    at_start: (u64, Option<Position>),
     snapshots: Arc<dyn SnapshotStore>,
     incoming: Mutex<Option<Incoming>>,
     leadership: watch::Sender<Leadership>,
@@ -86,6 +92,7 @@ impl RaftGroup {
     ) -> Result<Arc<Self>, io::Error> {
         let snapshots = Arc::clone(&network.snapshots);
         let disk_stalled = Arc::clone(&network.disk_stalled);
+        let (gate, at_start) = (network.gate.clone(), (log.term(), log.holds().last));
         let machine = GroupStateMachine(Arc::clone(&core));
         let raft = Raft::new(raft_id, config, network, log.clone(), machine).await;
         let raft = raft.map_err(io::Error::other)?;
@@ -94,6 +101,9 @@ impl RaftGroup {
             raft,
             core,
             log,
+            gate,
+            checked_leader: Mutex::default(),
+            at_start,
             snapshots,
             incoming: Mutex::default(),
             leadership: watch::Sender::new(Leadership::default()),
@@ -117,6 +127,7 @@ impl RaftGroup {
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(group = self.id.0, %error, "raft did not stop cleanly");
         }
+        self.log.close_history();
         *self.incoming.lock() = None;
         self.core.retire().await;
     }
@@ -285,6 +296,11 @@ impl RaftGroup {
         self.is_retired.load(Ordering::Relaxed)
             || self.disk_stalled.load(Ordering::SeqCst)
             || !self.log.is_sound()
+    }
+
+    /// Returns whether the replica has entered a new term or changed its log since it started.
+    pub(crate) fn has_participated(&self) -> bool {
+        (self.log.term(), self.log.holds().last) != self.at_start
     }
 
     /// Whether a leader has told this replica what is committed since it started.

@@ -5,6 +5,7 @@
 //!
 //! A vote on disk is its MessagePack, and for a replica that is not as formed the pair of it and the
 //! replica's incarnation: that tells whose log this is. Raft saves a vote before it takes any entry.
+//! With `Feature::RollbackDetection`, the record is a triple: vote, incarnation and [`History`].
 
 use std::{
     fmt::Debug,
@@ -12,8 +13,9 @@ use std::{
     ops::{Bound, RangeBounds},
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -23,9 +25,11 @@ use openraft::{
     entry::RaftEntry,
     storage::{IOFlushed, RaftLogStorage},
 };
-use tokio::sync::oneshot;
+use parking_lot::Mutex;
+use tokio::{sync::oneshot, time::Instant};
 
 use super::{
+    history::History,
     trail::Trail,
     types::{CommittedLeaderId, Entry, EntryData, LogId, Payload, TypeConfig, Vote},
 };
@@ -38,6 +42,20 @@ const MEMBERSHIP_TAG: u8 = 0x80;
 /// append request with its headers always fits one.
 const READ_BYTES_MAX: usize = 1024 * 1024;
 
+/// Minimum time between two saves of a history that only grew within its last term. Nothing waits
+/// for such a save, but it costs a sync on an otherwise idle disk.
+const HISTORY_SAVE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The contents of a group's vote record.
+#[derive(Default)]
+struct VoteRecord {
+    vote: Option<Vote>,
+    history: History,
+    saved_at: Option<Instant>,
+    /// Whether the replica has stopped. A later write would recreate a dropped group.
+    is_closed: bool,
+}
+
 /// One group's part of the node's log.
 #[derive(Clone)]
 pub(crate) struct GroupLog {
@@ -45,6 +63,9 @@ pub(crate) struct GroupLog {
     group: GroupId,
     incarnation: u32,
     appended_bytes: Arc<AtomicU64>,
+    record: Arc<Mutex<VoteRecord>>,
+    /// Whether the history is written to disk. Release 0.2.0 cannot read it.
+    saves_history: Arc<AtomicBool>,
     /// While messages are followed.
     trail: Option<Arc<Trail>>,
 }
@@ -57,7 +78,74 @@ impl Debug for GroupLog {
 
 impl GroupLog {
     pub(crate) fn new(store: Arc<dyn LogStore>, group: GroupId, incarnation: u32) -> Self {
-        Self { store, group, incarnation, appended_bytes: Arc::default(), trail: None }
+        // An unreadable record is reported when Raft reads the vote.
+        let stored = store.group(group).vote.and_then(|bytes| decode_record(&bytes).ok());
+        let (vote, history) =
+            stored.map_or((None, None), |(vote, _, history)| (Some(vote), history));
+        let saves_history = Arc::new(AtomicBool::new(history.is_some()));
+        let record =
+            VoteRecord { vote, history: history.unwrap_or_default(), ..Default::default() };
+        Self {
+            store,
+            group,
+            incarnation,
+            appended_bytes: Arc::default(),
+            record: Arc::new(Mutex::new(record)),
+            saves_history,
+            trail: None,
+        }
+    }
+
+    /// Makes the log save its history as soon as `flag` is set, unless it does so already.
+    pub(crate) fn saving_history_when(self, flag: &Arc<AtomicBool>) -> Self {
+        if self.saves_history() { self } else { Self { saves_history: Arc::clone(flag), ..self } }
+    }
+
+    /// Returns whether the history is written to disk.
+    pub(crate) fn saves_history(&self) -> bool {
+        self.saves_history.load(Ordering::Relaxed)
+    }
+
+    /// Returns the summary of the applied entries, including those applied before a restart.
+    pub(crate) fn history(&self) -> History {
+        self.record.lock().history.clone()
+    }
+
+    /// Adds an applied entry to the history, and saves the history in the background when due.
+    pub(super) fn record_applied(&self, log_id: &LogId, commands: Option<&[u8]>) {
+        let mut record = self.record.lock();
+        let is_significant = record.history.record(position(log_id), commands);
+        let is_due = || record.saved_at.is_none_or(|at| at.elapsed() >= HISTORY_SAVE_INTERVAL);
+        if self.saves_history() && !record.is_closed && (is_significant || is_due()) {
+            record.saved_at = Some(Instant::now());
+            // A failed write also fails the next append, which reports it.
+            self.write_record(&record, Box::new(drop));
+        }
+    }
+
+    /// Stops saving the history in the background.
+    pub(crate) fn close_history(&self) {
+        self.record.lock().is_closed = true;
+    }
+
+    /// Queues a write of the vote record. The caller holds its lock, which orders the writes.
+    fn write_record(&self, record: &VoteRecord, done: Done) {
+        let Some(vote) = &record.vote else { return };
+        let history = self.saves_history().then_some(&record.history);
+        self.store.save_vote(self.group, encode_record(vote, self.incarnation, history), done);
+    }
+
+    /// Returns the term of the last vote, or 0.
+    pub(crate) fn term(&self) -> u64 {
+        self.record.lock().vote.map_or(0, |vote| vote.leader_id.term)
+    }
+
+    /// Returns the term of the entry at `index`, or `None` if the log does not hold that entry.
+    pub(crate) async fn term_at(&self, index: u64) -> Result<Option<u64>, Error> {
+        match self.store.read(self.group, index..index.saturating_add(1), 1).await {
+            Err(Error::Purged { .. }) => Ok(None),
+            entries => Ok(entries?.first().map(|entry| entry.position.term)),
+        }
     }
 
     /// The same, with followed messages told of.
@@ -86,7 +174,7 @@ impl GroupLog {
     ) -> Result<Option<u32>, io::Error> {
         let held = store.group(group);
         match held.vote {
-            Some(bytes) => Ok(Some(decode_vote(&bytes)?.1)),
+            Some(bytes) => Ok(Some(decode_record(&bytes)?.1)),
             None => Ok(held.last.map(|_| 0)),
         }
     }
@@ -238,19 +326,21 @@ pub(crate) fn position(log_id: &LogId) -> Position {
     Position { term: *log_id.leader_id, index: log_id.index }
 }
 
-fn encode_vote(vote: &Vote, incarnation: u32) -> Result<Bytes, io::Error> {
-    let bytes = match incarnation {
-        0 => rmp_serde::to_vec(vote),
-        _ => rmp_serde::to_vec(&(vote, incarnation)),
+fn encode_record(vote: &Vote, incarnation: u32, history: Option<&History>) -> Bytes {
+    let bytes = match (incarnation, history) {
+        (_, Some(history)) => rmp_serde::to_vec(&(vote, incarnation, history)),
+        (0, None) => rmp_serde::to_vec(vote),
+        (_, None) => rmp_serde::to_vec(&(vote, incarnation)),
     };
-    bytes.map(Bytes::from).map_err(io::Error::other)
+    bytes.expect("plain data encodes into memory").into()
 }
 
-fn decode_vote(bytes: &[u8]) -> Result<(Vote, u32), io::Error> {
-    match rmp_serde::from_slice(bytes) {
-        Ok(vote) => Ok((vote, 0)),
-        Err(_) => rmp_serde::from_slice(bytes).map_err(io::Error::other),
-    }
+fn decode_record(bytes: &[u8]) -> Result<(Vote, u32, Option<History>), io::Error> {
+    let triple = rmp_serde::from_slice(bytes);
+    triple
+        .or_else(|_| rmp_serde::from_slice(bytes).map(|vote| (vote, 0, None)))
+        .or_else(|_| rmp_serde::from_slice(bytes).map(|(vote, number)| (vote, number, None)))
+        .map_err(io::Error::other)
 }
 
 pub(super) fn encode_payload(payload: Payload) -> Result<Bytes, io::Error> {
@@ -344,7 +434,7 @@ impl RaftLogReader<TypeConfig> for GroupLog {
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
         let vote = self.store.group(self.group).vote;
-        vote.map(|bytes| Ok(decode_vote(&bytes)?.0)).transpose()
+        vote.map(|bytes| Ok(decode_record(&bytes)?.0)).transpose()
     }
 }
 
@@ -364,8 +454,11 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        let bytes = encode_vote(vote, self.incarnation)?;
-        let saved = self.durably(|store, done| store.save_vote(self.group, bytes, done));
+        let saved = self.durably(|_, done| {
+            let mut record = self.record.lock();
+            record.vote = Some(*vote);
+            self.write_record(&record, done);
+        });
         saved.await.map_err(io_error)
     }
 
@@ -415,10 +508,13 @@ mod tests {
     #[test]
     fn a_vote_tells_whose_it_is() {
         let vote = Vote::new(3, 1 << 32);
-        let plain = encode_vote(&vote, 0).unwrap();
+        let plain = encode_record(&vote, 0, None);
         assert_eq!(plain.as_ref(), rmp_serde::to_vec(&vote).unwrap(), "as version 1 wrote");
-        assert_eq!(decode_vote(&plain).unwrap(), (vote, 0));
-        assert_eq!(decode_vote(&encode_vote(&vote, 7).unwrap()).unwrap(), (vote, 7));
-        assert!(decode_vote(&[0xC1]).is_err());
+        assert_eq!(decode_record(&plain).unwrap(), (vote, 0, None));
+        assert_eq!(decode_record(&encode_record(&vote, 7, None)).unwrap(), (vote, 7, None));
+        let history = History::of(&[(3, "a")]);
+        let full = encode_record(&vote, 0, Some(&history));
+        assert_eq!(decode_record(&full).unwrap(), (vote, 0, Some(history)));
+        assert!(decode_record(&[0xC1]).is_err());
     }
 }

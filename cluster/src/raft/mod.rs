@@ -10,7 +10,9 @@ mod confirmed;
 mod core;
 #[cfg(test)]
 mod core_test;
+mod gate;
 mod group;
+mod history;
 mod log_adapter;
 mod network_adapter;
 pub(crate) mod offload;
@@ -31,11 +33,13 @@ pub(crate) use self::{
     backlog::Backlog,
     confirmed::Reverted,
     core::{GroupCore, GroupKind, Proposer},
+    gate::{Gate, ReplicaGate, compares_counters},
     group::{BlobPause, RaftGroup},
+    history::History,
     log_adapter::{GroupLog, durably, log_id, position},
     network_adapter::GroupNetworkFactory,
     offload::offload,
-    rpc::decode_head,
+    rpc::{RpcKind, decode_head, peek_term},
     runtime::{HEARTBEAT_EARLY, HEARTBEAT_MIN, seed_this_thread},
     soundness::Soundness,
     types::{EntryAnswer, EntryData, Payload, forced_membership, incarnation_of, node_of, raft_id},

@@ -26,6 +26,7 @@ use super::{
     acquaintance::{Acquaintance, last_of, question},
     bare_commits::without_bare_commits,
     confirmed::{Confirmed, Reverted},
+    gate::ReplicaGate,
     offload::offload,
     rpc::{
         self, AppendAnswer, AppendRequest, Asked, RpcKind, SnapshotAnswer, SnapshotBegin,
@@ -59,6 +60,7 @@ pub(crate) struct GroupNetworkFactory {
     pub(crate) reverted: Arc<Reverted>,
     /// While this is set, the group neither sends nor serves RPCs.
     pub(crate) disk_stalled: Arc<AtomicBool>,
+    pub(crate) gate: ReplicaGate,
 }
 
 impl RaftNetworkFactory<TypeConfig> for GroupNetworkFactory {
@@ -132,6 +134,10 @@ impl GroupClient {
     ) -> Result<A, RPCError<TypeConfig>> {
         if self.factory.disk_stalled.load(Ordering::SeqCst) {
             return Err(Unreachable::from_string("the local disk is stalled").into());
+        }
+        if !self.factory.gate.allows(self.factory.network.as_ref(), self.target) {
+            let reason = "the peer has not confirmed this node's progress counter";
+            return Err(Unreachable::from_string(reason).into());
         }
         let asked = Asked { group: self.factory.group, incarnation: self.incarnation };
         let request = rpc::encode_request(kind, asked, request, size_hint);

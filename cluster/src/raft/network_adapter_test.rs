@@ -86,6 +86,8 @@ impl Network for Follower {
 async fn client(follower: &Arc<Follower>) -> GroupClient {
     let network: Arc<dyn Network> = follower.clone();
     let disk = MemorySnapshotDisk::new();
+    let gate = ReplicaGate { gate: Arc::default(), group: GroupId(1), incarnation: 0 };
+    gate.gate.checked_by.write().insert(node_of(TARGET));
     let mut factory = GroupNetworkFactory {
         network,
         group: GroupId(1),
@@ -94,6 +96,7 @@ async fn client(follower: &Arc<Follower>) -> GroupClient {
         confirmed: Arc::default(),
         reverted: Arc::default(),
         disk_stalled: Arc::default(),
+        gate,
     };
     factory.new_client(TARGET, &openraft::EmptyNode {}).await
 }

@@ -135,6 +135,12 @@ pub(crate) fn decode_head(mut body: Bytes) -> Option<(RpcKind, Asked, Bytes)> {
     Some((kind, Asked { group, incarnation }, body))
 }
 
+/// Returns the sender's term without decoding the rest of a request that starts with a vote.
+pub(crate) fn peek_term(request: &[u8]) -> Option<u64> {
+    // The first byte is the header of the array of fields.
+    decode::<Vote>(request.get(1..)?).map(|vote| vote.leader_id.term)
+}
+
 /// Encodes an answer.
 pub(crate) fn encode(answer: &impl Serialize) -> Bytes {
     rmp_serde::to_vec(answer).expect("plain data encodes into memory").into()
@@ -188,6 +194,21 @@ mod tests {
     fn a_head_names_the_replica() {
         assert_eq!(head_of(0), [1, 3, 0, 0, 1, 2, 7], "as version 1 spoke");
         assert_eq!(head_of(5), [1, 0x82, 3, 0, 0, 1, 2, 0, 0, 0, 5, 7]);
+    }
+
+    #[test]
+    fn term_is_read_from_the_start_of_a_request() {
+        let vote = Vote::new(7, 1);
+        let append =
+            AppendRequest { vote, prev_log_id: None, entries: vec![], leader_commit: None };
+        let requests = [
+            encode(&append),
+            encode(&VoteRequest::new(vote, None)),
+            encode(&SnapshotBegin { vote, applied: Bytes::new(), bytes: 1 }),
+            encode(&SnapshotEnd { vote, applied: Bytes::new() }),
+        ];
+        assert_eq!(requests.map(|request| peek_term(&request)), [Some(7); 4]);
+        assert_eq!(peek_term(&[]), None);
     }
 
     #[test]

@@ -40,9 +40,13 @@ impl RaftStateMachine<TypeConfig> for GroupStateMachine {
                 Some(_) => Proposer::Here,
                 None => Proposer::Elsewhere,
             };
+            let period = self.0.digest_period();
             let answer = self.0.apply(entry, proposer)?;
             if let Some(responder) = responder {
                 responder.send(answer);
+            }
+            if self.0.digest_period() != period {
+                self.0.start_checkpoint().await;
             }
         }
         Ok(())

@@ -7,6 +7,7 @@ use openraft::EntryPayload;
 use super::{GroupPlan, RecoveryError, RecoveryPlan, Survivor, survey::storage_error};
 use crate::{
     groups::META,
+    integrity,
     machine::{Command, CommandBatch, EntityCommand},
     meta::MetaCommand,
     raft::{EntryData, GroupLog, Payload, forced_membership, raft_id},
@@ -19,6 +20,10 @@ use crate::{
 /// # Errors
 /// When a log cannot be written.
 pub async fn apply(plan: &RecoveryPlan, survivors: &[Survivor]) -> Result<(), RecoveryError> {
+    for Survivor { node, storages } in survivors {
+        let forgotten = integrity::forget_counters(storages.log.as_ref()).await;
+        forgotten.map_err(|error| storage_error(*node, META, &error))?;
+    }
     for group in plan.lost().filter(|group| group.group != META) {
         write(group, survivors, vec![membership(group), new_epoch()]).await?;
     }

@@ -15,8 +15,7 @@ use serde::Serialize;
 use super::RecoveryError;
 use crate::{
     Storages, Topology,
-    disk_mark::MARKS,
-    groups::META,
+    groups::{META, is_reserved},
     inspect::group_name,
     raft::{Applied, GroupCore, GroupKind, GroupLog, Proposer},
     watch,
@@ -67,7 +66,7 @@ pub async fn survey(survivors: &[Survivor]) -> Result<Survey, RecoveryError> {
     let mut groups: BTreeMap<GroupId, Vec<Holding>> = BTreeMap::new();
     for survivor in survivors {
         let kept = survivor.storages.log.groups().into_iter();
-        for group in kept.filter(|group| !MARKS.contains(group)) {
+        for group in kept.filter(|group| !is_reserved(*group)) {
             if let Some(holding) = look(survivor, group).await? {
                 groups.entry(group).or_default().push(holding);
             }

@@ -101,7 +101,7 @@ pub(crate) fn is_large(id: &str) -> bool {
 }
 
 /// What a message says, by its id alone.
-fn content(id: &str) -> Bytes {
+pub(crate) fn content(id: &str) -> Bytes {
     let times = if is_large(id) { LARGE_BYTES / id.len() } else { 1 };
     id.repeat(times).into()
 }

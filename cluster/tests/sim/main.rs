@@ -13,6 +13,7 @@ mod ledger;
 mod life;
 mod membership;
 mod purses;
+mod rollback;
 mod seeds;
 mod world;
 

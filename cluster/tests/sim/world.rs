@@ -5,6 +5,7 @@ mod backup;
 mod blobs;
 mod health;
 mod life;
+mod rollback;
 mod work;
 
 use std::{

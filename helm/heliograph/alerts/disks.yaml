@@ -53,6 +53,25 @@ groups:
           summary: A disk gave back other bytes than were written to it; they are mended from other nodes
           runbook: docs/runbooks.md#heliographdiskdamaged
           action: Replace the disk soon. What was damaged once is soon damaged again.
+      # Re-seeding can finish between two scrapes, so the counter keeps the alert active for an hour.
+      - alert: HeliographDiskRollback
+        expr: >-
+          heliograph_cluster_alarms{kind="disk-rollback"} > 0
+          or ignoring (kind) increase(heliograph_cluster_disk_rollbacks_total[1h]) > 0
+          or ignoring (kind) (heliograph_cluster_disk_rollbacks_total > 0
+          unless heliograph_cluster_disk_rollbacks_total offset 1h)
+        labels: {severity: warning}
+        annotations:
+          summary: A node started from an older copy of its data directory
+          runbook: docs/runbooks.md#heliographdiskrollback
+          action: Keep all other nodes running until it is re-seeded, and do not restore any of them.
+      - alert: HeliographReplicaDiverged
+        expr: heliograph_cluster_alarms{kind="replica-diverged"} > 0
+        labels: {severity: critical}
+        annotations:
+          summary: A replica diverged from the majority, and accepted messages may be missing
+          runbook: docs/runbooks.md#heliographreplicadiverged
+          action: Keep that node's disk, and run `heliograph cluster salvage` for the node.
       # Fast disks sync within a millisecond, slow ones within 30. Every message waits for it.
       - alert: HeliographDiskSlow
         expr: histogram_quantile(0.9, rate(heliograph_storage_log_sync_seconds_bucket[10m])) > 0.25

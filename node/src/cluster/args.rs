@@ -46,6 +46,8 @@ pub(super) enum ClusterCommand {
     Stuck(StuckArgs),
     /// Accept the loss of blobs of which no replica has a copy, and clear their alarm
     AcceptBlobLoss(AcceptBlobLossArgs),
+    /// Recover the messages from a node's diverged replicas, or discard the copies
+    Salvage(SalvageArgs),
     /// Show until when certificates are good, and have nodes renew their own
     Certificates(CertificatesArgs),
     /// Show what operators changed lately
@@ -219,6 +221,26 @@ pub(super) struct AcceptBlobLossArgs {
     #[arg(long, required = true)]
     yes_lose_data: bool,
     /// The cluster to connect to.
+    #[command(flatten)]
+    pub(super) admin: AdminArgs,
+}
+
+/// Arguments of `cluster salvage`.
+#[derive(Debug, Args)]
+#[command(after_help = "A node saves a copy of a replica when the replica has diverged from \
+    the majority, usually after another node's disk was restored from a snapshot. This command is \
+    safe to repeat. See docs/runbooks.md, HeliographReplicaDiverged.")]
+pub(super) struct SalvageArgs {
+    /// The id of the node that raised the replica-diverged alarm
+    #[arg(value_name = "NODE", value_parser = clap::value_parser!(u16).range(1..))]
+    pub(super) node: u16,
+    /// Delete the salvaged copies and clear the alarm
+    #[arg(long)]
+    pub(super) discard: bool,
+    /// Delete the copies even if they hold messages that were not salvaged
+    #[arg(long, requires = "discard")]
+    pub(super) yes_lose_data: bool,
+    /// The admin endpoint and its credentials.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
 }

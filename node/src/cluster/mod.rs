@@ -8,6 +8,7 @@
 //! - [`audit`]: what was changed.
 //! - [`mod@top`]: status again and again.
 //! - [`goal`], [`wait`]: until a change is done.
+//! - [`salvage`]: recovers messages from diverged replicas.
 //! - [`recover`]: offline, after the loss of a quorum.
 
 mod args;
@@ -15,6 +16,7 @@ mod audit;
 mod certificates;
 mod goal;
 mod recover;
+mod salvage;
 mod stuck;
 mod table;
 mod target;
@@ -55,6 +57,7 @@ pub(crate) fn run(args: &ClusterArgs) -> Result<(), Failure> {
         ClusterCommand::Settings(args) => block_on(settings(&args.admin)),
         ClusterCommand::Stuck(args) => block_on(stuck::run(args)),
         ClusterCommand::AcceptBlobLoss(args) => block_on(accept_blob_loss(&args.admin)),
+        ClusterCommand::Salvage(args) => block_on(salvage::run(args)),
         ClusterCommand::Certificates(args) => block_on(certificates::run(args)),
         ClusterCommand::Audit(args) => block_on(audit::run(args)),
         ClusterCommand::Join(args) => block_on(join(args)),

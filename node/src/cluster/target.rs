@@ -18,7 +18,8 @@ use heliograph_client::{
 use heliograph_contracts::{
     Quota, Setting,
     admin::{
-        BlobPiece, ClusterStatus, GroupCopy, GroupCut, MessageNumber, NodeNumber, Resolution, Stuck,
+        BlobPiece, ClusterStatus, GroupCopy, GroupCut, MessageNumber, NodeNumber, Resolution,
+        SalvageAction, SalvageReport, Stuck,
     },
 };
 
@@ -299,6 +300,15 @@ impl Target {
         how: Resolution,
     ) -> Result<u64, Failure> {
         self.ask(is_undone, async |client| client.resolve(message, how).await).await
+    }
+
+    /// Replays or discards the quarantined copies of a node.
+    pub(super) async fn salvage(
+        &self,
+        node: NodeNumber,
+        action: SalvageAction,
+    ) -> Result<SalvageReport, Failure> {
+        self.ask(is_undone, async |client| client.salvage(node, action).await).await
     }
 
     /// Has nodes renew their certificates by themselves, with this authority.

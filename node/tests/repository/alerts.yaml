@@ -383,6 +383,20 @@ tests:
         exp_samples:
           - {labels: '{alertname="HeliographMeshMessagesWait"}', value: 1}
           - {labels: '{alertname="HeliographMeshOrdersOdd"}', value: 1}
+  # Node 2 is restored and re-seeded between two scrapes. Node 1 later returns with diverged
+  # replicas. Finally, node 3 waits for a majority after a rollback.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_cluster_disk_rollbacks_total{instance="2"}', values: '0x19 1x150'}
+      - {series: 'heliograph_cluster_alarms{instance="1",kind="replica-diverged"}', values: '0x99 2x20 0x50'}
+      - {series: 'heliograph_cluster_alarms{instance="3",kind="disk-rollback"}', values: '0x139 1x30'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 15m, exp_samples: []}
+      - {expr: *firing, eval_time: 30m, exp_samples: [{labels: '{alertname="HeliographDiskRollback"}', value: 1}]}
+      - {expr: *firing, eval_time: 95m, exp_samples: []}
+      - {expr: *firing, eval_time: 110m, exp_samples: [{labels: '{alertname="HeliographReplicaDiverged"}', value: 1}]}
+      - {expr: *firing, eval_time: 130m, exp_samples: []}
+      - {expr: *firing, eval_time: 160m, exp_samples: [{labels: '{alertname="HeliographDiskRollback"}', value: 1}]}
   # Two gateways: six minutes of air an hour each is a tenth.
   - interval: 1m
     input_series:

@@ -174,6 +174,12 @@ impl MemoryKeyDisk {
         self.inner.lock().files.clone()
     }
 
+    /// Returns an independent copy of the disk, as a volume snapshot would.
+    pub fn duplicate(&self) -> Self {
+        let keys = MemoryKeys { files: self.files(), power_left: None };
+        Self { inner: Arc::new(Mutex::new(keys)) }
+    }
+
     /// Deletes a key file, as damage does.
     pub fn remove(&self, number: u32) {
         self.inner.lock().files.remove(&number);

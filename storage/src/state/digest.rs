@@ -47,6 +47,11 @@ impl Digest {
         }
     }
 
+    /// Returns the sum of the rows' hashes.
+    pub(crate) fn sum(&self) -> u128 {
+        self.sum
+    }
+
     /// Appends the digest: the rows (u64) and the sum (u128), big-endian.
     pub(crate) fn encode(&self, out: &mut BytesMut) {
         out.put_u64(self.rows);

@@ -113,6 +113,13 @@ impl GroupState {
         self.inner.layers.read().durable_applied.clone()
     }
 
+    /// Returns the applied position of the last checkpoint and a digest of the rows at that
+    /// position. Blocks while a checkpoint or snapshot is written.
+    pub fn durable_digest(&self) -> Option<(Bytes, u128)> {
+        let committed = self.inner.committed.lock();
+        Some((self.durable_applied()?, committed.digest.sum()))
+    }
+
     /// Reads the rows; writes and checkpoints wait while the guard lives.
     pub fn read(&self) -> GroupRead<'_> {
         GroupRead::new(&*self.inner.store, self.inner.layers.read())

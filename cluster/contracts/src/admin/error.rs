@@ -58,6 +58,14 @@ pub enum AdminError {
         /// Why.
         reason: std::sync::Arc<str>,
     },
+    /// The node could not replay or discard its quarantined copies.
+    #[error("salvage failed on node {node}: {reason}")]
+    SalvageFailed {
+        /// The node that holds the copies.
+        node: NodeNumber,
+        /// The cause, and what the operator should do.
+        reason: std::sync::Arc<str>,
+    },
     /// Leaders came and went, or were busy writing.
     #[error("no moment was found at which all groups could be copied: try again")]
     NoCut,

@@ -4,6 +4,7 @@ mod alarm;
 mod command;
 mod error;
 mod progress;
+mod salvage;
 mod status;
 mod stuck;
 
@@ -15,6 +16,7 @@ pub use alarm::{Alarm, AlarmKind, Alarms};
 pub use command::{AdminCommand, AdminOutcome, DrainEnd};
 pub use error::AdminError;
 pub use progress::Progress;
+pub use salvage::{SalvageAction, SalvageReport};
 pub use status::*;
 pub use stuck::*;
 
@@ -57,6 +59,16 @@ pub trait ClusterAdmin: Send + Sync + 'static {
     /// Handles a bounded batch per shard and returns the number of blobs. Repeat the call until it
     /// returns 0. Recipients are still told that the content is lost.
     fn accept_blob_loss(&self, deadline: Instant) -> BoxFuture<'_, Result<u64, AdminError>>;
+
+    /// Replays or discards the copies that `node` has saved of its diverged replicas.
+    ///
+    /// The call is safe to repeat. A replay that times out resumes where it stopped.
+    fn salvage(
+        &self,
+        node: NodeNumber,
+        action: SalvageAction,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<SalvageReport, AdminError>>;
 
     /// Has the leaders of all groups begin copies, the registry's first: they hold all that was accepted
     /// before, and are one cut. What entities of different shards tell each other waits meanwhile, mostly

@@ -9,7 +9,7 @@ use crate::{
     BoxFuture,
     admin::{
         AdminCommand, AdminError, AdminOutcome, BlobPiece, ClusterAdmin, ClusterStatus, GroupCopy,
-        GroupCut, MessageNumber, Resolution, Stuck,
+        GroupCut, MessageNumber, NodeNumber, Resolution, SalvageAction, SalvageReport, Stuck,
     },
 };
 
@@ -52,6 +52,15 @@ impl ClusterAdmin for NoAdmin {
     }
 
     fn accept_blob_loss(&self, _: Instant) -> BoxFuture<'_, Result<u64, AdminError>> {
+        no()
+    }
+
+    fn salvage(
+        &self,
+        _: NodeNumber,
+        _: SalvageAction,
+        _: Instant,
+    ) -> BoxFuture<'_, Result<SalvageReport, AdminError>> {
         no()
     }
 

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::{Live, PATIENCE, REPLICAS, World, disk, node_id};
 
 impl World {
-    fn admin(&self) -> Arc<dyn ClusterAdmin> {
+    pub(super) fn admin(&self) -> Arc<dyn ClusterAdmin> {
         self.live.iter().flatten().next().expect("a node is up").node.admin()
     }
 

@@ -1,0 +1,142 @@
+//! Node 2 is restored from a copy of its data directory after it accepted 30 messages with node 1.
+
+use std::{ops::Range, process::Command, time::Duration};
+
+use anyhow::{Context as _, Result, ensure};
+use heliograph_chaos_tests::{
+    cluster::{LocalCluster, Options},
+    wire::{Device, Rest, register},
+};
+use hyper::StatusCode;
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use crate::support::metric;
+
+/// Far longer than any step takes on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(120);
+const POLL: Duration = Duration::from_millis(100);
+
+struct Scenario {
+    cluster: LocalCluster,
+    alice: Device,
+    bob: Device,
+}
+
+impl Scenario {
+    async fn start(name: &'static str) -> Result<Self> {
+        let mut cluster = LocalCluster::start(Options::three(name)).await?;
+        cluster.whole(TIMEOUT).await?;
+        let mut rest = Rest::new(cluster.node(1)?.http, None);
+        let alice = register(&mut rest, "alice", TIMEOUT).await?;
+        let bob = register(&mut rest, "bob", TIMEOUT).await?;
+        Ok(Self { cluster, alice, bob })
+    }
+
+    /// Sends messages from Alice to Bob, retrying each until it is accepted.
+    async fn send(&self, node: u16, numbers: Range<u32>) -> Result<()> {
+        let deadline = Instant::now() + TIMEOUT;
+        let mut rest = self.alice.rest(self.cluster.node(node)?.http);
+        for number in numbers {
+            let id = format!("m-{number}");
+            let body = json!({ "recipient_id": "bob", "message_id": id, "content": "aGVsbG8=" });
+            loop {
+                let reply = rest.post("/api/v1/messages/send", &body, TIMEOUT).await;
+                if reply.as_ref().is_ok_and(|reply| reply.status == StatusCode::ACCEPTED) {
+                    break;
+                }
+                ensure!(Instant::now() < deadline, "{id} was not accepted: {reply:?}");
+                sleep(POLL).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Has nodes 1 and 2 accept 30 messages and kills both. Then starts node 2 from its copy, and
+    /// node 3.
+    async fn accept_and_roll_back(&mut self) -> Result<()> {
+        self.send(1, 0..30).await?;
+        self.cluster.kill(&[1, 2]).await?;
+        self.cluster.restore_disk(2)?;
+        self.cluster.restart(&[2, 3])
+    }
+
+    async fn wait_for_alarm(&self, node: u16, kind: &str) -> Result<()> {
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            let count = metric(&self.cluster, node, "heliograph_cluster_alarms", kind).await;
+            if count.is_ok_and(|count| count > 0.0) {
+                return Ok(());
+            }
+            ensure!(Instant::now() < deadline, "node {node} raised no {kind} alarm");
+            sleep(POLL).await;
+        }
+    }
+
+    /// Follows the runbook for node 1, and checks that Bob receives each of the 42 messages once.
+    async fn salvage_and_receive(&mut self) -> Result<()> {
+        for _ in 0..2 {
+            self.cluster.operate(&["salvage", "1"]).await?;
+        }
+        self.cluster.operate(&["salvage", "1", "--discard"]).await?;
+        self.cluster.whole(TIMEOUT).await?;
+        let mut rest = self.bob.rest(self.cluster.node(3)?.http);
+        let reply = rest.get("/api/v1/messages/receive/bob?limit=100", TIMEOUT).await?;
+        let messages = reply.body.as_array().with_context(|| format!("{reply:?}"))?;
+        let ids = messages.iter().filter_map(|message| message["message_id"].as_str());
+        let mut numbers: Vec<u32> = ids.filter_map(|id| id["m-".len()..].parse().ok()).collect();
+        numbers.sort_unstable();
+        ensure!(numbers == Vec::from_iter(0..42), "received {numbers:?}");
+        self.cluster.stop().await
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_node_does_not_vote_if_a_peer_saw_it_run_later() -> Result<()> {
+    let mut scenario = Scenario::start("rollback-prevented").await?;
+    scenario.cluster.stop_node(2).await?;
+    scenario.cluster.snapshot_disk(2)?;
+    scenario.cluster.restart(&[2])?;
+    scenario.cluster.whole(TIMEOUT).await?;
+    scenario.cluster.stop_node(3).await?;
+    scenario.accept_and_roll_back().await?;
+
+    scenario.wait_for_alarm(2, "disk-rollback").await?;
+    let early = tokio::time::timeout(Duration::from_secs(4), scenario.send(3, 30..42)).await;
+    ensure!(early.is_err(), "nodes 2 and 3 accepted messages without node 1");
+    scenario.cluster.restart(&[1])?;
+    scenario.send(3, 30..42).await?;
+    scenario.cluster.whole(TIMEOUT).await?;
+    scenario.salvage_and_receive().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn messages_lost_to_a_stale_majority_are_salvaged() -> Result<()> {
+    let mut scenario = Scenario::start("rollback-salvaged").await?;
+    // Node 3 stops first, so it never sees node 2 run after the copy.
+    scenario.cluster.stop_node(3).await?;
+    scenario.cluster.kill(&[2]).await?;
+    scenario.cluster.snapshot_disk(2)?;
+    scenario.cluster.restart(&[2])?;
+    scenario.accept_and_roll_back().await?;
+
+    scenario.send(3, 30..42).await?;
+    for node in [2, 3] {
+        scenario.cluster.ready(node).await?;
+    }
+    scenario.cluster.restart(&[1])?;
+    scenario.wait_for_alarm(1, "replica-diverged").await?;
+    scenario.cluster.ready(1).await?;
+    ensure!(scenario.cluster.standing().await?.health != "healthy");
+
+    // The copy passes verification and survives a restart.
+    scenario.cluster.stop_node(1).await?;
+    let mut verify = Command::new(scenario.cluster.first_build()?);
+    let verified = verify.arg("verify").arg(&scenario.cluster.node(1)?.data_dir).output()?;
+    ensure!(verified.status.success(), "{verified:?}");
+    scenario.cluster.restart(&[1])?;
+    scenario.cluster.ready(1).await?;
+    let premature = scenario.cluster.operate(&["salvage", "1", "--discard"]).await;
+    ensure!(premature.is_err_and(|error| error.to_string().contains("--yes-lose-data")));
+    scenario.salvage_and_receive().await
+}

@@ -1,0 +1,123 @@
+//! Background comparison of state digests between running replicas.
+//!
+//! Every checkpoint yields a digest of all rows at no extra cost. Replicas that checkpoint at the
+//! same index must get the same digest. Idle replicas all checkpoint at the last index, and busy
+//! replicas also checkpoint at agreed entries (see `GroupCore::digest_period`).
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
+
+use super::wire::{self, CHECK_TIMEOUT, Request, Response};
+use crate::{
+    actors::node_message::{NodeMessage, Quarantine},
+    context::Context,
+    raft::{RaftGroup, node_of},
+};
+
+/// The result of comparing the local digests with those of the other voters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Verdict {
+    /// No digest differs, or a majority has the local digest.
+    Consistent,
+    /// A digest differs, and neither side has a majority.
+    Disputed,
+    /// A majority has another digest.
+    Diverged,
+}
+
+/// Compares the digests of all local replicas once per checkpoint interval, until the node stops.
+pub(crate) async fn compare_periodically(context: Arc<Context>) {
+    let interval = context.config.checkpoint.age_max;
+    let rounds = async {
+        loop {
+            sleep(interval).await;
+            if context.integrity.is_enabled() {
+                join_all(context.all_groups().iter().map(|group| compare(&context, group))).await;
+            }
+        }
+    };
+    context.stopping.run_until_cancelled(rounds).await;
+}
+
+async fn compare(context: &Context, group: &RaftGroup) {
+    let voters: Vec<u64> = group.raft.voter_ids().collect();
+    let request = Request::Digests { group: group.id };
+    let deadline = Instant::now() + CHECK_TIMEOUT;
+    let peers = voters.iter().map(|id| node_of(*id)).filter(|node| *node != context.local());
+    // While a replica is re-seeded, its node can appear under two Raft ids.
+    let peers: std::collections::BTreeSet<_> = peers.collect();
+    let calls = peers.iter().map(|peer| wire::call(&*context.network, *peer, &request, deadline));
+    let responses = join_all(calls).await.into_iter().filter_map(|response| match response {
+        Some(Response::Digests(digests)) => Some(digests),
+        _ => None,
+    });
+    let theirs: Vec<_> = responses.collect();
+    let is_voter = voters.contains(group.raft.node_id());
+    match judge(&group.core.digests(), is_voter, &theirs, voters.len()) {
+        Verdict::Consistent => {}
+        Verdict::Disputed => {
+            // The alarm lasts until the next round has had time to renew it.
+            let until = deadline + 2 * context.config.checkpoint.age_max;
+            context.integrity.disputed.lock().insert(group.id, until);
+        }
+        Verdict::Diverged => {
+            let (id, incarnation) = (group.id, group.incarnation());
+            context.notify_actor(NodeMessage::Quarantine(id, incarnation, Quarantine::Divergence));
+        }
+    }
+}
+
+/// Decides by the newest index at which a majority of the `voters` agrees on a digest.
+fn judge(
+    own: &[(u64, u128)],
+    is_voter: bool,
+    peers: &[Vec<(u64, u128)>],
+    voters: usize,
+) -> Verdict {
+    let mut verdict = Verdict::Consistent;
+    for &(index, digest) in own.iter().rev() {
+        let theirs = peers.iter().filter_map(|peer| peer.iter().find(|(at, _)| *at == index));
+        let theirs: Vec<u128> = theirs.map(|(_, digest)| *digest).collect();
+        let count = |digest: u128| theirs.iter().filter(|other| **other == digest).count();
+        if count(digest) + usize::from(is_voter) > voters / 2 {
+            break;
+        }
+        if theirs.iter().any(|other| count(*other) > voters / 2) {
+            return Verdict::Diverged;
+        }
+        if count(digest) < theirs.len() {
+            verdict = Verdict::Disputed;
+        }
+    }
+    verdict
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn verdict(second: &[(u64, u128)], third: &[(u64, u128)]) -> Verdict {
+        judge(&[(5, 50), (9, 90)], true, &[second.to_vec(), third.to_vec()], 3)
+    }
+
+    #[test]
+    fn digests_at_different_indexes_are_not_compared() {
+        assert_eq!(verdict(&[(6, 1)], &[(6, 1)]), Verdict::Consistent);
+    }
+
+    #[test]
+    fn only_the_outvoted_replica_has_diverged() {
+        assert_eq!(verdict(&[(9, 90)], &[(9, 1)]), Verdict::Consistent);
+        assert_eq!(verdict(&[(9, 1)], &[(9, 1)]), Verdict::Diverged);
+        assert_eq!(verdict(&[(5, 1), (9, 2)], &[(5, 1)]), Verdict::Diverged);
+    }
+
+    #[test]
+    fn difference_without_a_majority_is_disputed() {
+        assert_eq!(verdict(&[(9, 1)], &[]), Verdict::Disputed);
+        assert_eq!(verdict(&[(9, 1)], &[(9, 2)]), Verdict::Disputed);
+        assert_eq!(verdict(&[(5, 50), (9, 1)], &[(5, 50)]), Verdict::Disputed);
+    }
+}

@@ -1,0 +1,175 @@
+//! Compares a replica's history with a peer's before Raft can merge the two.
+//!
+//! A replica neither follows nor votes for a peer whose history conflicts with its own. It gives
+//! up its own history only if that peer is a leader with a lease, because then a majority has the
+//! other history.
+
+use std::{sync::Arc, time::Duration};
+
+use heliograph_storage::GroupId;
+use heliograph_transport::NodeId;
+use tokio::time::Instant;
+
+use super::wire::{self, CHECK_TIMEOUT, PeerHistory, Request, Response};
+use crate::{
+    actors::node_message::{NodeMessage, Quarantine},
+    context::Context,
+    groups::shard_of,
+    raft::{GroupLog, History, RaftGroup, RpcKind, peek_term},
+};
+
+/// Lifetime of the alarm for an undecided conflict. Elections repeat the check every few seconds.
+const DISPUTE_TTL: Duration = Duration::from_secs(15);
+
+/// The result of comparing the local history with a peer's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Verdict {
+    /// The peer has every entry that was applied here.
+    Contained,
+    /// The peer's log lacks an entry that was applied here. The peer may simply be out of date.
+    Missing,
+    /// The replicas applied different entries, and no majority is known to back the peer.
+    Disputed,
+    /// A majority has a history without some entries that were applied here.
+    Diverged,
+}
+
+/// Returns whether a Raft RPC from `peer` may be passed to the replica.
+pub(crate) async fn admits(
+    context: &Arc<Context>,
+    group: &RaftGroup,
+    peer: NodeId,
+    kind: RpcKind,
+    body: &[u8],
+) -> bool {
+    if !group.gate.allows(context.network.as_ref(), peer) {
+        return false;
+    }
+    let is_from_leader =
+        matches!(kind, RpcKind::Append | RpcKind::SnapshotBegin | RpcKind::SnapshotEnd);
+    if !(is_from_leader || kind == RpcKind::Vote) || !group.log.saves_history() {
+        return true;
+    }
+    let Some(term) = peek_term(body) else { return false };
+    if *group.checked_leader.lock() == Some((peer, term)) {
+        return true;
+    }
+    let Some((verdict, _)) = compare(context, group.id, &group.log, peer).await else {
+        return false;
+    };
+    match verdict {
+        Verdict::Contained if is_from_leader => {
+            *group.checked_leader.lock() = Some((peer, term));
+            true
+        }
+        Verdict::Contained => true,
+        // Raft itself rejects a candidate with a shorter log and a leader of an older term.
+        Verdict::Missing => !is_from_leader || term < group.log.term(),
+        Verdict::Disputed => {
+            context.integrity.disputed.lock().insert(group.id, Instant::now() + DISPUTE_TTL);
+            false
+        }
+        Verdict::Diverged => {
+            let (id, incarnation) = (group.id, group.incarnation());
+            context.notify_actor(NodeMessage::Quarantine(id, incarnation, Quarantine::Divergence));
+            false
+        }
+    }
+}
+
+/// Returns whether a stopped replica has applied entries that its shard's leader lacks.
+///
+/// A replica that was replaced while its node was down never hears from the leader, so this check
+/// precedes dropping its data. Returns `None` if no leader with a lease responds.
+pub(crate) async fn has_diverged(context: &Context, group: GroupId) -> Option<bool> {
+    let log = GroupLog::held(Arc::clone(&context.storages.log), group).ok();
+    let Some((shard, log)) = shard_of(group).zip(log.filter(GroupLog::saves_history)) else {
+        return Some(false);
+    };
+    let (leader, _) = context.leaders.leader(shard)?;
+    if !context.detector.lock().is_live(leader) {
+        return None;
+    }
+    let (verdict, is_leased) = compare(context, group, &log, leader).await?;
+    is_leased.then_some(verdict == Verdict::Diverged)
+}
+
+/// Compares the history in `log` with that of `peer`. Also returns whether the peer has a lease.
+async fn compare(
+    context: &Context,
+    group: GroupId,
+    log: &GroupLog,
+    peer: NodeId,
+) -> Option<(Verdict, bool)> {
+    // The term is read second, so every entry in the history was committed in or before it.
+    let (own, term) = (log.history(), log.term());
+    let Some(last) = own.last() else { return Some((Verdict::Contained, false)) };
+    let (request, deadline) =
+        (Request::History { group, index: last.index }, Instant::now() + CHECK_TIMEOUT);
+    match wire::call(context.network.as_ref(), peer, &request, deadline).await? {
+        Response::History(theirs) => {
+            Some((judge(&own, term, &theirs), theirs.leased_term.is_some()))
+        }
+        _ => None,
+    }
+}
+
+fn judge(own: &History, own_term: u64, peer: &PeerHistory) -> Verdict {
+    if own.conflicts_with(&peer.history) {
+        return if peer.leased_term.is_some() { Verdict::Diverged } else { Verdict::Disputed };
+    }
+    let is_missing = own.last().is_some_and(|last| {
+        peer.last_index < last.index || peer.term_at_index.is_some_and(|term| term != last.term)
+    });
+    match is_missing {
+        // Raft guarantees that a leader has all entries committed up to its term.
+        true if peer.leased_term >= Some(own_term) => Verdict::Diverged,
+        true => Verdict::Missing,
+        false => Verdict::Contained,
+    }
+}
+
+/// Describes a local replica to a peer that has applied the log up to `index`.
+pub(super) async fn describe(group: &RaftGroup, index: u64) -> Option<PeerHistory> {
+    let (leased_term, history) = (group.acting_term(), group.log.history());
+    let last_index = group.log.last_index().unwrap_or(0);
+    let is_applied = history.last().is_some_and(|last| last.index >= index);
+    let term_at_index = if is_applied { None } else { group.log.term_at(index).await.ok()? };
+    Some(PeerHistory { history, leased_term, last_index, term_at_index })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OWN: [(u64, &str); 3] = [(1, ""), (2, ""), (2, "a")];
+
+    fn verdict(applied: &[(u64, &str)], log: (u64, Option<u64>), lease: Option<u64>) -> Verdict {
+        let (history, (last_index, term_at_index)) = (History::of(applied), log);
+        let peer = PeerHistory { history, leased_term: lease, last_index, term_at_index };
+        judge(&History::of(&OWN), 2, &peer)
+    }
+
+    #[test]
+    fn new_leader_that_has_not_applied_our_entries_yet_is_followed() {
+        assert_eq!(verdict(&OWN[..1], (4, Some(2)), None), Verdict::Contained);
+    }
+
+    #[test]
+    fn replica_yields_only_to_a_leader_with_a_lease() {
+        let other = [(1, ""), (3, "")];
+        assert_eq!(verdict(&other, (2, None), None), Verdict::Disputed);
+        assert_eq!(verdict(&other, (2, None), Some(3)), Verdict::Diverged);
+    }
+
+    #[test]
+    fn leader_of_our_term_with_a_shorter_log_proves_divergence() {
+        assert_eq!(verdict(&OWN[..2], (2, None), Some(2)), Verdict::Diverged);
+    }
+
+    #[test]
+    fn deposed_or_unconfirmed_leader_proves_nothing() {
+        assert_eq!(verdict(&OWN[..1], (1, None), Some(1)), Verdict::Missing);
+        assert_eq!(verdict(&OWN[..1], (3, Some(3)), None), Verdict::Missing);
+    }
+}

@@ -1,0 +1,154 @@
+//! Replays the messages in quarantined copies into the cluster, and discards the copies.
+
+use std::{error::Error, sync::Arc};
+
+use bytes::Bytes;
+use heliograph_contracts::{
+    RelayError,
+    admin::{AdminError, NodeNumber, SalvageAction, SalvageReport},
+};
+use heliograph_storage::{BlobId, BlobKey, GroupId};
+use heliograph_transport::NodeId;
+use tokio::time::Instant;
+
+use super::{
+    monitor::update_alarms,
+    quarantine::{self, Header},
+    state::write_record,
+    wire::{self, Request, Response},
+};
+use crate::{
+    context::Context,
+    delivery::Delivery,
+    machine::queries::{self, StoredMessage},
+    model::Blob,
+    raft::offload,
+};
+
+type Failure = Box<dyn Error + Send + Sync>;
+
+/// Performs `action` on the copies of `node`, which may be this node.
+pub(crate) async fn salvage(
+    context: &Context,
+    delivery: &Delivery,
+    node: NodeNumber,
+    action: SalvageAction,
+    deadline: Instant,
+) -> Result<SalvageReport, AdminError> {
+    let topology = context.topology().ok_or(AdminError::NotFormed)?;
+    let target = topology.member(NodeId(node)).ok_or(AdminError::UnknownNode(node))?.id;
+    let result = if target == context.local() {
+        run(context, delivery, action, deadline).await
+    } else {
+        match wire::call(&*context.network, target, &Request::Salvage(action), deadline).await {
+            Some(Response::Salvage(result)) => result,
+            _ => Err("the node did not respond. Check that it is running, then retry".to_owned()),
+        }
+    };
+    result.map_err(|reason| AdminError::SalvageFailed { node, reason: reason.into() })
+}
+
+/// Performs `action` on this node's copies. An error is a message for the operator.
+pub(super) async fn run(
+    context: &Context,
+    delivery: &Delivery,
+    action: SalvageAction,
+    deadline: Instant,
+) -> Result<SalvageReport, String> {
+    let _exclusive = context.integrity.copies.lock().await;
+    if !context.integrity.copying.lock().is_empty() {
+        return Err("a diverged replica is still being copied. Retry in a moment".to_owned());
+    }
+    let copies = quarantine::list(context.storages.log.as_ref());
+    let is_pending = |copy: &Header| copy.messages > 0 && copy.salvaged_pages < copy.pages;
+    if action == SalvageAction::Discard && copies.iter().any(|(_, copy)| is_pending(copy)) {
+        return Err("a copy has messages that were not salvaged. Salvage them first, or add \
+                    --yes-lose-data to delete them"
+            .to_owned());
+    }
+    let mut report = SalvageReport { copies: copies.len() as u64, ..SalvageReport::default() };
+    for (id, copy) in copies {
+        let result = match action {
+            SalvageAction::Replay if !is_pending(&copy) => Ok(()),
+            SalvageAction::Replay => {
+                replay(context, delivery, (id, copy), &mut report, deadline).await
+            }
+            SalvageAction::Discard | SalvageAction::ForceDiscard => {
+                context.drop_group(id).await.map_err(Failure::from)
+            }
+        };
+        result.map_err(|error| format!("{error}. It is safe to run the command again"))?;
+    }
+    update_alarms(context);
+    Ok(report)
+}
+
+/// Replays the pages of a copy that have not been salvaged yet, and records the progress.
+async fn replay(
+    context: &Context,
+    delivery: &Delivery,
+    (id, mut copy): (GroupId, Header),
+    report: &mut SalvageReport,
+    deadline: Instant,
+) -> Result<(), Failure> {
+    let log = context.storages.log.as_ref();
+    let rejected_before = report.rejected;
+    for page in copy.salvaged_pages + 1..=copy.pages {
+        for (key, value) in quarantine::read_page(log, id, page).await? {
+            if let Some(message) = queries::stored_message(&key, &value)? {
+                replay_message(context, delivery, id, message, report, deadline).await?;
+            }
+        }
+        // The next run starts at the first page that has a rejected message.
+        if report.rejected == rejected_before {
+            copy.salvaged_pages = page;
+            write_record(log, id, &copy).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn replay_message(
+    context: &Context,
+    delivery: &Delivery,
+    copy: GroupId,
+    mut message: StoredMessage,
+    report: &mut SalvageReport,
+    deadline: Instant,
+) -> Result<(), RelayError> {
+    let ttl_ms = message.expires_ms.saturating_sub(context.surroundings.clock.wall_ms());
+    if ttl_ms == 0 {
+        report.expired += 1;
+        return Ok(());
+    }
+    if delivery.knows(&message, deadline).await? {
+        report.already_present += 1;
+        return Ok(());
+    }
+    if let Some(blob) = message.blob.take() {
+        let Some(content) = read_blob(context, copy, blob).await else {
+            report.rejected += 1;
+            return Ok(());
+        };
+        message.content = content;
+    }
+    match delivery.replay(message, ttl_ms, deadline).await {
+        Ok(accepted) if !accepted.duplicate => report.salvaged += 1,
+        Ok(_) | Err(RelayError::MessageConflict) => report.already_present += 1,
+        Err(error @ (RelayError::Unavailable | RelayError::Overloaded)) => return Err(error),
+        Err(_) => report.rejected += 1,
+    }
+    Ok(())
+}
+
+async fn read_blob(context: &Context, copy: GroupId, blob: Blob) -> Option<Bytes> {
+    let store = Arc::clone(&context.storages.blobs);
+    offload(move || {
+        let (key, mut content) = (BlobKey::new(blob.key), Vec::new());
+        for index in 0..blob.pieces() {
+            content.extend(key.open(index, &store.get(copy, BlobId(blob.id), index)?)?);
+        }
+        Some(content.into())
+    })
+    .await
+}

@@ -1,0 +1,126 @@
+//! The state of a node's integrity checks, and the part of it that the log stores.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use heliograph_storage::{Error, GroupId, LogStore};
+use heliograph_transport::NodeId;
+use parking_lot::{Mutex, RwLock};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use tokio::{sync::Notify, time::Instant};
+
+use crate::{
+    groups::{OWN_COUNTER, PEER_COUNTERS},
+    raft::{Gate, ReplicaGate, durably},
+};
+
+/// The record under [`OWN_COUNTER`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct OwnRecord {
+    pub(super) counter: u64,
+    /// See [`Gate::rolled_back`].
+    pub(super) rolled_back: BTreeMap<GroupId, u32>,
+}
+
+/// The record under [`PEER_COUNTERS`]: each peer's disk and the highest counter seen from it.
+pub(super) type PeerRecord = BTreeMap<NodeId, (u32, u64)>;
+
+/// This node's progress counter and those of its peers.
+#[derive(Debug, Default)]
+pub(super) struct Counters {
+    /// The counter that the disk held when the process started.
+    pub(super) at_start: u64,
+    /// The record that is durable now.
+    pub(super) own: OwnRecord,
+    /// The highest value by which a peer has proved a rollback. The counter continues above it.
+    pub(super) floor: u64,
+    pub(super) peers: PeerRecord,
+    /// Whether `peers` has changed since it was last saved.
+    pub(super) are_peers_dirty: bool,
+    /// The counter that each peer has last confirmed.
+    pub(super) reported: BTreeMap<NodeId, u64>,
+    /// The peers to which a report is in flight.
+    pub(super) reporting: BTreeSet<NodeId>,
+}
+
+/// The state of a node's integrity checks.
+#[derive(Debug)]
+pub(crate) struct Integrity {
+    /// Whether counters and histories are written to disk. Release 0.2.0 cannot read them.
+    pub(crate) is_enabled: Arc<AtomicBool>,
+    /// The groups whose diverged replica is being copied. Their data must not be dropped yet.
+    pub(crate) copying: Mutex<BTreeSet<GroupId>>,
+    pub(super) gate: Arc<Gate>,
+    pub(super) counters: Mutex<Counters>,
+    /// The groups whose replica differs from a peer's while no majority decides which is right,
+    /// and when each observation expires.
+    pub(super) disputed: Mutex<BTreeMap<GroupId, Instant>>,
+    /// Held while a quarantined copy is written, replayed or discarded.
+    pub(super) copies: tokio::sync::Mutex<()>,
+    /// Wakes the monitor task.
+    pub(super) changed: Notify,
+}
+
+impl Integrity {
+    /// Loads the counters from the log.
+    pub(crate) fn load(log: &dyn LogStore) -> Self {
+        let own: Option<OwnRecord> = read_record(log, OWN_COUNTER);
+        let is_enabled = Arc::new(AtomicBool::new(own.is_some()));
+        let own = own.unwrap_or_default();
+        let gate = Gate { rolled_back: RwLock::new(own.rolled_back.clone()), ..Gate::default() };
+        let peers = read_record(log, PEER_COUNTERS).unwrap_or_default();
+        let counters = Counters { at_start: own.counter, own, peers, ..Counters::default() };
+        Self {
+            is_enabled,
+            copying: Mutex::default(),
+            gate: Arc::new(gate),
+            counters: Mutex::new(counters),
+            disputed: Mutex::default(),
+            copies: tokio::sync::Mutex::default(),
+            changed: Notify::new(),
+        }
+    }
+
+    /// Returns the gate for the Raft RPCs of one local replica.
+    pub(crate) fn gate_of(&self, group: GroupId, incarnation: u32) -> ReplicaGate {
+        ReplicaGate { gate: Arc::clone(&self.gate), group, incarnation }
+    }
+
+    pub(super) fn is_enabled(&self) -> bool {
+        self.is_enabled.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn enable(&self) {
+        self.is_enabled.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Deletes the counters of a stopped node. The operator has accepted its disk as it is.
+pub(crate) async fn forget_counters(log: &dyn LogStore) -> Result<(), Error> {
+    for group in [OWN_COUNTER, PEER_COUNTERS] {
+        if log.groups().contains(&group) {
+            durably(log, |log, done| log.drop_group(group, done)).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Reads the record that is stored as the vote of a reserved log group.
+pub(super) fn read_record<T: DeserializeOwned>(log: &dyn LogStore, group: GroupId) -> Option<T> {
+    rmp_serde::from_slice(&log.group(group).vote?).ok()
+}
+
+/// Stores a record as the vote of a reserved log group, and waits until it is durable.
+pub(super) async fn write_record(
+    log: &dyn LogStore,
+    group: GroupId,
+    record: &(impl Serialize + Sync),
+) -> Result<(), Error> {
+    let bytes = rmp_serde::to_vec(record).expect("plain data encodes into memory");
+    durably(log, |log, done| log.save_vote(group, bytes.into(), done)).await
+}

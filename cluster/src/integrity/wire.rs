@@ -1,0 +1,86 @@
+//! Requests and responses of the integrity checks: a version byte, then positional MessagePack.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use heliograph_contracts::admin::{SalvageAction, SalvageReport};
+use heliograph_storage::GroupId;
+use heliograph_transport::{Lane, Network, NodeId};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::{envelope, node_wire, raft::History};
+
+/// The version of these messages.
+const VERSION: u8 = 1;
+/// Timeout of a check. The peer responds from memory, or after reading one log entry.
+pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A request to a peer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Request {
+    /// Reports the sender's progress counter.
+    Counter {
+        /// The first bytes of the sender's disk mark. A new disk starts a new counter.
+        disk: u32,
+        counter: u64,
+    },
+    /// Asks for a replica's history. `index` is the last index that the sender has applied.
+    History { group: GroupId, index: u64 },
+    /// Asks for the digests of a replica's latest checkpoints.
+    Digests { group: GroupId },
+    /// Asks the peer to replay or discard its quarantined copies.
+    Salvage(SalvageAction),
+}
+
+/// The response to the [`Request`] of the same name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Response {
+    /// The highest counter that the peer has seen from the sender's disk.
+    Counter(u64),
+    History(PeerHistory),
+    /// Pairs of applied index and digest, oldest first.
+    Digests(Vec<(u64, u128)>),
+    Salvage(Result<SalvageReport, String>),
+}
+
+/// A peer's replica, as far as it matters for comparing histories.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PeerHistory {
+    /// The entries that the replica has applied.
+    pub(super) history: History,
+    /// The term in which the replica leads and holds a lease from a majority.
+    pub(super) leased_term: Option<u64>,
+    /// The last index in the replica's log.
+    pub(super) last_index: u64,
+    /// The term of the entry at the requested index, if that entry is not applied yet.
+    pub(super) term_at_index: Option<u64>,
+}
+
+/// Encodes a message with its envelope.
+pub(super) fn encode(message: &impl Serialize) -> Bytes {
+    envelope::finish(envelope::buffer(envelope::INTEGRITY, 64), VERSION, message)
+}
+
+/// Sends a request. Returns `None` if the peer rejects it or does not respond in time.
+pub(super) async fn call(
+    network: &dyn Network,
+    peer: NodeId,
+    request: &Request,
+    deadline: Instant,
+) -> Option<Response> {
+    node_wire::decode(&network.call(peer, Lane::Urgent, encode(request), deadline).await.ok()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counter_request_keeps_its_encoding() {
+        let request = Request::Counter { disk: 7, counter: 9 };
+        let bytes = encode(&request);
+        assert_eq!(&bytes[1..], b"\x01\x81\xA7Counter\x92\x07\x09");
+        assert_eq!(node_wire::decode(&bytes[1..]), Some(request));
+    }
+}

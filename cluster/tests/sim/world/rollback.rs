@@ -1,0 +1,189 @@
+//! Disk snapshots in the simulated cluster, and the operator's view of their consequences.
+
+use std::{sync::Arc, time::Duration};
+
+use heliograph_cluster::{
+    Storages,
+    model::ShardId,
+    recovery::{self, Survivor},
+};
+use heliograph_contracts::{
+    AckItem, Fetch, Outgoing, RelayError,
+    admin::{AdminError, AlarmKind, ClusterHealth, SalvageAction, SalvageReport},
+    model::{DeviceId, MessageId, Priority},
+};
+use heliograph_storage::{
+    GroupId, GroupState, Keyring, MemoryBlobs, MemoryLog, MemorySnapshots, MemoryStore,
+    RowsWrite as _,
+};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep},
+};
+
+use super::{Disk, MAILBOXES, PATIENCE, World, disk, node_id, sync};
+use crate::clients;
+
+/// A point-in-time copy of a node's disk.
+pub(crate) struct DiskSnapshot(Disk);
+
+fn deadline() -> Instant {
+    Instant::now() + Duration::from_secs(10)
+}
+
+impl World {
+    /// Takes an atomic snapshot of the node's disk. The node may be running.
+    pub(crate) fn snapshot_disk(&self, index: usize) -> DiskSnapshot {
+        let from = &self.disks[index];
+        let copy = Disk { log: from.log.duplicate(), keys: from.keys.duplicate(), ..disk() };
+        for (key, value) in from.state.rows() {
+            copy.state.overwrite(&key, Some(value));
+        }
+        for (name, file) in from.snapshots.files() {
+            copy.snapshots.overwrite(&name, file);
+        }
+        for (place, file) in from.blobs.files() {
+            copy.blobs.overwrite(place, file);
+        }
+        DiskSnapshot(copy)
+    }
+
+    /// Replaces the disk of a stopped node with a snapshot.
+    pub(crate) fn restore_disk(&mut self, index: usize, snapshot: DiskSnapshot) {
+        assert!(!self.is_up(index));
+        self.disks[index] = snapshot.0;
+    }
+
+    /// Runs `cluster recover` with one stopped node as the only survivor.
+    pub(crate) async fn recover_from(&self, index: usize) {
+        let (disk, node) = (&self.disks[index], node_id(index));
+        let queued = Arc::new(Notify::new());
+        let wake = Arc::clone(&queued);
+        let log =
+            Arc::new(MemoryLog::new(Arc::clone(&disk.log), Box::new(move || wake.notify_one())));
+        let stalled_until = Arc::new(parking_lot::Mutex::new(Instant::now()));
+        tokio::spawn(sync(Arc::clone(&log), queued, stalled_until, self.rng.clone()));
+        let keys = Keyring::open_memory(&disk.keys, Box::new(|bytes| bytes.fill(1)), 0).unwrap();
+        let storages = Storages {
+            log,
+            state: Arc::new(MemoryStore::open(&disk.state)),
+            snapshots: Arc::new(
+                MemorySnapshots::open_sealed(&disk.snapshots, keys.clone()).unwrap(),
+            ),
+            blobs: Arc::new(MemoryBlobs::open(&disk.blobs)),
+            keys,
+        };
+        let survivors = [Survivor { node, storages }];
+        let plan = recovery::plan(&recovery::survey(&survivors).await.unwrap(), &[node]).unwrap();
+        recovery::apply(&plan, &survivors).await.unwrap();
+    }
+
+    /// Adds a row with valid checksums to a stopped replica, as a nondeterministic bug would.
+    pub(crate) fn add_stray_row(&self, index: usize, shard: ShardId) {
+        assert!(!self.is_up(index));
+        let store = Arc::new(MemoryStore::open(&self.disks[index].state));
+        let state = GroupState::open(store, GroupId(u32::from(shard.0) + 1)).unwrap();
+        let mut rows = state.write();
+        rows.put(b"\xFF\xFF\xF0stray", "row".into());
+        let frozen = rows.freeze().unwrap();
+        drop(rows);
+        state.commit(frozen).unwrap();
+    }
+
+    /// Sends message `m-{number}` through the node. The number selects the mailbox.
+    pub(crate) async fn try_send(&self, index: usize, number: usize) -> Result<(), RelayError> {
+        let (id, relay) = (format!("m-{number}"), self.relays.borrow()[index].clone().unwrap());
+        let message = Outgoing {
+            sender: DeviceId::new("sender").unwrap(),
+            is_newcomer: false,
+            notes_contacts: false,
+            recipient: clients::device(number % MAILBOXES),
+            message_id: MessageId::new(&id).unwrap(),
+            priority: Priority::Normal,
+            ttl: None,
+            content: clients::content(&id),
+            annex_bytes: 0,
+            receipt: None,
+        };
+        relay.send(message, deadline()).await.map(drop)
+    }
+
+    /// Sends the messages with these numbers, retrying each until it is accepted.
+    pub(crate) async fn send_all(&self, index: usize, numbers: std::ops::Range<usize>) {
+        let end = Instant::now() + PATIENCE;
+        for number in numbers {
+            while let Err(error) = self.try_send(index, number).await {
+                assert!(Instant::now() < end, "seed {}: message {number}: {error}", self.seed);
+                sleep(Duration::from_millis(100)).await;
+            }
+        }
+    }
+
+    /// Receives and acknowledges all waiting messages. Returns their numbers, sorted.
+    pub(crate) async fn receive_all(&self, index: usize) -> Vec<usize> {
+        let relay = self.relays.borrow()[index].clone().unwrap();
+        let mut numbers = Vec::new();
+        for device in (0..MAILBOXES).map(clients::device) {
+            let fetch = Fetch { limit: 100, wait: Duration::ZERO, after: None };
+            let messages = relay.receive(&device, fetch, deadline()).await.unwrap();
+            for message in &messages {
+                let id = message.message_id.as_str();
+                assert!(message.content == clients::content(id), "{id} has another content");
+                numbers.push(id["m-".len()..].parse().unwrap());
+                let item = AckItem::Id(message.message_id.clone());
+                relay.acknowledge(&device, vec![item], deadline()).await.unwrap();
+            }
+        }
+        numbers.sort_unstable();
+        numbers
+    }
+
+    /// Returns whether the running node has an alarm of this kind.
+    pub(crate) fn has_alarm(&self, index: usize, kind: AlarmKind) -> bool {
+        self.live[index].as_ref().is_some_and(|live| live.node.alarms().is_active(kind))
+    }
+
+    /// Returns whether any running node has an alarm of this kind.
+    pub(crate) fn any_alarm(&self, kind: AlarmKind) -> bool {
+        (0..self.nodes()).any(|index| self.has_alarm(index, kind))
+    }
+
+    /// Waits until the node has an alarm of this kind.
+    pub(crate) async fn wait_for_alarm(&self, index: usize, kind: AlarmKind) {
+        let end = Instant::now() + PATIENCE;
+        while !self.has_alarm(index, kind) {
+            assert!(Instant::now() < end, "seed {}: no {kind} alarm", self.seed);
+            sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    pub(crate) async fn health(&self) -> ClusterHealth {
+        self.admin().status(deadline()).await.unwrap().health
+    }
+
+    /// Waits until every replica is re-seeded and leaderships have stopped moving.
+    pub(crate) async fn wait_until_reseeded(&mut self) {
+        sleep(Duration::from_secs(5)).await;
+        self.all_ready().await;
+        self.whole_again().await;
+        self.all_ready().await;
+        sleep(Duration::from_secs(6)).await;
+    }
+
+    /// Runs the salvage command for a node, through the admin API of the last running node.
+    pub(crate) async fn salvage(
+        &self,
+        index: usize,
+        action: SalvageAction,
+    ) -> Result<SalvageReport, AdminError> {
+        let admin = self.live.iter().flatten().next_back().unwrap().node.admin();
+        admin.salvage(node_id(index).0, action, Instant::now() + PATIENCE).await
+    }
+
+    /// Checks that the replicas of every shard hold the same rows.
+    pub(crate) async fn check_all_replicas(&self) {
+        for shard in (0..super::SHARDS).map(ShardId) {
+            self.check_replicas(shard).await;
+        }
+    }
+}

@@ -1,0 +1,46 @@
+//! `heliograph cluster salvage`: recovers messages from the copies of diverged replicas.
+
+use anyhow::{Context as _, anyhow};
+use heliograph_contracts::admin::{SalvageAction, SalvageReport};
+
+use super::{args::SalvageArgs, target::Target};
+use crate::{
+    console::{Output, say},
+    exit::{Failure, Reason},
+};
+
+/// Runs the command. Fails if any message was rejected.
+pub(super) async fn run(args: &SalvageArgs) -> Result<(), Failure> {
+    let action = match (args.discard, args.yes_lose_data) {
+        (false, _) => SalvageAction::Replay,
+        (true, false) => SalvageAction::Discard,
+        (true, true) => SalvageAction::ForceDiscard,
+    };
+    let report = Target::find(&args.admin)?.salvage(args.node, action).await?;
+    match args.admin.output {
+        Output::Text => say!("{}", describe(args.node, action, &report)),
+        Output::Json => say!("{}", serde_json::to_string(&report).context("cannot write JSON")?),
+    }
+    if report.rejected > 0 {
+        let error = anyhow!(
+            "{} messages were rejected and stay in the copy. A mailbox may be full, unregistered \
+             or closed to the sender. Run the command again later",
+            report.rejected
+        );
+        return Err(Failure::new(Reason::Cluster, error));
+    }
+    Ok(())
+}
+
+fn describe(node: u16, action: SalvageAction, report: &SalvageReport) -> String {
+    let SalvageReport { copies, salvaged, already_present, expired, rejected } = *report;
+    match action {
+        _ if copies == 0 => format!("Node {node} has no quarantined copies."),
+        SalvageAction::Replay => format!(
+            "Salvaged {salvaged} messages ({already_present} already present, {expired} expired, \
+             {rejected} rejected).\nRun `heliograph cluster salvage {node} --discard` to delete \
+             the copies and clear the alarm."
+        ),
+        _ => format!("Deleted {copies} quarantined copies on node {node}."),
+    }
+}
