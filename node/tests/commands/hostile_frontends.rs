@@ -1,7 +1,8 @@
 //! MOSA stays responsive while a client of another frontend uses as much CPU as it can.
 //!
 //! The node has one worker thread, so every frontend competes for it. Latency under attack is
-//! compared with latency just before and just after the attack, on the same node.
+//! compared with that of an idle node. Requests alternate between the two nodes, so other load on
+//! the machine affects both alike.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -24,7 +25,7 @@ use crate::support::{self, HttpNode, Serve, within};
 
 /// Requests per measurement.
 const SAMPLES: usize = 41;
-/// The median latency under attack may be this many times the median without an attack.
+/// The median latency under attack may be this many times that of the idle node.
 const SLOWDOWN_MAX: u32 = 10;
 /// A lower baseline is rounded up to this, because one scheduler time slice can take longer.
 const BASELINE_MIN: Duration = Duration::from_millis(5);
@@ -62,18 +63,13 @@ impl Node {
         Self { _process: process, _dir: dir, http, api_key, mqtt, mosaic }
     }
 
-    /// Returns the median time that reading a mailbox takes. A read does not wait for the disk.
-    fn median_latency(&self) -> Duration {
-        let sample = |_| {
-            support::idle(Duration::from_millis(20));
-            let start = Instant::now();
-            let response = self.http.get("/api/v1/messages/receive/alice", &self.api_key);
-            assert!(matches!(response, Some((200, _))), "{response:?}");
-            start.elapsed()
-        };
-        let mut samples: Vec<_> = (0..SAMPLES).map(sample).collect();
-        samples.sort();
-        samples[SAMPLES / 2]
+    /// Returns the time that reading a mailbox takes. A read does not wait for the disk.
+    fn latency(&self) -> Duration {
+        support::idle(Duration::from_millis(20));
+        let start = Instant::now();
+        let response = self.http.get("/api/v1/messages/receive/alice", &self.api_key);
+        assert!(matches!(response, Some((200, _))), "{response:?}");
+        start.elapsed()
     }
 
     fn throttled(&self, frontend: &str) -> u64 {
@@ -84,17 +80,19 @@ impl Node {
 
     /// Runs an attack, whose tasks keep running after it returns, and checks MOSA's latency.
     fn assert_survives(&self, frontend: &str, attack: impl Future<Output = ()>) {
-        let before = self.median_latency();
+        let idle = Self::start();
         let runtime = Runtime::new().unwrap();
         let attack = async { tokio::time::timeout(Duration::from_secs(120), attack).await };
         runtime.block_on(attack).expect("the attack starts");
         let throttled = self.throttled(frontend);
-        let during = self.median_latency();
+        let samples = (0..SAMPLES).map(|_| (self.latency(), idle.latency()));
+        let (mut attacked, mut baseline): (Vec<_>, Vec<_>) = samples.unzip();
+        attacked.sort();
+        baseline.sort();
+        let (attacked, baseline) = (attacked[SAMPLES / 2], baseline[SAMPLES / 2]);
+        eprintln!("{frontend}: median of {attacked:?} under attack, {baseline:?} when idle");
+        assert!(attacked <= baseline.max(BASELINE_MIN) * SLOWDOWN_MAX, "MOSA has slowed down");
         let was_throttled = self.throttled(frontend) > throttled;
-        drop(runtime);
-        let baseline = before.max(self.median_latency()).max(BASELINE_MIN);
-        eprintln!("{frontend}: {before:?} before the attack, {during:?} during it");
-        assert!(during <= baseline * SLOWDOWN_MAX, "{during:?} against {baseline:?}");
         assert!(was_throttled, "the attack did not reach the CPU limit");
     }
 }
@@ -108,9 +106,15 @@ fn tiny_tags(first: u16, count: u16) -> Vec<u8> {
 async fn flood_with_queries(address: SocketAddr, server: PublicKey) {
     let author = SecretKey::new(&[1; 32]);
     let connection = Arc::new(Connection::open(address, server, None).await.unwrap());
-    for nonce in 0..63 {
-        // The rate limit on submissions allows only a few records with the maximum of 64 tags.
-        let tags = tiny_tags(0x100, if nonce < 6 { 64 } else { 0 });
+    for nonce in 0..126 {
+        // The node rejects the records with 4,000 tags, and its rate limit on submissions allows
+        // only a few records with the maximum of 64 tags.
+        let (tags, payload) = match nonce {
+            0..63 => (4_000, 0),
+            63..69 => (64, 15_000),
+            _ => (0, 15_000),
+        };
+        let (tags, payload) = (tiny_tags(0x100, tags), vec![7; payload]);
         let draft = Draft {
             kind: Kind(0),
             nonce: [nonce; 8],
@@ -118,12 +122,12 @@ async fn flood_with_queries(address: SocketAddr, server: PublicKey) {
             timestamp: Timestamp(1),
             is_from_author: false,
             tags: &tags,
-            payload: &[7; 15_000],
+            payload: &payload,
         };
         let submission = Message::Submission(draft.sign(&author).unwrap().bytes().clone());
         connection.ask(&submission).await.unwrap().next().await.unwrap();
     }
-    let excluded = (0..8).map(|part| Element::Excluded(tiny_tags(0x1000 + part * 500, 500).into()));
+    let excluded = (0..8).map(|part| Element::Excluded(tiny_tags(0x2000 + part * 500, 500).into()));
     let elements: Vec<_> = excluded.chain([Element::Authors(vec![author.public()])]).collect();
     let query = Message::Query([1, 0], 0, Filter::new(&elements).unwrap());
     for _ in 0..CONNECTIONS {
@@ -142,7 +146,8 @@ async fn flood_with_hellos(address: &str) {
     (0..2_000).for_each(|_| Message::Hello(0, Vec::new()).write(&mut hellos));
     let hellos = tungstenite::Message::Binary(hellos.freeze());
     let mut sockets = Vec::new();
-    for _ in 0..CONNECTIONS {
+    // One poll of such a connection is short, so it takes many of them to delay other tasks.
+    for _ in 0..10 * CONNECTIONS {
         let uri = format!("ws://{address}/").parse().unwrap();
         let request = tungstenite::ClientRequestBuilder::new(uri).with_sub_protocol("mosaic2025");
         let tcp = TcpStream::connect(address).await.unwrap();
