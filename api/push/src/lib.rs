@@ -77,7 +77,10 @@ impl Target {
         if !is_web || endpoint.len() > ENDPOINT_BYTES_MAX {
             return Err(NotATarget::Endpoint);
         }
-        let bytes = |text: &str| heliograph_contracts::base64::decode(text).ok();
+        let bytes = |text: &str| {
+            // The published schema allows both alphabets within one value.
+            heliograph_contracts::base64::decode(&text.replace('-', "+").replace('_', "/")).ok()
+        };
         let is_point = |key: &Vec<u8>| key.len() == content::POINT_BYTES && key[0] == 4;
         let key = bytes(key).filter(is_point).ok_or(NotATarget::Key)?;
         let secret = bytes(secret).filter(|secret| secret.len() == 16).ok_or(NotATarget::Secret)?;
@@ -186,6 +189,7 @@ mod tests {
         let key = URL_SAFE_NO_PAD.encode([4; 65]);
         let target = |secret| Target::new("https://push.example", &key, secret);
         assert!(target("AAAAAAAAAAAAAAAAAAAAAA==\n").is_ok());
+        assert!(target("+/-_AAAAAAAAAAAAAAAAAA").is_ok());
         for secret in ["AAAAAAAAAAA=AAAAAAAAAAA", "AAAAAAAAAAA AAAAAAAAAAA"] {
             assert_eq!(target(secret), Err(NotATarget::Secret), "{secret}");
         }

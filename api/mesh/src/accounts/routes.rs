@@ -37,7 +37,8 @@ pub(crate) fn wrong(
 
 /// Bytes of Base64 in either alphabet, padded or not.
 pub(crate) fn from_base64(text: &str) -> Option<Vec<u8>> {
-    heliograph_contracts::base64::decode(text).ok()
+    // Release 0.2 accepted both alphabets within one value.
+    heliograph_contracts::base64::decode(&text.replace('-', "+").replace('_', "/")).ok()
 }
 
 fn key(field: &'static str, text: &str) -> Result<[u8; 32], Problem> {
