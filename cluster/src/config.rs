@@ -124,6 +124,8 @@ impl Default for RaftConfig {
 
 /// A day: what waits is written anew that often.
 const KEY_EPOCH: Duration = Duration::from_secs(24 * 60 * 60);
+/// One day gives the operator time to see the alarm and to correct a wrong clock.
+const CLOCK_JUMP_HOLD: Duration = Duration::from_secs(24 * 60 * 60);
 /// Below this a node would do nothing but seal anew.
 const KEY_EPOCH_MIN: Duration = Duration::from_secs(1);
 
@@ -160,6 +162,9 @@ pub struct Config {
     /// How long a storage key seals before it is replaced. What was acknowledged is unreadable on
     /// this node's disk after this and the time it takes to seal anew what lives.
     pub key_epoch: Duration,
+    /// The time for which a forward jump of the wall clock must last to be confirmed automatically.
+    /// Only simulations change this value.
+    pub clock_jump_hold: Duration,
     /// What the process knows of itself, for operators.
     pub host: Arc<dyn Host>,
     /// Who receives what entities are told, by their kind. The same on every node of a release.
@@ -190,6 +195,7 @@ impl Config {
             scrub: ScrubConfig::default(),
             disk_free_min: 0,
             key_epoch: KEY_EPOCH,
+            clock_jump_hold: CLOCK_JUMP_HOLD,
             host: Arc::new(NoHost),
             domains: Domains::default(),
             client_url: None,

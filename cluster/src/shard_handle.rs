@@ -7,7 +7,7 @@ use heliograph_transport::{BoxFuture, NodeId};
 use tokio::time::Instant;
 
 use crate::{
-    machine::{Command, Effect, Outcome, Removal, Tally},
+    machine::{Calendar, Command, Effect, Outcome, Removal, Tally},
     model::ShardId,
     watch,
 };
@@ -98,6 +98,10 @@ pub trait ShardPort: Send + Sync + 'static {
     fn now_ms(&self) -> u64 {
         self.time_ms()
     }
+    /// See [`ShardHandle::calendar`].
+    fn calendar(&self) -> Arc<Calendar> {
+        Arc::default()
+    }
     /// See [`ShardHandle::applied_index`].
     fn applied_index(&self) -> u64;
     /// See [`ShardHandle::left`].
@@ -175,6 +179,11 @@ impl ShardHandle {
     /// last entry.
     pub fn now_ms(&self) -> u64 {
         self.0.now_ms()
+    }
+
+    /// Returns the mapping from shard time to the dates that clients see.
+    pub fn calendar(&self) -> Arc<Calendar> {
+        self.0.calendar()
     }
 
     /// The index of the last applied log entry.

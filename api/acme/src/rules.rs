@@ -3,7 +3,7 @@
 use std::{fmt, time::Duration};
 
 use heliograph_contracts::entities::{
-    Domain, EntityId, EntityKind, Failure, Message, Row, Rows, Stop,
+    Domain, EntityId, EntityKind, Failure, Message, Row, Rows, Stop, time_until,
 };
 use serde::{Deserialize, Serialize};
 
@@ -102,13 +102,17 @@ pub(crate) fn certificates() -> EntityId {
 /// In how many milliseconds somebody is to ask for a certificate, and for which names. Who was told last what is wanted
 /// decides: nodes that were told different things would replace each other's certificates for ever.
 pub(crate) fn next(rows: &mut Rows<'_>, wanted: &Wanted) -> Result<(u64, Vec<String>), Stop> {
+    // Certificates expire by the wall clock, whether or not a jump has been confirmed.
+    let now_ms = rows.wall_clock()?;
+    // A request that is dated in the future was made while the clock was wrong.
+    let recent = wanted.since_ms..=now_ms.saturating_add(PAUSE_MAX.as_millis() as u64);
     let (due_ms, names) = match rows.get::<Issued>("")? {
-        Some(issued) if issued.asked_ms >= wanted.since_ms => (issued.renewal_ms(), issued.names),
+        Some(issued) if recent.contains(&issued.asked_ms) => (issued.renewal_ms(), issued.names),
         Some(issued) if issued.fits(wanted) => (issued.renewal_ms(), wanted.names.clone()),
         _ => (0, wanted.names.clone()),
     };
     let free_ms = rows.get::<Turn>(TURNS)?.unwrap_or_default().until_ms;
-    Ok((due_ms.max(free_ms).saturating_sub(rows.now()?), names))
+    Ok((due_ms.saturating_sub(now_ms).max(time_until(free_ms, rows.now()?, PAUSE_MAX)), names))
 }
 
 /// Takes the turn to ask, if it is time. Answers as [`next`] did before.
@@ -163,7 +167,7 @@ pub(crate) fn proofs(rows: &mut Rows<'_>) -> Result<Vec<(String, Proof)>, Stop> 
 pub(crate) fn issue(rows: &mut Rows<'_>, issued: &Issued) -> Result<(), Stop> {
     prove(rows, &[])?;
     rows.delete(TURNS);
-    let asked_ms = rows.now()?;
+    let asked_ms = rows.wall_clock()?;
     rows.put("", &Issued { asked_ms, ..issued.clone() });
     Ok(())
 }
@@ -246,5 +250,21 @@ mod tests {
     #[test]
     fn keys_are_not_told_to_logs() {
         assert_eq!(format!("{:?}", issued(&["a.org"])), "Issued { names: [\"a.org\"], .. }");
+    }
+
+    #[test]
+    fn renewal_follows_the_wall_clock_and_survives_a_reset() {
+        let mut entity = OnMap::new(certificates());
+        let wanted = wanted(&["a.org"], 0);
+        let wait_ms = |entity: &mut OnMap| entity.change(|rows| next(rows, &wanted)).unwrap().0.0;
+        entity.now_ms = DAY_MS;
+        entity.change(|rows| issue(rows, &issued(&["a.org"]))).unwrap();
+        entity.offsets.jump_ms = 80 * DAY_MS.cast_signed();
+        assert_eq!(wait_ms(&mut entity), 0, "the cluster was stopped for 80 days");
+        entity.offsets.confirmed_ms = 365 * DAY_MS.cast_signed();
+        entity.change(|rows| take_turn(rows, &wanted)).unwrap();
+        assert!(wait_ms(&mut entity) > 0);
+        entity.offsets.confirmed_ms = 0;
+        assert_eq!(wait_ms(&mut entity), 0, "the backoff from the future date is over");
     }
 }

@@ -97,7 +97,7 @@ fn note(rows: &mut Rows<'_>, asked: &Asked) -> Result<(), Stop> {
     }
     let last = known.last().and_then(|(key, _)| number(key)).unwrap_or_default();
     let entry = Entry {
-        time_ms: rows.now()?,
+        time_ms: rows.wall_clock()?,
         action: asked.route.trim_start_matches("admin_").to_owned(),
         node: asked.node,
         status: asked.status,

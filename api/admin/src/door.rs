@@ -5,8 +5,8 @@ use std::{str::FromStr, sync::Arc};
 use heliograph_contracts::{
     Quota,
     admin::{
-        AdminCommand, AdminOutcome, ClusterAdmin, DrainEnd, MessageNumber, NodeNumber, Resolution,
-        SalvageAction,
+        AdminCommand, AdminOutcome, ClockAction, ClusterAdmin, DrainEnd, MessageNumber, NodeNumber,
+        Resolution, SalvageAction,
     },
     entities::{Domain, Untold},
     model::DeviceId,
@@ -93,6 +93,8 @@ impl Door for Admin {
             .post("/admin/v1/stuck/{message}/repeat", "admin_repeat", &desk, Desk::repeat)
             .post("/admin/v1/stuck/{message}/drop", "admin_drop", &desk, Desk::drop)
             .post("/admin/v1/blobs/accept-loss", "admin_blob_loss", &desk, Desk::accept_blob_loss)
+            .post("/admin/v1/clock/confirm", "admin_clock_confirm", &desk, Desk::confirm_clock)
+            .post("/admin/v1/clock/reset", "admin_clock_reset", &desk, Desk::reset_clock)
             .post("/admin/v1/rebalance", "admin_rebalance", &desk, Desk::rebalance)
             .post("/admin/v1/finish-upgrade", "admin_finish_upgrade", &desk, Desk::finish_upgrade)
             .post("/admin/v1/settings", "admin_settings", &desk, Desk::set)
@@ -228,6 +230,20 @@ impl Desk {
     async fn accept_blob_loss(&self, _: &mut Call) -> Result<Answer, Problem> {
         let count = self.admin.accept_blob_loss(deadline()).await.map_err(problem)?;
         tracing::info!(count, "operator accepted the loss of blobs");
+        Ok(answer_json(StatusCode::OK, &json!({ "outcome": "done", "count": count })))
+    }
+
+    async fn confirm_clock(&self, _: &mut Call) -> Result<Answer, Problem> {
+        self.adjust_clock(ClockAction::Confirm).await
+    }
+
+    async fn reset_clock(&self, _: &mut Call) -> Result<Answer, Problem> {
+        self.adjust_clock(ClockAction::Reset).await
+    }
+
+    async fn adjust_clock(&self, action: ClockAction) -> Result<Answer, Problem> {
+        let count = self.admin.adjust_clock(action, deadline()).await.map_err(problem)?;
+        tracing::info!(action = action.name(), count, "an operator adjusted the cluster's date");
         Ok(answer_json(StatusCode::OK, &json!({ "outcome": "done", "count": count })))
     }
 

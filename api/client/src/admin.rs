@@ -6,8 +6,8 @@ use bytes::Bytes;
 use heliograph_contracts::{
     ApiKey, Quota, Setting,
     admin::{
-        BlobPiece, ClusterStatus, DrainEnd, GroupCopy, GroupCut, MessageNumber, NodeNumber,
-        Resolution, SalvageAction, SalvageReport, Stuck,
+        BlobPiece, ClockAction, ClusterStatus, DrainEnd, GroupCopy, GroupCut, MessageNumber,
+        NodeNumber, Resolution, SalvageAction, SalvageReport, Stuck,
     },
 };
 use http::Method;
@@ -451,6 +451,22 @@ impl AdminClient {
     pub async fn rebalance(&self) -> Result<(), ClientError> {
         let path = "/admin/v1/rebalance";
         self.client.keyed(Method::POST, path, None, Duration::ZERO).await.map(drop)
+    }
+
+    /// Confirms or resets the cluster's date after a jump of the wall clock. Returns the number of
+    /// shards whose date changed.
+    ///
+    /// # Errors
+    /// Fails if the nodes' clocks disagree, a shard has no leader, or an upgrade is unfinished. The
+    /// call is safe to retry.
+    pub async fn adjust_clock(&self, action: ClockAction) -> Result<u64, ClientError> {
+        #[derive(Deserialize)]
+        struct Adjusted {
+            count: u64,
+        }
+        let path = format!("/admin/v1/clock/{}", action.name());
+        let answer = self.client.keyed(Method::POST, &path, None, Duration::ZERO).await?;
+        parse(&answer).map(|Adjusted { count }| count)
     }
 
     /// Declares an upgrade finished: no node can go back to the release before.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::entities::{Row, Rows, Stop};
+use heliograph_contracts::entities::{Row, Rows, Stop, time_until};
 use serde::{Deserialize, Serialize};
 
 /// Where the turn is among the rows of an entity: behind all ids.
@@ -16,7 +16,8 @@ impl Row for Turn {}
 /// Takes the turn for a node, or keeps it, for so long. Answers whether it has it.
 pub(crate) fn take(rows: &mut Rows<'_>, node: u64, time: Duration) -> Result<bool, Stop> {
     let now = rows.now()?;
-    if rows.get::<Turn>(PLACE)?.is_some_and(|Turn(who, until)| who != node && now < until) {
+    let is_taken = |Turn(who, until)| who != node && time_until(until, now, time) > 0;
+    if rows.get::<Turn>(PLACE)?.is_some_and(is_taken) {
         return Ok(false);
     }
     rows.put(PLACE, &Turn(node, now + time.as_millis() as u64));
@@ -39,5 +40,14 @@ mod tests {
         };
         assert!(takes(1, 0) && !takes(2, 30_000) && takes(1, 1000));
         assert!(!takes(2, 59_000) && takes(2, 1000) && !takes(1, 1));
+    }
+
+    #[test]
+    fn lease_from_a_future_date_ends_when_the_date_is_reset() {
+        let mut rows = OnMap::new(account("any"));
+        let minute = Duration::from_secs(60);
+        assert!(rows.change(|rows| take(rows, 1, minute)).unwrap().0);
+        rows.offsets.confirmed_ms = -86_400_000;
+        assert!(rows.change(|rows| take(rows, 2, minute)).unwrap().0);
     }
 }

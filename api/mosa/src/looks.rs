@@ -5,7 +5,7 @@ use std::iter::once;
 
 use heliograph_contracts::{
     Feature,
-    entities::{EntityId, EntityKind, Row, Rows, Stop},
+    entities::{EntityId, EntityKind, Row, Rows, Stop, time_until},
     model::DeviceId,
 };
 use heliograph_server::Problem;
@@ -46,7 +46,9 @@ fn keep(
     gone: &[DeviceId],
     now_ms: u64,
 ) -> Result<bool, Stop> {
-    let is_held = rows.get::<Since>("since")?.is_some_and(|since| now_ms < since.0 + HELD_MS);
+    let hold = std::time::Duration::from_millis(HELD_MS);
+    let since = rows.get::<Since>("since")?;
+    let is_held = since.is_some_and(|since| time_until(since.0 + HELD_MS, now_ms, hold) > 0);
     match rows.get::<Has>("")? {
         Some(Has(other)) if other != *device && (is_held || !gone.contains(&other)) => Ok(false),
         _ => {

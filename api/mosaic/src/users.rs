@@ -130,7 +130,8 @@ impl Desk {
         let until = call.field("until").map(|until| until.parse::<u64>().ok()?.checked_mul(1000));
         let until_ms = until.map(|until| until.ok_or_else(wrong)).transpose()?;
         let add = |rows: &mut Rows<'_>| -> Result<(), Stop> {
-            let since_ms = rows.get::<Term>(user.0)?.map_or(rows.now()?, |known| known.since_ms);
+            let since_ms =
+                rows.get::<Term>(user.0)?.map_or(rows.wall_clock()?, |known| known.since_ms);
             rows.put(user.0, &Term { since_ms, until_ms });
             Ok(())
         };

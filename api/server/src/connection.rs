@@ -103,7 +103,11 @@ impl Service<Request<Incoming>> for HttpService {
         request.extensions_mut().insert(self.asker.clone());
         let (shared, slot) = (Arc::clone(&self.shared), Arc::clone(&self.slot));
         let (handler, claim) = (Arc::clone(&self.handler), self.asker.budget.claim());
-        Box::pin(async move { Ok(answer(&shared, handler, &slot, request, claim).await) })
+        Box::pin(async move {
+            let mut response = answer(&shared, handler, &slot, request, claim).await;
+            response.headers_mut().insert(header::DATE, crate::date::now());
+            Ok(response)
+        })
     }
 }
 

@@ -15,6 +15,7 @@ mod config;
 mod connection;
 mod content;
 mod cpu;
+mod date;
 mod departure;
 mod document;
 mod door;

@@ -92,6 +92,10 @@ pub(super) fn faults(spec: &Spec, field: &mut Field, rng: &mut SmallRng) -> Vec<
         Spec::Slow { target, stopped_percent } => {
             Fault::Slow { nodes: choose(*target, rng), stopped_percent: *stopped_percent }
         }
+        // A wrong time server affects every node, and leaves them all available for other faults.
+        Spec::Clock { target: Target::All, seconds } => {
+            Fault::Clock { nodes: (1..=field.nodes).collect(), seconds: *seconds }
+        }
         Spec::Clock { target, seconds } => {
             Fault::Clock { nodes: choose(*target, rng), seconds: *seconds }
         }

@@ -19,12 +19,13 @@ const REPLICAS: u16 = 3;
 const PICTURES: u32 = 8;
 
 /// The profiles that come with the program.
-pub const BUILT_IN: [(&str, &str); 10] = [
+pub const BUILT_IN: [(&str, &str); 11] = [
     ("smoke", include_str!("../../profiles/smoke.toml")),
     ("standard", include_str!("../../profiles/standard.toml")),
     ("disk", include_str!("../../profiles/disk.toml")),
     ("power", include_str!("../../profiles/power.toml")),
     ("network", include_str!("../../profiles/network.toml")),
+    ("clocks", include_str!("../../profiles/clocks.toml")),
     ("membership", include_str!("../../profiles/membership.toml")),
     ("storm", include_str!("../../profiles/storm.toml")),
     ("upgrade", include_str!("../../profiles/upgrade.toml")),

@@ -12,6 +12,10 @@ use tokio::time::timeout;
 use super::{Security, WireError};
 use crate::clock::unix_seconds;
 
+const TIMESTAMP: &str = "x-mosa-timestamp";
+/// The number of retries with the node's time. The clock may jump between two attempts.
+const CLOCK_RETRIES: usize = 2;
+
 /// What the server answered, as it came.
 #[derive(Clone, Debug)]
 pub struct Answer {
@@ -64,19 +68,27 @@ impl Reply {
 }
 
 /// A REST client of one node. The connection is made when needed and made again after an error;
-/// no request is repeated.
+/// no request is repeated, except one that the node rejected because the two clocks differ.
 #[derive(Debug)]
 pub struct Rest {
     node: SocketAddr,
     security: Security,
     key: Option<String>,
     connection: Option<http1::SendRequest<Full<Bytes>>>,
+    /// How many seconds the node's clock was ahead when it last rejected a request's timestamp.
+    clock_offset: i64,
 }
 
 impl Rest {
     /// A client of `node`, without TLS, not yet connected.
     pub fn new(node: SocketAddr, key: Option<&str>) -> Self {
-        Self { node, security: Security::Plain, key: key.map(str::to_owned), connection: None }
+        Self {
+            node,
+            security: Security::Plain,
+            key: key.map(str::to_owned),
+            connection: None,
+            clock_offset: 0,
+        }
     }
 
     /// The same, with what the node speaks.
@@ -164,7 +176,25 @@ impl Rest {
         self.call(request, deadline).await?.read()
     }
 
+    /// Sends a request. If the node rejects its timestamp, sends it again with the node's time, so
+    /// that traffic continues while the node's clock is wrong.
     async fn call(
+        &mut self,
+        mut request: Request<Full<Bytes>>,
+        deadline: Duration,
+    ) -> Result<Answer, WireError> {
+        for _ in 0..CLOCK_RETRIES {
+            let answer = self.call_once(request.clone(), deadline).await?;
+            let is_skewed = answer.status == StatusCode::UNAUTHORIZED
+                && String::from_utf8_lossy(&answer.bytes).contains("timestamp_skewed");
+            let Some(date) = answer.date.filter(|_| is_skewed) else { return Ok(answer) };
+            self.clock_offset = date.cast_signed() - unix_seconds().cast_signed();
+            request.headers_mut().insert(TIMESTAMP, date.into());
+        }
+        self.call_once(request, deadline).await
+    }
+
+    async fn call_once(
         &mut self,
         request: Request<Full<Bytes>>,
         deadline: Duration,
@@ -199,7 +229,7 @@ impl Rest {
             .uri(path)
             .header(header::HOST, self.node.to_string())
             .header(header::ACCEPT, "application/json")
-            .header("X-MOSA-Timestamp", unix_seconds());
+            .header(TIMESTAMP, unix_seconds().saturating_add_signed(self.clock_offset));
         if let Some(key) = &self.key {
             request = request.header(header::AUTHORIZATION, format!("Bearer {key}"));
         }

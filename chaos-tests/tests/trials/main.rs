@@ -2,6 +2,7 @@
 //! compiled and linked for itself.
 
 mod bad_input;
+mod clocks;
 mod conversation;
 mod damage;
 mod detects;

@@ -36,6 +36,8 @@ pub enum Feature {
     LostBlobs,
     /// Nodes store progress counters and replica histories to detect rolled-back disks.
     RollbackDetection,
+    /// Shards record jumps of the wall clock, and an operator can confirm or reset them.
+    ClockJumps,
 }
 
 impl Feature {
@@ -58,6 +60,7 @@ impl Feature {
             Self::MosaicExpiry => 1 << 24,
             Self::LostBlobs => 1 << 20,
             Self::RollbackDetection => 1 << 14,
+            Self::ClockJumps => 1 << 16,
         }
     }
 }
@@ -65,6 +68,7 @@ impl Feature {
 /// All that this release knows: what its processes announce.
 pub const FEATURES_KNOWN: u64 = Feature::BeatsTellRegistry.bit()
     | Feature::BeatsTellSpace.bit()
+    | Feature::ClockJumps.bit()
     | Feature::Entities.bit()
     | Feature::Blobs.bit()
     | Feature::LostBlobs.bit()

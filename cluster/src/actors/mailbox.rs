@@ -348,7 +348,8 @@ impl MailboxState {
         Ok(passed)
     }
 
-    fn push(&mut self, id: SubscriptionId, messages: Vec<Arc<Message>>) {
+    fn push(&mut self, id: SubscriptionId, mut messages: Vec<Arc<Message>>) {
+        self.shard.calendar().date_messages(&mut messages);
         let mut bytes = 0;
         let mut parcel = Vec::new();
         for message in messages {
@@ -398,10 +399,11 @@ impl MailboxState {
         let Fetching { limit, bytes_max, after, .. } = *fetching;
         // The offers must know of this mailbox from before the read on.
         self.delivery()?;
-        let offered = self.shard.read(|rows| {
+        let mut offered = self.shard.read(|rows| {
             queries::mailbox_pending(rows, &mailbox, after, limit, bytes_max, now_ms)
         })?;
         self.delivery()?.offer(&offered);
+        self.shard.calendar().date_messages(&mut offered);
         Ok(offered)
     }
 

@@ -350,7 +350,7 @@ impl NodeState {
         group: Arc<RaftGroup>,
     ) -> Result<(), NodeFailure> {
         let context = Arc::clone(&self.context);
-        let time = Arc::new(ShardTime::new(Arc::clone(&context)));
+        let time = Arc::new(ShardTime::new(Arc::clone(&context), Arc::clone(&group)));
         let inbox = Arc::new(ShardInbox::default());
         let arguments = ShardArguments {
             shard,

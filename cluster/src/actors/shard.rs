@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     context::Context,
-    machine::{Command, CommandBatch, Outcome, Removal, Tally},
+    machine::{Calendar, Command, CommandBatch, Outcome, Removal, Tally},
     metrics,
     model::ShardId,
     raft::{EntryAnswer, RaftGroup},
@@ -42,6 +42,9 @@ const ACKNOWLEDGEMENT_LINGER: Duration = Duration::from_millis(15);
 const TICK: Duration = Duration::from_secs(1);
 /// Messages expired by one command, so that one entry stays quick to apply.
 const EXPIRE_LIMIT: u32 = 512;
+/// How old the replicated time of an idle shard may get before its leader writes an entry. The next
+/// leader must not mistake idle time for a jump of the wall clock, so this is far less than 1 hour.
+const IDLE_ENTRY_INTERVAL_MS: u64 = 5 * 60 * 1000;
 
 /// What a shard actor is told.
 pub(crate) enum ShardMessage {
@@ -156,6 +159,7 @@ impl Actor for ShardActor {
         state: &mut ShardState,
     ) -> Result<(), ActorProcessingErr> {
         drop(state.inbox.take());
+        state.time.clear_alarm();
         Ok(())
     }
 }
@@ -202,13 +206,21 @@ impl ShardState {
             return;
         }
         let prompt = self.prompt;
-        let (commands, answers) = self.gather();
+        let (mut commands, mut answers) = self.gather();
         if commands.is_empty() {
             self.flight = Flight::Idle;
             return;
         }
         metrics::COMMANDS_OF_ENTRY.record(commands.len() as f64);
-        let time_ms = self.time.propose(leadership.term, self.group.core.time_ms());
+        let (time_ms, clock) = self.time.propose();
+        if let Some(clock) = clock {
+            if clock.action.is_some() {
+                tracing::warn!(shard = self.shard.0, "clock jump has lasted a day, confirming it");
+            }
+            // It goes first, so that the other commands count as written after the jump.
+            commands.insert(0, Command::Clock(clock));
+            answers.insert(0, unawaited());
+        }
         self.company.departed(prompt - self.prompt, Instant::now());
         let data = CommandBatch { time_ms, commands }.encode();
         self.flight = Flight::Flying;
@@ -244,8 +256,9 @@ impl ShardState {
         (commands, answers)
     }
 
-    /// Expires what is due, if this replica leads.
+    /// On the leader, writes an entry if data is due to expire or the time needs to be recorded.
     fn tick(&mut self, myself: &ActorRef<ShardMessage>) {
+        self.time.update_alarm();
         let leadership = self.group.leads();
         if leadership.role != Role::Acting || self.flight == Flight::Flying {
             return;
@@ -257,13 +270,12 @@ impl ShardState {
                 return;
             }
         };
-        let now_ms = self.time.propose(leadership.term, self.group.core.time_ms());
-        if due.is_none_or(|due_ms| due_ms > now_ms) {
+        let (now_ms, clock) = self.time.propose();
+        let idle_until_ms = self.group.core.time_ms().saturating_add(IDLE_ENTRY_INTERVAL_MS);
+        if clock.is_none() && now_ms < idle_until_ms && due.is_none_or(|due_ms| due_ms > now_ms) {
             return;
         }
-        let (answer, _) = oneshot::channel();
-        let permit = Arc::new(Semaphore::new(1)).try_acquire_owned();
-        let permit = permit.expect("a new semaphore has its permit");
+        let (answer, permit) = unawaited();
         self.push(Pending {
             command: Command::Expire { limit: EXPIRE_LIMIT },
             deadline: Instant::now() + TICK,
@@ -275,6 +287,12 @@ impl ShardState {
 }
 
 type Waiting = (oneshot::Sender<Result<Outcome, ProposeError>>, OwnedSemaphorePermit);
+
+/// Returns the reply slot for a command that the actor proposes itself. The outcome is discarded.
+fn unawaited() -> Waiting {
+    let permit = Arc::new(Semaphore::new(1)).try_acquire_owned();
+    (oneshot::channel().0, permit.expect("a new semaphore has its permit"))
+}
 
 /// Tells everybody who waits; answers what the actor has to know.
 fn answer_all(answers: Vec<Waiting>, result: Result<EntryAnswer, ProposeError>) -> ShardMessage {
@@ -412,7 +430,11 @@ impl ShardPort for RaftShard {
     }
 
     fn now_ms(&self) -> u64 {
-        self.time.propose(self.group.leads().term, self.group.core.time_ms())
+        self.time.now_ms()
+    }
+
+    fn calendar(&self) -> Arc<Calendar> {
+        self.group.core.calendar()
     }
 
     fn applied_index(&self) -> u64 {

@@ -2,6 +2,7 @@
 //!
 //! - `command`: what the registry is told for a change; `change`: brings it to the meta leader.
 //! - `blob_loss`: accepts the loss of blobs.
+//! - `clock`: confirms or resets the date after a jump of the wall clock.
 //! - `copy`: copies of groups, for backups.
 //! - `rebalance`: has the meta leader even the load out.
 //! - `stuck`: what waits for a person, and what becomes of it.
@@ -14,6 +15,7 @@
 mod ask;
 mod blob_loss;
 mod change;
+mod clock;
 mod command;
 mod compose;
 mod copy;

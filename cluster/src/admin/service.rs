@@ -5,9 +5,9 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use heliograph_contracts::admin::{
-    AdminCommand, AdminError, AdminOutcome, BlobPiece, ClusterAdmin, ClusterStatus, GroupCopy,
-    GroupCut, GroupStatus, MessageNumber, NodeNumber, Resolution, SalvageAction, SalvageReport,
-    Stuck,
+    AdminCommand, AdminError, AdminOutcome, BlobPiece, ClockAction, ClusterAdmin, ClusterStatus,
+    GroupCopy, GroupCut, GroupStatus, MessageNumber, NodeNumber, Resolution, SalvageAction,
+    SalvageReport, Stuck,
 };
 use heliograph_transport::{BoxFuture, Lane, NodeId};
 use tokio::time::Instant;
@@ -17,6 +17,7 @@ use super::{
     ask::ask,
     blob_loss,
     change::change,
+    clock,
     compose::{Heard, Known, compose},
     copy, rebalance,
     report::report,
@@ -110,6 +111,14 @@ impl ClusterAdmin for Admin {
 
     fn rebalance(&self, deadline: Instant) -> BoxFuture<'_, Result<(), AdminError>> {
         Box::pin(rebalance::rebalance(&self.context, deadline))
+    }
+
+    fn adjust_clock(
+        &self,
+        action: ClockAction,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<u64, AdminError>> {
+        Box::pin(clock::adjust(&self.context, action, deadline))
     }
 
     fn stuck(&self, deadline: Instant) -> BoxFuture<'_, Result<Stuck, AdminError>> {
@@ -232,6 +241,9 @@ pub(super) async fn serve(
         AdminRequest::Piece { copy, offset } => copy::piece_here(context, &copy, offset).await,
         AdminRequest::AcceptBlobLoss { shard } => {
             blob_loss::accept_here(context, ShardId(shard), deadline).await?
+        }
+        AdminRequest::AdjustClock { shard, action } => {
+            clock::adjust_here(context, shard, action, deadline).await?
         }
         AdminRequest::Stuck => stuck::stuck_here(context),
         AdminRequest::Resolve { shard, number, how } => {

@@ -84,9 +84,14 @@ pub(super) fn stuck_here(context: &Context) -> AdminAnswer {
 
 /// The first messages of a shard that were set aside, and how many there are.
 fn read(shard: &ShardHandle, limit: usize) -> Result<(Vec<StuckMessage>, u64), storage::Error> {
+    let calendar = shard.calendar();
     shard.read(|rows| {
         let all = queries::counts(rows)?.aside.iter().sum();
-        Ok((queries::set_aside(rows, shard.id(), 0, limit)?, all))
+        let mut messages = queries::set_aside(rows, shard.id(), 0, limit)?;
+        for message in &mut messages {
+            message.since_ms = calendar.date(message.since_ms);
+        }
+        Ok((messages, all))
     })
 }
 

@@ -4,8 +4,8 @@
 
 use bytes::Bytes;
 use heliograph_contracts::admin::{
-    Alarm, CertificateEnd, ClusterStatus, DiskUse, GroupCopy, GroupCut, Progress, Resolution,
-    StuckMessage,
+    Alarm, CertificateEnd, ClockAction, ClusterStatus, DiskUse, GroupCopy, GroupCut, Progress,
+    Resolution, StuckMessage,
 };
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -60,6 +60,13 @@ pub(crate) enum AdminRequest {
         /// The shard.
         shard: u16,
     },
+    /// Confirms or resets a shard's date. Sent to the shard's leader.
+    AdjustClock {
+        /// The shard.
+        shard: u16,
+        /// The operator's decision.
+        action: ClockAction,
+    },
     /// What waits for a person with you?
     Stuck,
     /// Decide about messages that were set aside. To the leader of their shard.
@@ -103,6 +110,10 @@ pub(crate) enum AdminAnswer {
     /// The number of blobs that [`AdminRequest::AcceptBlobLoss`] wrote off; `None` if a replica
     /// that may have a copy did not respond.
     BlobLossAccepted(Option<u64>),
+    /// To [`AdminRequest::AdjustClock`]: whether the shard's date changed.
+    ClockAdjusted(bool),
+    /// To [`AdminRequest::AdjustClock`]: no majority of the nodes agrees on the time.
+    ClocksDisagree,
     /// To [`AdminRequest::Stuck`].
     Stuck(NodeStuck),
     /// To [`AdminRequest::Resolve`]: so many messages it was about.

@@ -14,7 +14,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, atomic::AtomicU64},
+    sync::Arc,
     time::Duration,
 };
 
@@ -27,6 +27,7 @@ use tokio::{sync::Semaphore, time::Instant};
 
 use super::{
     holders,
+    lease::ReportedTimes,
     read::{Missing, find_piece},
     wire::{Asking, BlobAnswer, BlobRequest},
 };
@@ -200,8 +201,7 @@ pub(crate) struct Keeper {
     pub(super) going: Semaphore,
     /// See [`COPIES`].
     pub(super) copying: Semaphore,
-    /// How far this node's clock is behind that of some shard, in milliseconds.
-    pub(super) behind_ms: AtomicU64,
+    pub(super) reported_times: ReportedTimes,
     tended: Mutex<BTreeMap<ReplicaKey, Arc<tokio::sync::Mutex<Tended>>>>,
     suspects: Mutex<BTreeMap<ReplicaKey, BTreeSet<BlobId>>>,
     /// Groups whose blobs this process has checked, and tried to repair, at least once.
@@ -218,7 +218,7 @@ impl Default for Keeper {
             coming: Semaphore::new(PASSING),
             going: Semaphore::new(PASSING),
             copying: Semaphore::new(COPIES),
-            behind_ms: AtomicU64::new(0),
+            reported_times: ReportedTimes::default(),
             tended: Mutex::default(),
             suspects: Mutex::default(),
             checked: Mutex::default(),

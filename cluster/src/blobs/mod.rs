@@ -12,6 +12,7 @@
 
 mod copy;
 mod keeper;
+mod lease;
 mod port;
 mod read;
 mod shelf;
@@ -22,6 +23,7 @@ mod write;
 pub(crate) use self::{
     copy::copy,
     keeper::{Keeper, keep, scrub},
+    lease::shard_time_ms,
     port::BlobPort,
     read::{Missing, read, read_piece},
     shelf::serve,

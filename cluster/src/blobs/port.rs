@@ -19,6 +19,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{
     holders,
+    lease::shard_time_ms,
     read::{Missing, read},
     wire::{Asking, BlobAnswer, BlobRequest},
     write::{Coverage, Missed, coverage, draw, put_piece},
@@ -27,6 +28,7 @@ use crate::{
     context::Context,
     features::Feature,
     groups::group_of,
+    machine::blobs::until_ms,
     model::{Blob, PIECE_BYTES, ShardId, Uploaded, pieces},
     raft::offload,
 };
@@ -59,8 +61,11 @@ impl BlobPort {
         let piece = offload(move || Bytes::from(key.seal(index, &piece))).await;
         let (group, blob) = (group_of(shard), BlobId(upload.id));
         let put = BlobRequest::Put { group, blob, index, piece };
+        let seems_leased = until_ms(blob) >= shard_time_ms(&self.0, shard);
         match put_piece(&self.0, shard, put, deadline).await {
             Ok(_) => Ok(()),
+            // The node had misjudged the shard's time and now knows it, so a new upload succeeds.
+            Err(Missed::Behind) if seems_leased => Err(BlobError::Unavailable),
             Err(Missed::Behind) => Err(BlobError::Gone),
             Err(Missed::Short) => Err(BlobError::NoSpace),
             Err(Missed::Silent) => Err(BlobError::Unavailable),
@@ -110,8 +115,7 @@ impl BlobPort {
 
 impl Blobs for BlobPort {
     fn begin(&self, holder: &EntityId) -> Result<Upload, BlobError> {
-        self.shard(holder)?;
-        let (id, key) = draw(&self.0, LEASE);
+        let (id, key) = draw(&self.0, self.shard(holder)?, LEASE);
         Ok(Upload { id: id.0, key })
     }
 

@@ -1,6 +1,6 @@
 //! Writes blobs: on disk on a majority when it answers.
 
-use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
@@ -10,6 +10,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{
     PAUSE, holders,
+    lease::shard_time_ms,
     wire::{Asking, BlobAnswer, BlobRequest},
 };
 use crate::{
@@ -65,9 +66,13 @@ pub(crate) async fn write(
 }
 
 /// A name that may be held for so long, and a key.
-pub(super) fn draw(context: &Context, lease: Duration) -> (BlobId, [u8; BLOB_KEY_BYTES]) {
+pub(super) fn draw(
+    context: &Context,
+    shard: ShardId,
+    lease: Duration,
+) -> (BlobId, [u8; BLOB_KEY_BYTES]) {
     let surroundings = &context.surroundings;
-    let now_ms = surroundings.clock.wall_ms() + context.keeper.behind_ms.load(Ordering::Relaxed);
+    let now_ms = shard_time_ms(context, shard);
     let lease_ms = u64::try_from(lease.as_millis()).unwrap_or(u64::MAX);
     let mut key = [0; BLOB_KEY_BYTES];
     surroundings.entropy.fill(&mut key);
@@ -80,7 +85,7 @@ async fn try_write(
     content: &Bytes,
     deadline: Instant,
 ) -> Result<Uploaded, Missed> {
-    let (id, key) = draw(context, LEASE);
+    let (id, key) = draw(context, shard, LEASE);
     let (mut on, mut checksums) = (None, Vec::new());
     for (index, from) in (0_u32..).zip((0..content.len()).step_by(PIECE_BYTES)) {
         let piece = content.slice(from..content.len().min(from + PIECE_BYTES));
@@ -122,8 +127,7 @@ pub(super) async fn put_piece(
                 on.insert(replica);
             }
             Some(BlobAnswer::Over { now_ms }) => {
-                let behind_ms = now_ms.saturating_sub(context.surroundings.clock.wall_ms());
-                context.keeper.behind_ms.fetch_max(behind_ms, Ordering::Relaxed);
+                context.keeper.reported_times.record(shard, now_ms);
                 return Err(Missed::Behind);
             }
             Some(BlobAnswer::Short) => missed = Missed::Short,

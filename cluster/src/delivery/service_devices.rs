@@ -87,7 +87,7 @@ impl Service {
             device: row.device,
             // The first bytes are its slot's.
             pseudonym: hex::encode(&mailbox.0[2..8]),
-            registered_ms: row.registered_ms,
+            registered_ms: shard.calendar().date(row.registered_ms),
             api_keys: u32::try_from(row.key_ids.len()).unwrap_or(u32::MAX),
             is_unused: row.standing.is_unused(),
             is_banned: row.standing == Standing::Banned,

@@ -34,7 +34,7 @@ impl Service {
         let read = shard
             .read(|rows| Ok((queries::device(rows, mailbox)?, queries::accepts(rows, mailbox)?)));
         let (device, accepts) = read.map_err(unreadable)?;
-        let registered_ms = device.map_or(0, |device| device.registered_ms);
+        let registered_ms = device.map_or(0, |device| shard.calendar().date(device.registered_ms));
         Ok(Some(SenderRecord { registered_ms, notes_contacts: accepts == Accepts::Known }))
     }
 

@@ -279,6 +279,7 @@ pub(crate) fn answers() -> Vec<RelayAnswer> {
         RelayAnswer::Renewed { gone: vec![ShardId(1)], behind: vec![(2, 3)] },
         RelayAnswer::UnknownLease,
         RelayAnswer::View(View {
+            offsets: Default::default(),
             version: 1,
             now_ms: 2,
             told: vec![Want::range("a", "b", 3)],

@@ -116,7 +116,9 @@ async fn replay_message(
     report: &mut SalvageReport,
     deadline: Instant,
 ) -> Result<(), RelayError> {
-    let ttl_ms = message.expires_ms.saturating_sub(context.surroundings.clock.wall_ms());
+    let topology = context.topology().ok_or(RelayError::Unavailable)?;
+    let now_ms = crate::blobs::shard_time_ms(context, topology.shard_of(message.mailbox.slot()));
+    let ttl_ms = message.expires_ms.saturating_sub(now_ms);
     if ttl_ms == 0 {
         report.expired += 1;
         return Ok(());

@@ -1,13 +1,17 @@
 //! Shard time, as its leader proposes it.
 //!
-//! The leader's apply loop owns a [`ShardClock`] for its term. Shard time runs with the leader's
-//! monotonic clock and leans towards its wall clock while they are less than a minute apart. A
-//! wall clock that is further off is followed only while a majority of the nodes agrees with it:
-//! one node with a wrong clock must not expire everybody's messages.
+//! The leader owns a [`ShardClock`] for its term. Shard time runs with the leader's monotonic clock
+//! and leans towards the wall clock while they are less than a minute apart. It follows a forward
+//! step of up to an hour if a majority of the nodes agrees. It never follows a larger jump, because
+//! nodes that share a time server are wrong together. The [`super::Calendar`] records such jumps.
 
 /// Up to this difference the leader's wall clock is followed without asking anybody. A minute:
 /// unsynchronised clocks drift by seconds a day, while mistakes are of hours and years.
 pub const JUMP_MS: u64 = 60_000;
+
+/// Shard time does not follow a jump of the wall clock that is larger than this. One hour covers
+/// restarts and ordinary corrections, and is short compared with the default retention of 30 days.
+pub const LARGE_JUMP_MS: u64 = 60 * 60 * 1000;
 
 /// Shard time behind the wall clock catches up by this part of the time that passes (1/8), so
 /// that time has no leaps below [`JUMP_MS`] within a term; ahead of it, it runs slower by the same part.
@@ -20,6 +24,8 @@ pub struct ShardClock {
     monotonic_ms: u64,
     /// Whether nothing was proposed in this term.
     is_new: bool,
+    /// The sum of recent steps. Limiting the sum stops a clock that runs away in small steps.
+    stepped_ms: u64,
 }
 
 /// What a leader knows of the time.
@@ -33,6 +39,24 @@ pub struct Readings<'a> {
     pub peers_wall_ms: &'a [u64],
     /// How many nodes the cluster has, this one included.
     pub nodes: usize,
+    /// The shard's confirmed date minus its shard time, in milliseconds.
+    pub offset_ms: i64,
+}
+
+impl Readings<'_> {
+    /// Returns the wall clock time that a majority of all nodes has, to within [`JUMP_MS`].
+    pub fn agreed_wall_ms(&self) -> Option<u64> {
+        let has_majority = |candidate_ms: &u64| {
+            let clocks = self.peers_wall_ms.iter().chain([&self.wall_ms]);
+            clocks.filter(|clock| clock.abs_diff(*candidate_ms) < JUMP_MS).count() * 2 > self.nodes
+        };
+        Some(self.wall_ms).filter(has_majority).or_else(|| Some(median(self)).filter(has_majority))
+    }
+
+    /// Returns the wall clock time that a majority of the reachable nodes has.
+    pub fn observed_wall_ms(&self) -> Option<u64> {
+        Self { nodes: self.peers_wall_ms.len() + 1, ..*self }.agreed_wall_ms()
+    }
 }
 
 impl ShardClock {
@@ -40,12 +64,17 @@ impl ShardClock {
     /// begins at the median of the wall clocks known, since nothing waits yet that could expire,
     /// and messages accepted at the epoch would all be due at the first jump.
     pub fn new(time_ms: u64, monotonic_ms: u64) -> Self {
-        Self { time_ms, monotonic_ms, is_new: true }
+        Self { time_ms, monotonic_ms, is_new: true, stepped_ms: 0 }
     }
 
     /// The time last proposed.
     pub fn time_ms(&self) -> u64 {
         self.time_ms
+    }
+
+    /// Moves the time forward to `time_ms`, unless it is already later.
+    pub fn advance_to(&mut self, time_ms: u64) {
+        self.time_ms = self.time_ms.max(time_ms);
     }
 
     /// The time to propose now; never less than before.
@@ -56,33 +85,26 @@ impl ShardClock {
             self.time_ms = median(&readings);
             return self.time_ms;
         }
+        let is_new = std::mem::take(&mut self.is_new);
+        self.stepped_ms = self.stepped_ms.saturating_sub(elapsed / SLEW_DIVISOR);
         let run = self.time_ms.saturating_add(elapsed);
-        let ahead = readings.wall_ms.saturating_sub(run);
-        // Nothing moved shard time while the shard was idle: its new leader does not know for how long.
-        if std::mem::take(&mut self.is_new) && ahead > 0 && agrees(&readings) {
-            self.time_ms = readings.wall_ms;
-            return self.time_ms;
-        }
-        let behind = run.saturating_sub(readings.wall_ms);
-        self.time_ms = if ahead >= JUMP_MS {
-            if agrees(&readings) { readings.wall_ms } else { run }
-        } else if ahead > 0 {
-            run + ahead.min(elapsed.div_ceil(SLEW_DIVISOR))
-        } else if behind < JUMP_MS || agrees(&readings) {
-            // Time never goes back: a wall clock behind is met by running slower.
-            run - behind.min(elapsed / SLEW_DIVISOR)
-        } else {
+        let is_agreed = readings.agreed_wall_ms() == Some(readings.wall_ms);
+        let target = readings.wall_ms.saturating_sub_signed(readings.offset_ms);
+        let (ahead, behind) = (target.saturating_sub(run), run.saturating_sub(target));
+        let distance = ahead.max(behind);
+        // A new leader also steps by less than a minute: it does not know how long the shard idled.
+        let wants_step = is_agreed && (ahead >= JUMP_MS || is_new && ahead > 0);
+        self.time_ms = if distance > LARGE_JUMP_MS || !is_agreed && distance >= JUMP_MS {
             run
+        } else if wants_step && self.stepped_ms + ahead <= LARGE_JUMP_MS {
+            self.stepped_ms += ahead;
+            target
+        } else {
+            // Time never goes back: a wall clock that is behind is met by running slower.
+            run + ahead.min(elapsed.div_ceil(SLEW_DIVISOR)) - behind.min(elapsed / SLEW_DIVISOR)
         };
         self.time_ms
     }
-}
-
-/// Whether a majority of the nodes has a wall clock less than [`JUMP_MS`] from the leader's.
-fn agrees(readings: &Readings<'_>) -> bool {
-    let peers = readings.peers_wall_ms.iter();
-    let near = peers.filter(|peer| peer.abs_diff(readings.wall_ms) < JUMP_MS).count();
-    (near + 1) * 2 > readings.nodes
 }
 
 /// The lower median of the wall clocks known.
@@ -102,7 +124,7 @@ mod tests {
     const NOON: u64 = 1_000_000_000_000;
 
     fn readings(monotonic_ms: u64, wall_ms: u64, peers_wall_ms: &[u64]) -> Readings<'_> {
-        Readings { monotonic_ms, wall_ms, peers_wall_ms, nodes: 3 }
+        Readings { monotonic_ms, wall_ms, peers_wall_ms, nodes: 3, offset_ms: 0 }
     }
 
     #[test]
@@ -146,20 +168,55 @@ mod tests {
     }
 
     #[test]
-    fn majority_moves_time_on() {
-        let mut clock = ShardClock::new(1, 0);
-        assert_eq!(clock.propose(readings(10, NOON, &[])), 11);
+    fn majority_moves_time_on_by_up_to_an_hour() {
+        let before = NOON - LARGE_JUMP_MS;
+        let mut clock = ShardClock::new(before, 0);
+        assert_eq!(clock.propose(readings(10, NOON, &[])), before + 10);
         let two_of_three = [NOON + JUMP_MS - 1, 5];
         assert_eq!(clock.propose(readings(20, NOON, &two_of_three)), NOON);
-        let mut clock = ShardClock::new(1, 0);
-        assert_eq!(clock.propose(readings(20, NOON, &[NOON + JUMP_MS, 5])), 21);
+        let mut clock = ShardClock::new(before, 0);
+        assert_eq!(clock.propose(readings(20, NOON, &[NOON + JUMP_MS, 5])), before + 20);
     }
 
     #[test]
     fn node_alone_is_its_own_majority() {
-        let mut clock = ShardClock::new(1, 0);
-        let alone = Readings { monotonic_ms: 1, wall_ms: NOON, peers_wall_ms: &[], nodes: 1 };
-        assert_eq!(clock.propose(alone), NOON);
+        let mut clock = ShardClock::new(NOON - LARGE_JUMP_MS, 0);
+        assert_eq!(clock.propose(Readings { nodes: 1, ..readings(1, NOON, &[]) }), NOON);
+    }
+
+    #[test]
+    fn large_jump_of_all_clocks_is_not_followed_at_startup_or_later() {
+        for wrong in [NOON + LARGE_JUMP_MS + 9_000, NOON * 2, NOON / 2] {
+            let mut clock = ShardClock::new(NOON, 0);
+            assert_eq!(clock.propose(readings(0, wrong, &[wrong, wrong])), NOON);
+            assert_eq!(clock.propose(readings(8_000, wrong, &[wrong, wrong])), NOON + 8_000);
+        }
+    }
+
+    #[test]
+    fn clocks_that_run_away_in_small_steps_are_followed_for_an_hour_at_most() {
+        let mut clock = ShardClock::new(NOON, 0);
+        for step in 1..=100 {
+            let wall_ms = NOON + step * LARGE_JUMP_MS / 3;
+            clock.propose(readings(step, wall_ms, &[wall_ms, wall_ms]));
+        }
+        assert!(clock.time_ms() < NOON + LARGE_JUMP_MS + 1_000);
+    }
+
+    #[test]
+    fn wall_clock_is_followed_at_the_confirmed_offset() {
+        let (mut clock, wall_ms) = (ShardClock::new(NOON, 0), 2 * NOON + 5_000);
+        let peers = [wall_ms];
+        let readings = Readings { offset_ms: NOON.cast_signed(), ..readings(0, wall_ms, &peers) };
+        assert_eq!(clock.propose(readings), NOON + 5_000);
+    }
+
+    #[test]
+    fn leader_with_a_wrong_clock_reports_the_time_of_its_peers() {
+        assert_eq!(readings(0, 2 * NOON, &[NOON, NOON]).agreed_wall_ms(), Some(NOON));
+        assert_eq!(readings(0, 2 * NOON, &[NOON]).observed_wall_ms(), None);
+        let alone = readings(0, NOON, &[]);
+        assert_eq!((alone.agreed_wall_ms(), alone.observed_wall_ms()), (None, Some(NOON)));
     }
 
     #[test]

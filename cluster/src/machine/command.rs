@@ -9,7 +9,7 @@ use bytes::Bytes;
 use heliograph_contracts::{Accepts, ContactState};
 use serde::{Deserialize, Serialize, Serializer, ser::SerializeStruct as _};
 
-use super::{Bounds, EntityCommand, LinkCommand, RecoveryCommand, Rooms};
+use super::{Bounds, ClockCommand, EntityCommand, LinkCommand, RecoveryCommand, Rooms};
 use crate::model::{DeviceId, MailboxKey, MessageId, Priority, ShardId, Uploaded};
 
 /// One Raft entry: commands in order, and the leader's time.
@@ -103,6 +103,8 @@ pub enum Command {
     /// Records that an operator accepted the loss of these blobs (idempotent). Requires
     /// `Feature::LostBlobs`.
     WriteOffBlobs(Vec<heliograph_storage::BlobId>),
+    /// Records, confirms or resets a jump of the wall clock.
+    Clock(ClockCommand),
 }
 
 impl Command {
@@ -137,6 +139,7 @@ impl Command {
             | Self::RevokeKey { .. }
             | Self::Expire { .. }
             | Self::UseKey { .. }
+            | Self::Clock(_)
             | Self::Release(_)
             | Self::Contacts(_)
             | Self::Ban(_)

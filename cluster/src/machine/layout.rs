@@ -32,6 +32,7 @@ const ROOMS: u8 = 17;
 const TALLY: u8 = 18;
 const NOTABLE_TALLY: u8 = 19;
 const NEWCOMERS: u8 = 20;
+const CALENDAR: u8 = 32;
 
 fn fixed<const N: usize>(parts: &[&[u8]]) -> [u8; N] {
     let mut key = [0; N];
@@ -311,6 +312,11 @@ pub(super) fn numbers() -> [u8; 3] {
     fixed(&[&SHARD_WIDE.to_be_bytes(), &[NUMBERS]])
 }
 
+/// The key of the row that records jumps of the wall clock.
+pub(super) fn calendar() -> [u8; 3] {
+    fixed(&[&SHARD_WIDE.to_be_bytes(), &[CALENDAR]])
+}
+
 /// A blob that the shard holds.
 pub(super) fn blob(id: BlobId) -> [u8; 19] {
     fixed(&[&SHARD_WIDE.to_be_bytes(), &[BLOB], &id.0])
@@ -397,6 +403,7 @@ mod tests {
         assert_eq!(hex(&dedup(3)), "ffff020000000000000003");
         assert_eq!(hex(&clock()), "ffff03");
         assert_eq!(hex(&numbers()), "ffff04");
+        assert_eq!(hex(&calendar()), "ffff20");
         assert_eq!(hex(&bounds()), "ffff10");
         assert_eq!(hex(&rooms()), "ffff11");
         assert_eq!(hex(&newcomers()), "ffff14");

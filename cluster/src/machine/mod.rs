@@ -5,6 +5,7 @@
 
 pub mod blobs;
 mod bounds;
+mod calendar;
 mod clock;
 mod codec;
 mod command;
@@ -39,7 +40,8 @@ pub(crate) mod test_support;
 
 pub use blobs::{BlobRow, Holder, Released};
 pub use bounds::Bounds;
-pub use clock::{JUMP_MS, Readings, ShardClock};
+pub use calendar::{Calendar, ClockCommand};
+pub use clock::{JUMP_MS, LARGE_JUMP_MS, Readings, ShardClock};
 pub use codec::DecodeError;
 pub use command::*;
 pub use current_rows::CurrentRows;

@@ -26,7 +26,7 @@ pub enum Outcome {
     Enqueued {
         /// Its number.
         seq: u64,
-        /// Shard time of acceptance, milliseconds since the Unix epoch.
+        /// The date of acceptance, in milliseconds since the Unix epoch.
         accepted_ms: u64,
         /// Whether this very message was accepted before.
         duplicate: bool,
@@ -91,6 +91,8 @@ pub enum Outcome {
     LinksFull,
     /// The number of blobs that [`super::Command::WriteOffBlobs`] wrote off.
     BlobsWrittenOff(u32),
+    /// To [`super::Command::Clock`]: whether the shard's confirmed date changed.
+    ClockAdjusted(bool),
 }
 
 /// What the leader's actors have to know of a change.

@@ -7,6 +7,7 @@
 //! the same batches and then flushed hold the same rows, bit for bit.
 
 mod arrival;
+mod jumps;
 mod removal;
 mod retention;
 
@@ -14,6 +15,7 @@ use std::collections::BTreeSet;
 
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
+use self::jumps::Jumps;
 use super::{
     Bounds, Command, CommandBatch, CurrentRows, Effect, Enqueue, Limits, Outcome, Released,
     Removal, Rooms, Shares,
@@ -59,6 +61,7 @@ pub struct ShardMachine {
     rooms: Rooms,
     tallies: Tallies,
     time_ms: u64,
+    jumps: Jumps,
     /// Numbers up to this one may have been given by the cluster that this one was restored from.
     numbers_above: u64,
     dedup: Dedup,
@@ -92,6 +95,7 @@ impl ShardMachine {
             rooms,
             tallies,
             time_ms,
+            jumps: Jumps::load(rows)?,
             numbers_above,
             dedup,
             mailboxes,
@@ -253,6 +257,9 @@ impl ShardMachine {
         &self,
         rows: &(impl RowsRead + ?Sized),
     ) -> Result<Option<u64>, storage::Error> {
+        if self.jumps.is_catching_up() {
+            return Ok(Some(self.time_ms));
+        }
         let found = rows.scan(&layout::expiry_from(0), &layout::expiry_end(), 1)?;
         let entry = |key: &[u8]| layout::expiry_entry(key).ok_or(rows::damage("expiry key"));
         let written = found.first().map(|(key, _)| entry(key).map(|(due, ..)| due)).transpose()?;
@@ -275,7 +282,9 @@ impl ShardMachine {
             Command::UseKey { mailbox, key_id } => {
                 super::devices::use_key(target, mailbox, *key_id)
             }
-            Command::Release(release) => super::devices::release(target, release, self.time_ms),
+            Command::Release(release) => {
+                super::devices::release(target, &self.in_shard_time(release), self.time_ms)
+            }
             Command::Enqueue(enqueue) => {
                 self.take_turn(target, enqueue, &self.room(&enqueue.mailbox))
             }
@@ -293,7 +302,11 @@ impl ShardMachine {
             Command::Retain { mailbox, items, retention_ms } => {
                 self.retain(target, mailbox, items, *retention_ms)
             }
-            Command::Expire { limit } => self.expire(target, (*limit).min(EXPIRE_MAX)),
+            Command::Expire { limit } => {
+                self.catch_up(target, (*limit).min(EXPIRE_MAX))?;
+                self.expire(target, (*limit).min(EXPIRE_MAX))
+            }
+            Command::Clock(command) => Ok(self.adjust_clock(target.rows, *command)),
             Command::Entities(command) => self.entities(target, command),
             Command::Contacts(contacts) => {
                 senders::change(target.rows, &mut target.mailboxes, contacts)
@@ -332,6 +345,7 @@ impl ShardMachine {
         command: &EntityCommand,
     ) -> Result<Outcome, storage::Error> {
         let applied = entities::apply(target.rows, &mut self.blobs, self.time_ms, command)?;
+        self.stamp_timers(target.rows, command, &applied.outcome)?;
         self.take_mail(target, &applied.mail)?;
         self.take_copies(target, &applied.copies)?;
         if applied.is_posted {

@@ -80,6 +80,8 @@ pub(crate) struct GroupCore {
     inner: Mutex<Inner>,
     applied_term: watch::Sender<u64>,
     time_ms: AtomicU64,
+    /// A copy of the state machine's calendar that can be read while an entry is applied.
+    calendar: Mutex<Arc<machine::Calendar>>,
     soundness: Soundness,
     backlog: Arc<Backlog>,
     /// This group's part of it, as last told.
@@ -177,6 +179,7 @@ impl GroupCore {
             inner: Mutex::new(Inner { machine, applied }),
             applied_term: watch::Sender::new(0),
             time_ms: AtomicU64::new(0),
+            calendar: Mutex::default(),
             soundness,
             backlog,
             unwritten: AtomicUsize::new(0),
@@ -261,6 +264,16 @@ impl GroupCore {
     /// Shard time, milliseconds since the Unix epoch; zero for meta.
     pub(crate) fn time_ms(&self) -> u64 {
         self.time_ms.load(Ordering::Relaxed)
+    }
+
+    /// Returns the mapping from shard time to dates.
+    pub(crate) fn calendar(&self) -> Arc<machine::Calendar> {
+        Arc::clone(&self.calendar.lock())
+    }
+
+    fn publish_time(&self, machine: &ShardMachine) {
+        self.time_ms.store(machine.time_ms(), Ordering::Relaxed);
+        *self.calendar.lock() = Arc::clone(machine.calendar());
     }
 
     /// The snapshot file, if one was written.
@@ -358,7 +371,7 @@ impl GroupCore {
                 if let Some(trail) = self.log.trail() {
                     trail.applied(index, &batch.commands);
                 }
-                self.time_ms.store(machine.time_ms(), Ordering::Relaxed);
+                self.publish_time(machine);
                 self.note_released(machine.take_released());
                 *effects = applied.effects;
                 Ok(EntryAnswer::Shard(applied.outcomes))
@@ -396,7 +409,7 @@ impl GroupCore {
                 topology.send_replace(machine.topology().cloned().map(Arc::new));
             }
             (Machine::Shard(machine), _) => {
-                self.time_ms.store(machine.time_ms(), Ordering::Relaxed);
+                self.publish_time(machine);
             }
             (Machine::Meta(_), GroupKind::Shard { .. }) => {
                 unreachable!("load_machine pairs them")

@@ -7,6 +7,7 @@
 #![allow(clippy::unwrap_used, reason = "a failed step fails the test")]
 
 mod clients;
+mod clocks;
 mod faults;
 mod health;
 mod ledger;

@@ -241,3 +241,14 @@ fn sim_rollback_of_one_node_under_traffic_and_faults_loses_nothing() {
         });
     });
 }
+
+#[test]
+fn sim_salvage_does_not_expire_messages_by_a_wrong_clock() {
+    simulate(1, |seed| async move {
+        let mut world = fork(seed).await;
+        return_diverged(&mut world).await;
+        world.set_clocks(365 * 24 * 60 * 60 * 1000);
+        world.wait_for_clock_alarms(true).await;
+        salvage_everything(&world).await;
+    });
+}

@@ -3,6 +3,7 @@
 
 mod backup;
 mod blobs;
+mod clocks;
 mod health;
 mod life;
 mod rollback;
@@ -108,12 +109,14 @@ struct SimClock {
     origin: Instant,
     /// Milliseconds by which this node's wall clock is off.
     skew_ms: u64,
+    /// Milliseconds by which all wall clocks have jumped.
+    jump_ms: Arc<Mutex<i64>>,
 }
 
 impl Clock for SimClock {
     fn wall_ms(&self) -> u64 {
         let elapsed = u64::try_from(self.origin.elapsed().as_millis()).unwrap();
-        1_800_000_000_000 + elapsed + self.skew_ms
+        (1_800_000_000_000 + elapsed + self.skew_ms).saturating_add_signed(*self.jump_ms.lock())
     }
 }
 
@@ -137,6 +140,8 @@ pub(crate) struct World {
     lost: BTreeSet<usize>,
     pub(crate) rng: SmallRng,
     origin: Instant,
+    /// Milliseconds by which all wall clocks have jumped.
+    clock_jump_ms: Arc<Mutex<i64>>,
     pub(crate) fabric: SimFabric,
     disks: Vec<Disk>,
     live: Vec<Option<Live>>,
@@ -200,6 +205,7 @@ impl World {
             lost: BTreeSet::new(),
             rng: SmallRng::seed_from_u64(seed),
             origin: Instant::now(),
+            clock_jump_ms: Arc::default(),
             fabric: SimFabric::new(seed),
             disks: (0..nodes).map(|_| disk()).collect(),
             live: (0..nodes).map(|_| None).collect(),
@@ -270,6 +276,7 @@ impl World {
         config.checkpoint.snapshot_age_max = Duration::from_secs(7);
         // Short, so that keys end in the middle of trouble.
         config.key_epoch = Duration::from_secs(6);
+        config.clock_jump_hold = crate::clocks::JUMP_HOLD;
         config
     }
 
@@ -284,7 +291,7 @@ impl World {
             Arc::new(MemoryLog::new(Arc::clone(&disk.log), Box::new(move || wake.notify_one())));
         let state = Arc::new(MemoryStore::open(&disk.state));
         let rng = SmallRng::seed_from_u64(self.seed ^ self.lives << 32);
-        let clock = SimClock { origin: self.origin, skew_ms };
+        let clock = SimClock { origin: self.origin, skew_ms, jump_ms: self.clock_jump_ms.clone() };
         let entropy = SimEntropy(Mutex::new(rng.clone()));
         let entropy = Box::new(move |bytes: &mut [u8]| entropy.fill(bytes));
         let keys = Keyring::open_memory(&disk.keys, entropy, clock.wall_ms()).unwrap();

@@ -100,6 +100,15 @@ groups:
           summary: A node does not hear of changes to the cluster
           runbook: docs/runbooks.md#heliographregistrybehind
           action: Restart that node, once all others are ready.
+      # Critical, because the cluster follows a wrong clock after 24 hours and then deletes data.
+      - alert: HeliographClockJump
+        expr: max by (namespace, job) (heliograph_cluster_alarms{kind="clock-jump"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The wall clock differs from the cluster's date by more than 1 hour
+          runbook: docs/runbooks.md#heliographclockjump
+          action: Check the nodes' clocks. Correct them within 24 hours, or run `heliograph cluster clock confirm` or `heliograph cluster clock reset`.
       # Short disks have an alert of their own.
       - alert: HeliographMessagesSetAside
         expr: sum by (namespace, job, reason) (heliograph_cluster_stuck{reason!="disk-space"}) > 0

@@ -50,6 +50,9 @@ pub(super) enum ClusterCommand {
     Salvage(SalvageArgs),
     /// Show until when certificates are good, and have nodes renew their own
     Certificates(CertificatesArgs),
+    /// Confirm or reset the cluster's date after a jump of the wall clock
+    #[command(subcommand)]
+    Clock(ClockCommand),
     /// Show what operators changed lately
     Audit(StatusArgs),
     /// Even replicas and leaders out over the nodes now, and not slowly and later
@@ -58,6 +61,20 @@ pub(super) enum ClusterCommand {
     FinishUpgrade(StatusArgs),
     /// Form new quorums out of stopped nodes when a majority is lost for ever: LOSES DATA
     Recover(RecoverArgs),
+}
+
+/// The subcommands of `cluster clock`.
+#[derive(Debug, Subcommand)]
+pub(super) enum ClockCommand {
+    /// Accept a forward jump of the wall clock, and delete the data that expired in the skipped time
+    ///
+    /// Run this command after an outage of more than 1 hour, or after a slow clock was corrected.
+    /// Check the time on the nodes first: deleted data cannot be recovered.
+    Confirm(StatusArgs),
+    /// Move a cluster date that is in the future back to the wall clock
+    ///
+    /// Nothing is deleted. Messages and files keep their remaining retention time.
+    Reset(StatusArgs),
 }
 
 /// Where a cluster's operators are answered.

@@ -27,7 +27,9 @@ use std::future::Future;
 
 use anyhow::Context as _;
 use heliograph_client::{Changed, NodeChange};
-use heliograph_contracts::admin::{ClusterHealth, ClusterStatus, DrainEnd, NodeNumber};
+use heliograph_contracts::admin::{
+    ClockAction, ClusterHealth, ClusterStatus, DrainEnd, NodeNumber,
+};
 use serde_json::json;
 
 pub(crate) use self::{
@@ -36,7 +38,7 @@ pub(crate) use self::{
     top::run as top,
 };
 use self::{
-    args::{ChangeArgs, ClusterCommand, JoinArgs, RebalanceArgs, SetArgs},
+    args::{ChangeArgs, ClockCommand, ClusterCommand, JoinArgs, RebalanceArgs, SetArgs},
     goal::Goal,
 };
 use crate::{
@@ -59,6 +61,7 @@ pub(crate) fn run(args: &ClusterArgs) -> Result<(), Failure> {
         ClusterCommand::AcceptBlobLoss(args) => block_on(accept_blob_loss(&args.admin)),
         ClusterCommand::Salvage(args) => block_on(salvage::run(args)),
         ClusterCommand::Certificates(args) => block_on(certificates::run(args)),
+        ClusterCommand::Clock(command) => block_on(adjust_clock(command)),
         ClusterCommand::Audit(args) => block_on(audit::run(args)),
         ClusterCommand::Join(args) => block_on(join(args)),
         ClusterCommand::Replace(args) => {
@@ -132,6 +135,20 @@ async fn accept_blob_loss(args: &AdminArgs) -> Result<(), Failure> {
 async fn finish_upgrade(args: &AdminArgs) -> Result<(), Failure> {
     Target::find(args)?.finish_upgrade().await?;
     done(args.output, "all that the nodes' release brings is switched on");
+    Ok(())
+}
+
+async fn adjust_clock(command: &ClockCommand) -> Result<(), Failure> {
+    let (args, action, moved, position) = match command {
+        ClockCommand::Confirm(args) => (&args.admin, ClockAction::Confirm, "forward", "behind"),
+        ClockCommand::Reset(args) => (&args.admin, ClockAction::Reset, "back", "ahead of"),
+    };
+    match (Target::find(args)?.adjust_clock(action).await?, args.output) {
+        (count, Output::Json) => say!("{}", json!({ "outcome": "done", "count": count })),
+        (0, Output::Text) => say!("nothing changed: no shard is {position} the wall clock"),
+        (1, Output::Text) => say!("done: moved 1 shard {moved} to the wall clock"),
+        (count, Output::Text) => say!("done: moved {count} shards {moved} to the wall clock"),
+    }
     Ok(())
 }
 

@@ -18,8 +18,8 @@ use heliograph_client::{
 use heliograph_contracts::{
     Quota, Setting,
     admin::{
-        BlobPiece, ClusterStatus, GroupCopy, GroupCut, MessageNumber, NodeNumber, Resolution,
-        SalvageAction, SalvageReport, Stuck,
+        BlobPiece, ClockAction, ClusterStatus, GroupCopy, GroupCut, MessageNumber, NodeNumber,
+        Resolution, SalvageAction, SalvageReport, Stuck,
     },
 };
 
@@ -344,6 +344,11 @@ impl Target {
     /// Has the load evened out.
     pub(super) async fn rebalance(&self) -> Result<(), Failure> {
         self.ask(is_unanswered, async |client| client.rebalance().await).await
+    }
+
+    /// Confirms or resets the cluster's date. Returns the number of shards that changed.
+    pub(super) async fn adjust_clock(&self, action: ClockAction) -> Result<u64, Failure> {
+        self.ask(is_unanswered, async |client| client.adjust_clock(action).await).await
     }
 
     /// Declares an upgrade finished.

@@ -397,6 +397,15 @@ tests:
       - {expr: *firing, eval_time: 110m, exp_samples: [{labels: '{alertname="HeliographReplicaDiverged"}', value: 1}]}
       - {expr: *firing, eval_time: 130m, exp_samples: []}
       - {expr: *firing, eval_time: 160m, exp_samples: [{labels: '{alertname="HeliographDiskRollback"}', value: 1}]}
+  # The clocks jump after 20 minutes and return after 60. The leader changes in between.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_cluster_alarms{kind="clock-jump",instance="1"}', values: '0x20 4x18 0x50'}
+      - {series: 'heliograph_cluster_alarms{kind="clock-jump",instance="2"}', values: '0x39 4x20 0x30'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 15m, exp_samples: []}
+      - {expr: *firing, eval_time: 40m, exp_samples: [{labels: '{alertname="HeliographClockJump"}', value: 1}]}
+      - {expr: *firing, eval_time: 75m, exp_samples: []}
   # Two gateways: six minutes of air an hour each is a tenth.
   - interval: 1m
     input_series:

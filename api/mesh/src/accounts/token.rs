@@ -3,7 +3,7 @@
 use ed25519_dalek::SigningKey;
 use heliograph_contracts::{
     Surroundings,
-    entities::{ChangeError, Entities, EntityId, Row, Stop},
+    entities::{ChangeError, Entities, EntityId, Row, Stop, time_until},
 };
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use serde::{Deserialize, Serialize};
@@ -97,7 +97,9 @@ impl Issuer {
     pub(crate) fn verify(&self, token: &str, now_ms: u64) -> Option<VerifiedToken> {
         let read = jsonwebtoken::decode::<Claims>(token, &self.decoding, &self.validation).ok()?;
         let Claims { sub, exp, last_deletion, .. } = read.claims;
-        (exp > now_ms / 1000).then(|| VerifiedToken {
+        // A token that was issued while the clock was ahead must not be valid for that much longer.
+        let lifetime = std::time::Duration::from_secs(TOKEN_SECONDS);
+        (time_until(exp.saturating_mul(1000), now_ms, lifetime) > 0).then(|| VerifiedToken {
             account: sub,
             issued_at: exp.saturating_sub(TOKEN_SECONDS),
             origin: TokenOrigin::Cluster { last_deletion },
@@ -117,5 +119,12 @@ mod tests {
         assert_eq!(issuer.verify(&token, 1_000 + TOKEN_SECONDS * 1000), None);
         assert_eq!(Issuer::new(&[8; 32]).verify(&token, 1_000), None);
         assert_eq!(issuer.verify("x", 1_000), None);
+    }
+
+    #[test]
+    fn token_issued_under_a_clock_that_was_ahead_is_rejected() {
+        let issuer = Issuer::new(&[7; 32]);
+        assert!(issuer.verify(&issuer.issue("alice", 0, 61_000), 1_000).is_some());
+        assert_eq!(issuer.verify(&issuer.issue("alice", 0, 86_400_000), 1_000), None);
     }
 }

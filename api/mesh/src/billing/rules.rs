@@ -47,7 +47,7 @@ pub(super) fn create(rows: &mut Rows<'_>, wanted: &Order) -> Result<Order, Stop>
     if let Some(known) = rows.get::<Order>("")? {
         return Ok(known);
     }
-    let order = Order { at_ms: rows.now()?, ..wanted.clone() };
+    let order = Order { at_ms: rows.latest_date()?, ..wanted.clone() };
     rows.put("", &order);
     rows.post(&open(), &IsOpen(true));
     Ok(order)

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use super::rows::Aired;
+use heliograph_contracts::entities::time_until;
 
 const HOUR_MS: u64 = 60 * 60 * 1000;
 /// In such parts it is remembered when something was transmitted.
@@ -79,7 +80,7 @@ impl Aired {
     /// Adds a packet that took so long.
     pub(super) fn add(&mut self, now_ms: u64, time: Duration) {
         let (part, ms) = (now_ms / PART_MS, u32::try_from(time.as_millis()).unwrap_or(u32::MAX));
-        self.0.retain(|(known, _)| now_ms < over_ms(*known));
+        self.0.retain(|(known, _)| counts(over_ms(*known), now_ms));
         match self.0.last_mut().filter(|(known, _)| *known >= part) {
             Some((_, sum)) => *sum = sum.saturating_add(ms),
             None => self.0.push((part, ms)),
@@ -94,7 +95,7 @@ impl Aired {
     /// What counts still: until when, and how many milliseconds.
     fn fresh(&self, now_ms: u64) -> impl DoubleEndedIterator<Item = (u64, u64)> {
         let parts = self.0.iter().map(|(part, ms)| (over_ms(*part), u64::from(*ms)));
-        parts.filter(move |(over_ms, _)| now_ms < *over_ms)
+        parts.filter(move |(over_ms, _)| counts(*over_ms, now_ms))
     }
 
     /// When there is room again for who has so much of an hour, in milliseconds since the Unix epoch; `None` where there
@@ -111,6 +112,11 @@ impl Aired {
 /// When nothing of this part is within the last hour.
 fn over_ms(part: u64) -> u64 {
     (part + 1) * PART_MS + HOUR_MS
+}
+
+/// Returns whether airtime still counts. Airtime recorded under a clock that was ahead does not.
+fn counts(over_ms: u64, now_ms: u64) -> bool {
+    time_until(over_ms, now_ms, Duration::from_millis(PART_MS + HOUR_MS)) > 0
 }
 
 #[cfg(test)]
@@ -152,5 +158,14 @@ mod tests {
         ] {
             assert_eq!(Air::new(root, "LongFast").budget.as_secs(), seconds, "{root:?}");
         }
+    }
+
+    #[test]
+    fn airtime_from_a_clock_that_was_ahead_does_not_silence_the_gateway() {
+        let (mut aired, second) = (Aired::default(), Duration::from_secs(1));
+        aired.add(100 * HOUR_MS, 600 * second);
+        assert_eq!(aired.free_at_ms(HOUR_MS, second), None);
+        aired.add(HOUR_MS, second);
+        assert_eq!(aired.in_the_last_hour(HOUR_MS), second);
     }
 }

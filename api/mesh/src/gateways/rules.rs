@@ -103,7 +103,7 @@ pub(crate) fn load(rows: &mut Rows<'_>) -> Result<Load, Stop> {
     let neighbours = rows.scan::<Neighbour>("h/", "h0", NEIGHBOURS_MAX)?.len();
     let is_paused = rows.get::<Paused>(Paused::PLACE)?.is_some();
     let aired: Aired = rows.get(Aired::PLACE)?.unwrap_or_default();
-    let airtime = aired.in_the_last_hour(rows.now()?);
+    let airtime = aired.in_the_last_hour(rows.wall_clock()?);
     Ok(Load { waiting: jobs.len(), since_ms, neighbours, airtime, is_paused })
 }
 
@@ -177,7 +177,7 @@ fn in_turns(jobs: impl Iterator<Item = (Bytes, Job)>, last: u32) -> Vec<(Bytes, 
 /// The gateway has taken something that is in the air for so long.
 pub(crate) fn aired(rows: &mut Rows<'_>, time: Duration) -> Result<(), Stop> {
     let mut aired: Aired = rows.get(Aired::PLACE)?.unwrap_or_default();
-    aired.add(rows.now()?, time);
+    aired.add(rows.wall_clock()?, time);
     rows.put(Aired::PLACE, &aired);
     Ok(())
 }
@@ -232,7 +232,7 @@ pub(crate) fn place(
 ) -> Result<(), Stop> {
     let key = format!("h/{number:08x}");
     if let Some(known) = rows.get::<Neighbour>(&key)? {
-        let at_ms = rows.now()?;
+        let at_ms = rows.wall_clock()?;
         rows.put(&key, &Neighbour { place: Some(place), at_ms, ..known });
     }
     Ok(())
@@ -248,7 +248,7 @@ pub(crate) fn neighbours(rows: &mut Rows<'_>) -> Result<Vec<(u32, Neighbour)>, S
 
 /// The gateway signs in.
 pub(crate) fn sign_in(rows: &mut Rows<'_>) -> Result<(), Stop> {
-    let now = rows.now()?;
+    let now = rows.wall_clock()?;
     rows.post(&list(), &Seen(now));
     Ok(())
 }
@@ -284,7 +284,7 @@ fn transmit(rows: &mut Rows<'_>, job: &Job) -> Result<(), Stop> {
             _ => return Ok(()),
         }
     }
-    let place = format!("j/{:016x}{}", rows.now()?, job.way);
+    let place = format!("j/{:016x}{}", rows.wall_clock()?, job.way);
     rows.put(format!("w/{}", job.way), &Place(place.clone()));
     rows.put(place, job);
     Ok(())

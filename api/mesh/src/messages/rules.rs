@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::entities::{Domain, EntityKind, Failure, Message, Row, Rows, Stop};
+use heliograph_contracts::entities::{
+    Domain, EntityKind, Failure, Message, Row, Rows, Stop, time_until,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -173,7 +175,7 @@ pub(crate) fn send(
     for (turn, (wish, month)) in fresh.into_iter().zip(months).enumerate() {
         offer(rows, &mut account, (from, &node), wish);
         let kept = Kept {
-            states: vec![(State::Pending, now)],
+            states: vec![(State::Pending, rows.wall_clock()?)],
             month,
             // The others cost no turn, so there is none to give back.
             took_turn: turn == 0,
@@ -200,7 +202,8 @@ pub(crate) fn answer(
 /// Takes a turn (GCRA): one comes in each `pace`, and `ahead` of them may be taken before their time. Answers when the
 /// next is due, or how long it is until this one can be had; all in milliseconds.
 fn turn(due_ms: u64, now: u64, (pace, ahead): (Duration, u64)) -> Result<u64, u64> {
-    let (due_ms, pace) = (due_ms.max(now), pace.as_millis() as u64);
+    let longest = pace.saturating_mul(u32::try_from(ahead + 1).unwrap_or(u32::MAX));
+    let (due_ms, pace) = (now + time_until(due_ms, now, longest), pace.as_millis() as u64);
     match (due_ms - now).saturating_sub(pace * ahead) {
         0 => Ok(due_ms + pace),
         over => Err(over),
@@ -283,12 +286,12 @@ pub(crate) fn receive(
     {
         return Ok(Received::default());
     }
-    let wakes = now.saturating_sub(account.woken_ms) >= WAKES.as_millis() as u64;
+    let wakes = time_until(account.woken_ms + WAKES.as_millis() as u64, now, WAKES) == 0;
     if wakes {
         account.woken_ms = now;
     }
     let kept = Kept {
-        states: vec![(State::Received, now)],
+        states: vec![(State::Received, rows.wall_clock()?)],
         key: inbound.key,
         heard: Some(inbound.heard),
         ..Kept::new(inbound.from, inbound.content.clone())
@@ -398,7 +401,7 @@ fn amend(
     let mut account: Account = rows.get("")?.unwrap_or_default();
     let Some(mut kept) = rows.get::<Kept>(place(id))? else { return Ok(()) };
     let was_paid = kept.month.is_some();
-    change(&mut account, &mut kept, rows.now()?);
+    change(&mut account, &mut kept, rows.wall_clock()?);
     if was_paid && kept.month.is_none() {
         refunds::tell(rows, 1);
     }

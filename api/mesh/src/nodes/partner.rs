@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::entities::{Rows, Stop};
+use heliograph_contracts::entities::{Rows, Stop, time_until};
 
 use super::rows::{Node, Partner};
 use crate::blocks::blocks;
@@ -17,7 +17,7 @@ pub(crate) fn partner(rows: &mut Rows<'_>, gateway: u32) -> Result<Option<(Partn
     let Some(partner) = partner.filter(|partner| partner.gateway == gateway) else {
         return Ok(None);
     };
-    let is_fresh = rows.now()?.saturating_sub(partner.at_ms) < TALK.as_millis() as u64;
+    let is_fresh = time_until(partner.at_ms + TALK.as_millis() as u64, rows.now()?, TALK) > 0;
     let is_open = is_fresh && !blocks(rows, partner.number)?;
     Ok(Some((partner, is_open)))
 }

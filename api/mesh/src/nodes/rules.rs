@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::entities::{Domain, EntityKind, Failure, Message, Row, Rows, Stop};
+use heliograph_contracts::entities::{
+    Domain, EntityKind, Failure, Message, Row, Rows, Stop, time_until,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -154,7 +156,7 @@ pub(crate) fn hear(
     let is_known = |it: &Hearer| (it.heard.gateway, it.takes_texts) == (heard.gateway, takes_texts);
     let is_new = !node.heard.iter().any(is_known);
     node.heard.retain(|known| known.heard.gateway != heard.gateway);
-    node.heard.insert(0, Hearer { heard, at_ms: now, takes_texts });
+    node.heard.insert(0, Hearer { heard, at_ms: rows.wall_clock()?, takes_texts });
     if node.heard.len() > GATEWAYS_MAX {
         // That it is a gateway itself is remembered, however many others hear it.
         let last = node.heard.iter().rposition(|it| !is_own(it)).unwrap_or_default();
@@ -268,7 +270,7 @@ pub(crate) fn reply(rows: &mut Rows<'_>, gateway: u32) -> Result<(), Stop> {
 fn offer(rows: &mut Rows<'_>, offer: Offer) -> Result<(), Stop> {
     let mut node: Node = rows.get("")?.unwrap_or_default();
     let now = rows.now()?;
-    node.written.retain(|at| now.saturating_sub(*at) < WINDOW.as_millis() as u64);
+    node.written.retain(|at| time_until(at + WINDOW.as_millis() as u64, now, WINDOW) > 0);
     let waiting = outstanding(rows, "")?;
     let way = offer.way();
     let is_used = waiting.iter().any(|(_, outstanding)| outstanding.offer.way() == way);

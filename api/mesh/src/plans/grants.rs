@@ -65,7 +65,8 @@ pub(crate) fn grant(rows: &mut Rows<'_>, plan: &str, months: u32) -> Result<Gran
     let (mut granted, spent) = match known {
         Some((granted, spent)) => (granted, Spent { more: spent.more + 1, ..spent }),
         None => {
-            let granted = Granted { plan: plan.to_owned(), time_ms: (now, now) };
+            // A plan bought during an unconfirmed clock jump must not shrink when it is confirmed.
+            let granted = Granted { plan: plan.to_owned(), time_ms: (now, rows.latest_date()?) };
             (granted, Spent { since_ms: now, ..Spent::default() })
         }
     };
@@ -148,6 +149,8 @@ fn time_ms(months: u32) -> u64 {
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
+
+    use heliograph_contracts::entities::{ClockOffsets, OnMap};
 
     use super::*;
     use crate::{accounts::rows::account, world_test::World};
@@ -272,5 +275,37 @@ mod tests {
         alice.0.pass(100 * DAY);
         alice.0.change(&account("alice"), |rows| grant(rows, "wanderer", 1)).unwrap();
         assert_eq!(alice.loses("wanderer").map(|(_, days, _)| days), Some(30));
+    }
+
+    #[test]
+    fn plan_keeps_its_paid_time_across_a_clock_jump() {
+        let year_ms = 365 * DAY.as_millis() as i64;
+        let is_active = |entity: &mut OnMap| {
+            let read = |rows: &mut Rows<'_>| -> Result<_, Stop> {
+                let account: Account = rows.get("")?.unwrap_or_default();
+                Ok(account.granted(rows.now()?).is_some())
+            };
+            entity.change(read).unwrap().0
+        };
+        let (mut before, mut during) = (OnMap::new(account("a")), OnMap::new(account("b")));
+        before.change(|rows| grant(rows, "wanderer", 1)).unwrap();
+        let held = ClockOffsets { confirmed_ms: 0, jump_ms: year_ms };
+        (before.offsets, during.offsets) = (held, held);
+        during.change(|rows| grant(rows, "wanderer", 1)).unwrap();
+        assert!(is_active(&mut before) && is_active(&mut during));
+        let confirmed = ClockOffsets { confirmed_ms: year_ms, jump_ms: 0 };
+        (before.offsets, during.offsets) = (confirmed, confirmed);
+        assert!(!is_active(&mut before) && is_active(&mut during));
+        before.offsets = ClockOffsets::default();
+        assert!(is_active(&mut before), "a reset restores a plan that a wrong date ended");
+    }
+
+    #[test]
+    fn monthly_quota_renews_after_the_date_is_reset() {
+        let (now_ms, day_ms) = (1_800_000_000_000, DAY.as_millis() as u64);
+        let spent = Spent { since_ms: now_ms + 365 * day_ms, messages: 50, ..Spent::default() };
+        let account = Account { spent, ..Account::default() };
+        assert_eq!(month(&account, spent.since_ms + day_ms).messages, 50);
+        assert_eq!(month(&account, now_ms).messages, 0);
     }
 }

@@ -1,7 +1,9 @@
 //! What accounts have spent of their plans. What is refused costs nothing, and what never went on the air is given
 //! back to the month that it was taken from.
 
-use heliograph_contracts::entities::{Rows, Stop};
+use std::time::Duration;
+
+use heliograph_contracts::entities::{Rows, Stop, time_until};
 use serde::{Deserialize, Serialize};
 
 use super::{MONTH, Plan, Plans, refunds};
@@ -72,7 +74,9 @@ pub(crate) enum Refusal {
 
 /// The month that an account is in. It lasts to its end, whichever plans come and go meanwhile.
 pub(crate) fn month(account: &Account, now_ms: u64) -> Spent {
-    if now_ms < account.spent.ends_ms() {
+    // A month that begins in the future is from before the date was reset.
+    let length = Duration::from_millis(account.spent.ends_ms() - account.spent.since_ms);
+    if time_until(account.spent.ends_ms(), now_ms, length) > 0 {
         return account.spent;
     }
     let month = MONTH.as_millis() as u64;

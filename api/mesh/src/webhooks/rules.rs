@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::entities::{Domain, EntityKind, Failure, Message, Rows, Stop};
+use heliograph_contracts::entities::{
+    Domain, EntityKind, Failure, Message, Rows, Stop, time_until,
+};
 
 use super::rows::{HOOKS, Hook, Listed, Owner, all};
 use crate::{
@@ -124,7 +126,8 @@ pub(super) fn next(rows: &mut Rows<'_>, plans: &Plans, id: &str) -> Result<Next,
     let Some((message, kept)) = messages::changes(rows, hook.after, 1)?.into_iter().next() else {
         return Ok(Next::Nothing);
     };
-    Ok(match hook.due_ms.saturating_sub(now) {
+    // Twice the longest pause leaves room for the random part that is added to it.
+    Ok(match time_until(hook.due_ms, now, 2 * PAUSES[PAUSES.len() - 1]) {
         0 => Next::Tell(hook, message, Box::new(kept)),
         wait => Next::In(Duration::from_millis(wait)),
     })
@@ -297,5 +300,16 @@ mod tests {
             alice.change(|rows| add(rows, id, ("https://a.example", [0; 32]))).unwrap().0
         });
         assert_eq!(more, [true, true, true, true, false]);
+    }
+
+    #[test]
+    fn retries_and_sending_resume_after_a_future_date_is_reset() {
+        let mut alice = alice();
+        alice.change(|rows| told(rows, "1", (0, 1), Outcome::NotNow(None))).unwrap();
+        alice.offsets.confirmed_ms = -365 * 86_400_000;
+        assert!(matches!(next_of(&mut alice), Next::Tell(..)));
+        let contents = vec![Content::sealed(6, vec![7; 40])];
+        let wishes = [Wish { id: "n".into(), to: 8, contents, hops: 3 }];
+        assert!(alice.change(|rows| send(rows, ("alice", &Plans::default()), &wishes)).is_ok());
     }
 }

@@ -31,7 +31,7 @@ pub(super) struct File {
     pub(super) mime: String,
     /// The priority of the message.
     pub(super) priority: Priority,
-    /// When its time is over, in milliseconds since the Unix epoch.
+    /// When the file expires, in shard time. Clock jumps do not affect it.
     pub(super) expires_ms: u64,
     /// Whether it is being forgotten.
     pub(super) is_over: bool,

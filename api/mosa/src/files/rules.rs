@@ -182,7 +182,7 @@ fn begin(rows: &mut Rows<'_>, arrival: &Arrival, time_max: Duration) -> Result<F
         name: String::new(),
         mime: String::new(),
         priority: arrival.about.priority,
-        expires_ms: rows.now()?.saturating_add(ttl_ms),
+        expires_ms: rows.shard_time()?.saturating_add(ttl_ms),
         is_over: false,
         is_taken_back: false,
         wants_receipt: false,
@@ -279,7 +279,7 @@ fn readers(rows: &mut Rows<'_>) -> Result<Vec<Reader>, Stop> {
 
 /// How long the file stays at most.
 fn left(rows: &mut Rows<'_>, file: &File) -> Result<Duration, Stop> {
-    Ok(Duration::from_millis(file.expires_ms.saturating_sub(rows.now()?)))
+    Ok(Duration::from_millis(file.expires_ms.saturating_sub(rows.shard_time()?)))
 }
 
 /// What some recipients have yet to learn.

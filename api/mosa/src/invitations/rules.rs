@@ -34,7 +34,7 @@ pub(super) fn create(
     note: &str,
 ) -> Result<Invitation, Stop> {
     let time_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    let expires_ms = rows.now()?.saturating_add(time_ms);
+    let expires_ms = rows.latest_date()?.saturating_add(time_ms);
     let invitation = Invitation { devices_max, devices: 0, expires_ms, note: note.to_owned() };
     rows.later("over", time, &Over);
     keep(rows, &invitation);

@@ -123,11 +123,24 @@ pub(super) fn keep(rows: &mut Rows<'_>, bootstrap: &Bootstrap) -> Result<Kept, S
     Ok(Kept::Told)
 }
 
+/// Returns the index entries that are due, including those from before the date was reset.
+fn find_due(
+    rows: &mut Rows<'_>,
+    about: About,
+    now: u64,
+    limit: usize,
+) -> Result<Vec<(bytes::Bytes, Due)>, Stop> {
+    let mut found = rows.scan(due(about, 0, &[]), due(about, now, &[0xff]), limit)?;
+    let implausible = due(about, after(now, 2 * INTERVAL), &[]);
+    found.extend(rows.scan(implausible, due(about, u64::MAX, &[]), limit)?);
+    Ok(found)
+}
+
 /// Whether something is to be told now.
 pub(super) fn is_due(rows: &mut Rows<'_>) -> Result<bool, Stop> {
     let now = rows.now()?;
     for about in ALL {
-        if !rows.scan::<Due>(due(about, 0, &[]), due(about, now, &[0xff]), 1)?.is_empty() {
+        if !find_due(rows, about, now, 1)?.is_empty() {
             return Ok(true);
         }
     }
@@ -139,7 +152,7 @@ pub(super) fn take_due(rows: &mut Rows<'_>, most: usize) -> Result<Vec<(About, [
     let now = rows.now()?;
     let mut taken = Vec::new();
     for about in ALL {
-        let some = rows.scan::<Due>(due(about, 0, &[]), due(about, now, &[0xff]), most)?;
+        let some = find_due(rows, about, now, most)?;
         for (name, _) in some.into_iter().take(most - taken.len()) {
             let key = PublicKey(*name.last_chunk().ok_or(Stop::Malformed)?);
             rows.delete(name);
@@ -232,5 +245,16 @@ mod tests {
         };
         assert!(forget(Some(server.number - 1)), "a newer one is told");
         assert!(!forget(Some(server.number)));
+    }
+
+    #[test]
+    fn publishing_resumes_after_a_future_date_is_reset() {
+        let mut map = OnMap::new(list());
+        let text = Bootstrap::sign(&SecretKey::new(&[1; 32]), About::Server, 1, "S".into());
+        map.change(|rows| keep(rows, &text)).unwrap();
+        let due = |map: &mut OnMap| map.change(|rows| take_due(rows, 9)).unwrap().0.len();
+        assert_eq!([due(&mut map), due(&mut map)], [1, 0]);
+        map.offsets.confirmed_ms = -86_400_000;
+        assert_eq!([due(&mut map), due(&mut map)], [1, 0]);
     }
 }

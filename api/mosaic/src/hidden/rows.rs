@@ -62,7 +62,7 @@ pub(super) fn note(
     name: &str,
     reason: &str,
 ) -> Result<bool, Stop> {
-    let (key, now) = (format!("h{name}"), rows.now()?);
+    let (key, now) = (format!("h{name}"), rows.wall_clock()?);
     match action {
         Action::Hidden | Action::Removed => {
             let known = rows.get::<Why>(&key)?;

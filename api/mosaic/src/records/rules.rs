@@ -100,7 +100,7 @@ fn judge(rows: &mut Rows<'_>, record: &Record) -> Result<Option<Taken>, Stop> {
     let (kind, place) = (record.kind(), Place::of(&record.id()));
     let Grounds { there, taken_back, other } = Grounds::of(record);
     if let Some(other) = other {
-        let now = rows.now()?;
+        let now = rows.wall_clock()?;
         let signs =
             rows.get::<Subkey>(other)?.is_some_and(|key| key.signs(record.timestamp(), now));
         // Who could vouch for themselves would be rid by nobody.
@@ -225,7 +225,7 @@ pub(crate) fn keep(
         grant_lease(rows, record, retention)?;
     }
     let kept = Kept {
-        received_ms: rows.now()?,
+        received_ms: rows.wall_clock()?,
         number: arrived(rows, Arrival { place, kind: kind.0, is_passing })?,
         content: Content::Here(record.bytes().clone()),
         audience: filing.audience,

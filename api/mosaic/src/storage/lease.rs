@@ -26,6 +26,8 @@ const OVERHEAD_BYTES: u64 = 512;
 pub(crate) struct Lease {
     /// The shard time at which the item expires, in milliseconds since the Unix epoch.
     expires_ms: u64,
+    /// The date at which the item expires. It comes first only after a confirmed clock jump.
+    expiry_date_ms: u64,
     /// The bytes that count against the quota.
     cost: u64,
     /// The address of a record. Empty for a blob.
@@ -77,7 +79,7 @@ pub(crate) fn blob_cost(bytes: u64) -> u64 {
 impl Lease {
     /// Creates a lease that has not been granted yet.
     pub(crate) fn new(cost: u64) -> Self {
-        Self { expires_ms: 0, cost, address: Bytes::new(), lists: Vec::new() }
+        Self { expires_ms: 0, expiry_date_ms: 0, cost, address: Bytes::new(), lists: Vec::new() }
     }
 
     /// Stores the lease at `key`, or renews the lease that is already there.
@@ -91,7 +93,8 @@ impl Lease {
             rows.post(&ledger(), &self.cost.cast_signed());
         }
         let retention_ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
-        self.expires_ms = rows.now()?.saturating_add(retention_ms);
+        self.expires_ms = rows.shard_time()?.saturating_add(retention_ms);
+        self.expiry_date_ms = rows.latest_date()?.saturating_add(retention_ms);
         rows.put(key, &self);
         rows.later(key, retention, &Expiry(Bytes::copy_from_slice(key)));
         Ok(())
@@ -115,11 +118,45 @@ impl Expiry {
     /// The lease may have been renewed or released after its timer fired.
     pub(crate) fn due(&self, rows: &mut Rows<'_>) -> Result<Option<Lease>, Stop> {
         let Some(lease) = rows.get::<Lease>(&self.0)? else { return Ok(None) };
-        let left_ms = lease.expires_ms.saturating_sub(rows.now()?);
-        if left_ms > 0 {
+        let left_ms = lease.expires_ms.saturating_sub(rows.shard_time()?);
+        if left_ms > 0 && rows.now()? < lease.expiry_date_ms {
             rows.later(&self.0, Duration::from_millis(left_ms), self);
             return Ok(None);
         }
         Ok(Some(lease))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_contracts::entities::{ClockOffsets, OnMap};
+
+    use super::*;
+
+    #[test]
+    fn lease_ends_on_time_across_clock_jumps() {
+        const YEAR_MS: i64 = 365 * 86_400_000;
+        let offsets = |confirmed_ms, jump_ms| ClockOffsets { confirmed_ms, jump_ms };
+        let (none, held, confirmed) = (offsets(0, 0), offsets(0, YEAR_MS), offsets(YEAR_MS, 0));
+        for (at_grant, later, ends_early) in [
+            (none, held, false),
+            (none, confirmed, true),
+            (held, none, false),
+            (held, confirmed, false),
+            (confirmed, none, false),
+        ] {
+            let mut entity = OnMap::new(ledger());
+            entity.offsets = at_grant;
+            entity.change(|rows| Lease::new(1).grant(rows, b"l", Duration::from_secs(1))).unwrap();
+            entity.offsets = later;
+            let mut is_due_after = |ms| {
+                entity.now_ms += ms;
+                entity
+                    .change(|rows| Expiry("l".into()).due(rows).map(|due| due.is_some()))
+                    .unwrap()
+                    .0
+            };
+            assert_eq!([is_due_after(999), is_due_after(1)], [ends_early, true], "{at_grant:?}");
+        }
     }
 }

@@ -239,7 +239,7 @@ impl Desk {
 fn read_blob(rows: &mut Rows<'_>, key: &[u8]) -> Result<Option<Item>, Stop> {
     let owner = PublicKey(*key.first_chunk().ok_or(Stop::Malformed)?);
     let Some(blob) = rows.get::<Blob>("")? else { return Ok(None) };
-    let age = Duration::from_millis(rows.now()?.saturating_sub(blob.upload_started_ms()));
+    let age = Duration::from_millis(rows.shard_time()?.saturating_sub(blob.upload_started_ms()));
     Ok(Some(Item { entity: rows.entity().clone(), owner, record: None, bytes: blob.bytes, age }))
 }
 

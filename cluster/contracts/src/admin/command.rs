@@ -67,6 +67,27 @@ pub enum DrainEnd {
     Undrain,
 }
 
+/// An operator's statement that the wall clock is correct after a jump.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ClockAction {
+    /// Moves shards that are behind the wall clock forward, and expires the data whose retention
+    /// ended in the skipped time.
+    Confirm,
+    /// Moves shards that are ahead of the wall clock back. Data keeps its remaining retention.
+    Reset,
+}
+
+impl ClockAction {
+    /// Returns the name that the command line and the admin API use.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Confirm => "confirm",
+            Self::Reset => "reset",
+        }
+    }
+}
+
 /// What came of an [`AdminCommand`]: a majority of the meta group has it on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AdminOutcome {

@@ -95,6 +95,11 @@ pub enum AdminError {
     /// Something else changed at the same time, or does not fit.
     #[error("the registry has changed meanwhile: look at the status, then repeat")]
     Conflict,
+    /// No majority of the nodes has the same wall clock time.
+    #[error(
+        "no majority of the nodes agrees on the time to within 1 minute. Synchronize their clocks, start any stopped nodes, and retry."
+    )]
+    ClocksDisagree,
     /// Nodes of the release before do not know the setting.
     #[error(
         "nodes of an older release do not know this setting: upgrade all, run `heliograph cluster finish-upgrade`, then repeat"

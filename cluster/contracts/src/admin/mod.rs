@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 pub use alarm::{Alarm, AlarmKind, Alarms};
-pub use command::{AdminCommand, AdminOutcome, DrainEnd};
+pub use command::{AdminCommand, AdminOutcome, ClockAction, DrainEnd};
 pub use error::AdminError;
 pub use progress::Progress;
 pub use salvage::{SalvageAction, SalvageReport};
@@ -41,6 +41,14 @@ pub trait ClusterAdmin: Send + Sync + 'static {
     /// Has the load evened out now, and not slowly and later: replicas and leaders. Ends by itself;
     /// a change of the leader of meta ends it early. Safe to repeat.
     fn rebalance(&self, deadline: Instant) -> BoxFuture<'_, Result<(), AdminError>>;
+
+    /// Sets the date of every shard that `action` applies to from the nodes' wall clocks. Returns
+    /// the number of shards that changed. Safe to repeat.
+    fn adjust_clock(
+        &self,
+        action: ClockAction,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<u64, AdminError>>;
 
     /// What waits for a person. Works as [`ClusterAdmin::status`] does.
     fn stuck(&self, deadline: Instant) -> BoxFuture<'_, Result<Stuck, AdminError>>;

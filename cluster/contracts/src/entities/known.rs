@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::ClockOffsets;
+
 /// Behind every key of a row: longer than any.
 pub(super) const END: Bytes = Bytes::from_static(&[0xff; super::ROW_KEY_BYTES_MAX + 1]);
 
@@ -68,6 +70,9 @@ pub struct View {
     pub told: Vec<Want>,
     /// Their rows.
     pub rows: Vec<(Bytes, Bytes)>,
+    /// Converts `now_ms` to dates. Zero, and omitted, until [`crate::Feature::ClockJumps`] is on.
+    #[serde(default, skip_serializing_if = "ClockOffsets::is_zero")]
+    pub offsets: ClockOffsets,
 }
 
 /// See the module.
@@ -76,6 +81,7 @@ pub(super) struct Known {
     version: u64,
     /// Nothing is known before this is.
     pub(super) now_ms: Option<u64>,
+    pub(super) offsets: ClockOffsets,
     /// Whether the entity is too large to be asked for as a whole.
     pub(super) is_large: bool,
     /// Whether rows of several versions will do.
@@ -106,6 +112,7 @@ impl Known {
         }
         self.version = view.version;
         self.now_ms = Some(view.now_ms);
+        self.offsets = view.offsets;
         self.rows.extend(view.rows);
         self.ranges.extend(view.told);
         self.ranges.sort_by(|one, other| one.from.cmp(&other.from));
@@ -161,7 +168,7 @@ mod tests {
     fn view(version: u64, from: &'static str, to: &'static str, keys: &[&'static str]) -> View {
         let told = vec![Want::range(from, to, usize::MAX)];
         let rows = keys.iter().map(|key| (Bytes::from_static(key.as_bytes()), "x".into()));
-        View { version, now_ms: 5, told, rows: rows.collect() }
+        View { version, now_ms: 5, told, rows: rows.collect(), offsets: ClockOffsets::default() }
     }
 
     #[test]

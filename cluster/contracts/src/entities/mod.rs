@@ -19,6 +19,7 @@ mod port;
 mod row;
 mod rows;
 mod shape;
+mod time;
 mod watch;
 
 pub use change::{
@@ -34,4 +35,5 @@ pub use on_map::OnMap;
 pub use port::{EntityError, EntityPort, Proposal, Verdict};
 pub use row::{Later, Row, decode, encode};
 pub use rows::{Rows, Stop};
+pub use time::{ClockOffsets, time_until};
 pub use watch::Watch;

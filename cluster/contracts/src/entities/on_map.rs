@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::{
-    Cause, Change, EntityId, Once, Row, Rows, Stop, Sum,
+    Cause, Change, ClockOffsets, EntityId, Once, Row, Rows, Stop, Sum,
     known::{Known, View, Want},
     row,
     rows::{Ran, run},
@@ -17,6 +17,8 @@ pub struct OnMap {
     entity: EntityId,
     /// Shard time.
     pub now_ms: u64,
+    /// The clock jumps to simulate. None at first.
+    pub offsets: ClockOffsets,
     /// The [`crate::Feature`]s of the cluster that it stands for; all of them at first.
     pub features: u64,
     rows: BTreeMap<Bytes, Bytes>,
@@ -27,7 +29,8 @@ impl OnMap {
     /// An entity without rows.
     pub fn new(entity: EntityId) -> Self {
         let (now_ms, features) = (1_800_000_000_000, u64::MAX);
-        Self { entity, now_ms, features, rows: BTreeMap::new(), changes: 0 }
+        let offsets = ClockOffsets::default();
+        Self { entity, now_ms, offsets, features, rows: BTreeMap::new(), changes: 0 }
     }
 
     /// Runs `code`, does what it wants to its rows, and answers that too: for a look at timers and
@@ -87,7 +90,7 @@ impl OnMap {
             let last = found.next().and(rows.last());
             told.push(last.map_or_else(|| want.clone(), |(last, _)| want.until(last)));
         }
-        View { version: self.changes, now_ms: self.now_ms, told, rows }
+        View { version: self.changes, now_ms: self.now_ms, told, rows, offsets: self.offsets }
     }
 
     /// Does what a change wants, as the cluster does: rows first, then sums. Nothing, and answers that, where a

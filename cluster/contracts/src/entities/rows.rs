@@ -167,11 +167,48 @@ impl Rows<'_> {
         self.sums.push(Sum { key: Bytes::copy_from_slice(key.as_ref()), by, min, max });
     }
 
-    /// Shard time, milliseconds since the Unix epoch: never goes back, whatever the nodes' clocks do.
+    /// Returns the shard's confirmed date, in milliseconds since the Unix epoch.
+    ///
+    /// Use this date to decide whether something has expired: it does not follow a jump of the wall
+    /// clock until the jump is confirmed. It goes back only when an operator resets a date that is
+    /// in the future. [`time_until`](super::time_until) protects short deadlines from that.
     ///
     /// # Errors
     /// See [`Stop`].
     pub fn now(&mut self) -> Result<u64, Stop> {
+        Ok(self.shard_time()?.saturating_add_signed(self.known.offsets.confirmed_ms))
+    }
+
+    /// Returns the nodes' wall clock time, in milliseconds since the Unix epoch.
+    ///
+    /// Use this date for timestamps that clients see. It follows every jump, so it must never
+    /// decide whether data is deleted.
+    ///
+    /// # Errors
+    /// See [`Stop`].
+    pub fn wall_clock(&mut self) -> Result<u64, Stop> {
+        Ok(self.now()?.saturating_add_signed(self.known.offsets.jump_ms))
+    }
+
+    /// Returns the later of [`Rows::now`] and [`Rows::wall_clock`].
+    ///
+    /// An end date that is counted from here does not arrive early, whichever of the two turns out
+    /// to be correct.
+    ///
+    /// # Errors
+    /// See [`Stop`].
+    pub fn latest_date(&mut self) -> Result<u64, Stop> {
+        Ok(self.now()?.max(self.wall_clock()?))
+    }
+
+    /// Returns shard time in milliseconds, which is the clock of timers.
+    ///
+    /// Shard time never goes back and never follows a large jump. It is not a date: do not show it
+    /// to clients or compare it with the time of another shard.
+    ///
+    /// # Errors
+    /// See [`Stop`].
+    pub fn shard_time(&mut self) -> Result<u64, Stop> {
         self.known.now_ms.ok_or_else(|| self.miss(vec![Want::one([])]))
     }
 

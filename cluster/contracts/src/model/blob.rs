@@ -24,7 +24,7 @@ impl Blob {
     /// The time within which a frontend must finish an upload. A day is enough for the slowest link.
     pub const UPLOAD_LEASE: Duration = Duration::from_secs(24 * 60 * 60);
 
-    /// Returns when a frontend began to upload the blob, in milliseconds since the Unix epoch.
+    /// Returns the shard time at which a frontend began to upload the blob, in milliseconds.
     pub fn upload_started_ms(&self) -> u64 {
         let deadline = self.id.first_chunk().expect("an id has 16 bytes");
         u64::from_be_bytes(*deadline).saturating_sub(Self::UPLOAD_LEASE.as_secs() * 1000)

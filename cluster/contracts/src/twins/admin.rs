@@ -8,8 +8,9 @@ use tokio::time::Instant;
 use crate::{
     BoxFuture,
     admin::{
-        AdminCommand, AdminError, AdminOutcome, BlobPiece, ClusterAdmin, ClusterStatus, GroupCopy,
-        GroupCut, MessageNumber, NodeNumber, Resolution, SalvageAction, SalvageReport, Stuck,
+        AdminCommand, AdminError, AdminOutcome, BlobPiece, ClockAction, ClusterAdmin,
+        ClusterStatus, GroupCopy, GroupCut, MessageNumber, NodeNumber, Resolution, SalvageAction,
+        SalvageReport, Stuck,
     },
 };
 
@@ -35,6 +36,10 @@ impl ClusterAdmin for NoAdmin {
     }
 
     fn rebalance(&self, _: Instant) -> BoxFuture<'_, Result<(), AdminError>> {
+        no()
+    }
+
+    fn adjust_clock(&self, _: ClockAction, _: Instant) -> BoxFuture<'_, Result<u64, AdminError>> {
         no()
     }
 

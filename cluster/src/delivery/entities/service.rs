@@ -2,7 +2,7 @@
 
 use std::{pin::pin, time::Duration};
 
-use heliograph_contracts::entities::{Cause, Want};
+use heliograph_contracts::entities::{Cause, View, Want};
 use heliograph_storage::{self as storage, RowsRead};
 use heliograph_transport::NodeId;
 use tokio::time::Instant;
@@ -51,9 +51,9 @@ impl Service {
         }
         // It may have waited for long.
         let (shard, _) = self.acting_for(entity.slot)?;
-        let now_ms = shard.now_ms();
+        let (now_ms, offsets) = (shard.now_ms(), shard.calendar().offsets());
         let view = shard.read(|rows| queries::view(rows, entity, wants, now_ms));
-        view.map(RelayAnswer::View).map_err(unreadable)
+        view.map(|view| RelayAnswer::View(View { offsets, ..view })).map_err(unreadable)
     }
 
     async fn take_turn(

@@ -12,7 +12,7 @@ use super::{
     rows::{self, CountsRow, HeadRow, HeldRow, OnceRow, TimerRow},
 };
 use crate::{
-    machine::{Copied, Enqueue, Holder, blobs::Blobs, rows as shard_rows},
+    machine::{Copied, Enqueue, Holder, blobs::Blobs, calendar::Skipped, rows as shard_rows},
     model::ShardId,
 };
 
@@ -300,10 +300,56 @@ fn set(
     }
     if let Some((after_ms, body)) = &timer.set {
         let due_ms = time_ms.saturating_add(*after_ms);
-        rows::write(target, &key, &TimerRow { due_ms, body: body.clone() });
+        rows::write(target, &key, &TimerRow { due_ms, body: body.clone(), set_ms: None });
         target.put(&layout::due(due_ms, &key), shard_rows::KEY_ONLY);
     }
     Ok(())
+}
+
+/// Notes on the timers that `change` has just set that they were set at `time_ms`.
+pub(in crate::machine) fn stamp_timers(
+    target: &mut (impl RowsWrite + ?Sized),
+    change: &EntityChange,
+    time_ms: u64,
+) -> Result<(), storage::Error> {
+    for timer in &change.timers {
+        let key = layout::timer(&change.entity, &timer.name);
+        if let Some(row) = rows::read::<TimerRow>(target, &key)? {
+            rows::write(target, &key, &TimerRow { set_ms: Some(time_ms), ..row });
+        }
+    }
+    Ok(())
+}
+
+/// Fires the timers that were set before a confirmed clock jump and are due in the skipped time.
+///
+/// Checks up to `limit` index entries, starting at the key `from`. Returns the key to continue at.
+pub(in crate::machine) fn ring_skipped(
+    target: &mut (impl RowsWrite + ?Sized),
+    skipped: Skipped,
+    from: &[u8],
+    limit: usize,
+) -> Result<Option<Bytes>, storage::Error> {
+    let counts = rows::counts(target)?;
+    let mut letters = Letters::new(counts);
+    let first = layout::due_from(0);
+    let end = layout::due_from(skipped.due_until_ms.saturating_add(1));
+    let entries = target.scan(from.max(&first), &end, limit + 1)?;
+    for (entry, _) in entries.iter().take(limit) {
+        let (_, key, what) = layout::due_entry(entry).ok_or(shard_rows::damage("due entry"))?;
+        let layout::DueRow::Timer(entity) = what else { continue };
+        let timer: TimerRow =
+            rows::read(target, key)?.ok_or(shard_rows::damage("due entry without its timer"))?;
+        if timer.set_ms.is_none_or(|set_ms| set_ms < skipped.written_before_ms) {
+            letters.put(target, &entity, entity.id.clone(), timer.body);
+            target.delete(key);
+            target.delete(entry);
+        }
+    }
+    if letters.counts != counts {
+        rows::write(target, &layout::counts(), &letters.counts);
+    }
+    Ok(entries.get(limit).map(|(entry, _)| Bytes::copy_from_slice(entry)))
 }
 
 /// What [`ring`] did.

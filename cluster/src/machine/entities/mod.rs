@@ -13,7 +13,9 @@ mod rows;
 
 pub use command::{EntityChange, EntityCommand, EntityOutcome, EntityPlace, Epoch, Parcel};
 
-pub(super) use apply::{apply, begin_epoch, next_due, note_refused, post, ring};
+pub(super) use apply::{
+    apply, begin_epoch, next_due, note_refused, post, ring, ring_skipped, stamp_timers,
+};
 pub(super) use layout::shard_rows;
 
 #[cfg(test)]

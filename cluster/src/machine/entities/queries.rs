@@ -75,10 +75,12 @@ pub fn view(
     wants: &[Want],
     now_ms: u64,
 ) -> Result<View, storage::Error> {
+    let offsets = Default::default();
+    let mut view = View { version: 0, now_ms, told: Vec::new(), rows: Vec::new(), offsets };
     let Some(HeadRow { version, .. }) = rows::read(source, &layout::head(entity))? else {
-        return Ok(View { version: 0, now_ms, told: vec![Want::all()], rows: Vec::new() });
+        return Ok(View { told: vec![Want::all()], ..view });
     };
-    let mut view = View { version, now_ms, told: Vec::new(), rows: Vec::new() };
+    view.version = version;
     let mut left = VIEW_BYTES_MAX;
     for want in wants {
         let told = read_range(source, entity, want, (&mut view.rows, &mut left))?;

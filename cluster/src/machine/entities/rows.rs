@@ -62,6 +62,10 @@ pub(super) struct HeldRow {
 pub(super) struct TimerRow {
     pub(super) due_ms: u64,
     pub(super) body: Bytes,
+    /// The shard time at which the timer was set. Present only if it was set after a forward jump
+    /// of the wall clock that the shard had not yet caught up with.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) set_ms: Option<u64>,
 }
 
 /// Something that was done once.

@@ -128,7 +128,12 @@ impl ShardMachine {
         if has_links && way == Way::Sent {
             self.copy(target, enqueue)?;
         }
-        Ok(Outcome::Enqueued { seq, accepted_ms: self.time_ms, duplicate: false })
+        Ok(self.enqueued(seq, self.time_ms, false))
+    }
+
+    /// Returns the outcome for a message that was accepted at shard time `time_ms`.
+    fn enqueued(&self, seq: u64, time_ms: u64, duplicate: bool) -> Outcome {
+        Outcome::Enqueued { seq, accepted_ms: self.calendar().date(time_ms), duplicate }
     }
 
     fn remember(
@@ -157,8 +162,7 @@ impl ShardMachine {
         if own.entry.content != enqueue.content_fingerprint {
             return Outcome::Conflict;
         }
-        let (seq, accepted_ms) = (own.entry.seq, own.accepted_ms);
-        Outcome::Enqueued { seq, accepted_ms, duplicate: true }
+        self.enqueued(own.entry.seq, own.accepted_ms, true)
     }
 }
 

@@ -1,0 +1,61 @@
+//! Carries out an operator's confirmation or reset of the date in every shard.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use heliograph_contracts::admin::{AdminError, ClockAction};
+use heliograph_transport::Lane;
+use tokio::time::Instant;
+
+use super::{
+    ask::ask_leader,
+    wire::{AdminAnswer, AdminRequest},
+};
+use crate::{
+    actors::time::WallClocks,
+    context::Context,
+    features::Feature,
+    groups::group_of,
+    machine::{ClockCommand, Command, Outcome},
+    model::ShardId,
+};
+
+/// Sends `action` to the leader of every shard. Returns the number of shards that changed.
+pub(super) async fn adjust(
+    context: &Arc<Context>,
+    action: ClockAction,
+    deadline: Instant,
+) -> Result<u64, AdminError> {
+    let topology = context.topology().ok_or(AdminError::NotFormed)?;
+    if !topology.has(Feature::ClockJumps) {
+        return Err(AdminError::OldNodes);
+    }
+    let requests = topology.shards().map(|shard| async move {
+        let request = AdminRequest::AdjustClock { shard: shard.0, action };
+        match ask_leader(context, group_of(shard), Lane::Urgent, &request, deadline).await {
+            Some(AdminAnswer::ClockAdjusted(is_adjusted)) => Ok(u64::from(is_adjusted)),
+            Some(AdminAnswer::ClocksDisagree) => Err(AdminError::ClocksDisagree),
+            _ => Err(AdminError::GroupWithoutLeader(group_of(shard).0)),
+        }
+    });
+    join_all(requests).await.into_iter().sum()
+}
+
+/// Proposes `action` to a shard that this node leads. Returns `None` if the outcome is unknown.
+pub(super) async fn adjust_here(
+    context: &Context,
+    shard: u16,
+    action: ClockAction,
+    deadline: Instant,
+) -> Option<AdminAnswer> {
+    let shard = context.shards.get(ShardId(shard)).filter(|shard| shard.fence().is_some());
+    let Some(shard) = shard else { return Some(AdminAnswer::NotLeader) };
+    let Some(wall_ms) = WallClocks::read(context).agreed_ms() else {
+        return Some(AdminAnswer::ClocksDisagree);
+    };
+    let command = Command::Clock(ClockCommand { wall_ms, action: Some(action) });
+    match shard.propose(command, deadline).await {
+        Ok(Outcome::ClockAdjusted(is_adjusted)) => Some(AdminAnswer::ClockAdjusted(is_adjusted)),
+        _ => None,
+    }
+}

@@ -1,0 +1,62 @@
+//! Jumps of all wall clocks in the simulated cluster.
+
+use std::time::Duration;
+
+use heliograph_cluster::Node;
+use heliograph_contracts::{Clock as _, admin::AlarmKind};
+use rand::{Rng, SeedableRng, rngs::SmallRng};
+use tokio::time::{Instant, sleep};
+
+use super::{PATIENCE, SHARDS, SimClock, World};
+
+const DAY_MS: i64 = 24 * 60 * 60 * 1000;
+
+/// The offsets that random jumps choose from: the correct time, and times that are far off.
+const JUMPS_MS: [i64; 5] = [0, 2 * DAY_MS, 365 * DAY_MS, -2 * DAY_MS, -365 * DAY_MS];
+
+impl World {
+    /// Returns a running node.
+    pub(crate) fn running_node(&self, index: usize) -> &Node {
+        &self.live[index].as_ref().expect("the node is running").node
+    }
+
+    /// Sets the wall clocks of all nodes, running or not, to `offset_ms` from the correct time.
+    pub(crate) fn set_clocks(&self, offset_ms: i64) {
+        *self.clock_jump_ms.lock() = offset_ms;
+    }
+
+    /// Returns the wall clock time of a node without skew.
+    pub(crate) fn wall_ms(&self) -> u64 {
+        SimClock { origin: self.origin, skew_ms: 0, jump_ms: self.clock_jump_ms.clone() }.wall_ms()
+    }
+
+    /// Makes all wall clocks jump at random for `span`, in the background, and then corrects them.
+    pub(crate) fn jump_clocks_for(&self, span: Duration) {
+        let (jump_ms, mut rng) = (self.clock_jump_ms.clone(), SmallRng::seed_from_u64(self.seed));
+        let end = Instant::now() + span;
+        tokio::spawn(async move {
+            while Instant::now() < end {
+                *jump_ms.lock() = JUMPS_MS[rng.random_range(0..JUMPS_MS.len())];
+                sleep(Duration::from_millis(rng.random_range(100..3000))).await;
+            }
+            *jump_ms.lock() = 0;
+        });
+    }
+
+    /// Returns the number of clock alarms. Each shard's leader raises its own.
+    pub(crate) fn clock_alarms(&self) -> usize {
+        let alarms = self.live.iter().flatten().flat_map(|live| live.node.alarms().list(0));
+        alarms.filter(|alarm| alarm.kind == AlarmKind::ClockJump).count()
+    }
+
+    /// Waits until all shards have a clock alarm, or until none has.
+    pub(crate) async fn wait_for_clock_alarms(&self, are_raised: bool) {
+        let (deadline, expected) = (Instant::now() + PATIENCE, usize::from(SHARDS));
+        while self.clock_alarms() != if are_raised { expected } else { 0 } {
+            assert!(Instant::now() < deadline, "{} clock alarms", self.clock_alarms());
+            sleep(Duration::from_millis(100)).await;
+        }
+        // The leaders record the change with their next entry.
+        sleep(Duration::from_secs(2)).await;
+    }
+}
