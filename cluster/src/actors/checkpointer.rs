@@ -27,7 +27,6 @@ pub(crate) struct CheckpointerActor;
 
 /// What was last done for a group.
 struct Seen {
-    checkpoint_index: u64,
     checkpoint_at: Instant,
     snapshot_index: u64,
     snapshot_at: Instant,
@@ -108,13 +107,12 @@ impl CheckpointerState {
 
     fn seen(&mut self, group: &RaftGroup) -> &mut Seen {
         self.seen.entry((group.id, group.incarnation())).or_insert_with(|| {
-            let (now, index) = (Instant::now(), group.core.applied().index());
+            let now = Instant::now();
             let snapshot = group.core.current_snapshot().ok().flatten();
             let covered = snapshot.and_then(|(meta, _)| meta.last_log_id);
             let covered = covered.map_or(0, |last| last.index);
             let (held, appended) = (group.log.bytes_after(covered), group.log.appended_bytes());
             Seen {
-                checkpoint_index: index,
                 checkpoint_at: now,
                 snapshot_index: covered,
                 snapshot_at: now,
@@ -133,11 +131,11 @@ impl CheckpointerState {
         let is_first = group.core.state().durable_applied().is_none() && index > 0;
         let seen = self.seen(group);
         let is_large = group.core.state().overlay_bytes() > config.overlay_bytes_max;
-        let is_old = now - seen.checkpoint_at > config.age_max && index > seen.checkpoint_index;
+        let is_old =
+            now - seen.checkpoint_at > config.age_max && index > group.core.checkpoint_index();
         if !is_large && !is_old && !is_first {
             return;
         }
-        seen.checkpoint_index = index;
         seen.checkpoint_at = now;
         if let Err(error) = group.core.checkpoint().await
             && self.context.storages.log.damage(group.id).is_none()

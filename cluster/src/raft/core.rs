@@ -468,6 +468,11 @@ impl GroupCore {
         self.digests.lock().iter().copied().collect()
     }
 
+    /// Returns the applied index of the last checkpoint, or 0 if there is none.
+    pub(crate) fn checkpoint_index(&self) -> u64 {
+        self.digests.lock().back().map_or(0, |(index, _)| *index)
+    }
+
     fn record_digest(&self, checkpoint: Option<(Bytes, u128)>) {
         let Some((applied, digest)) = checkpoint else { return };
         let Ok(applied) = Applied::decode(&applied) else { return };

@@ -162,6 +162,8 @@ fn sim_cluster_with_most_nodes_rolled_back_waits_for_recovery() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
+            // Every replica has synced its first entries by then.
+            sleep(Duration::from_secs(1)).await;
             let snapshots = [1, 2].map(|index| (index, world.snapshot_disk(index)));
             world.send_all(0, 0..10).await;
             sleep(Duration::from_secs(2)).await;
@@ -203,7 +205,8 @@ fn sim_forced_discard_clears_the_alarm_without_salvage() {
 
 #[test]
 fn sim_replica_with_a_different_digest_is_quarantined_and_reseeded() {
-    for_each_seed(seeds_or(SEEDS), |seed| {
+    // With seed 11, the replica applies its last entry right after the restart and then stays idle.
+    for_each_seed(seeds_or([0, 11]), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
             world.send_all(0, 0..10).await;
