@@ -122,6 +122,7 @@ export class Mailbox extends EventTarget {
       } catch (error) {
         this.trouble = error;
       }
+      await this.paused;
       this.tell("link");
       if (this.trouble) await rest(pause);
     }
@@ -202,7 +203,17 @@ export class Mailbox extends EventTarget {
 
   // The relay forgets the account, and so does this browser.
   async leave() {
-    await this.relay.ask("DELETE", "account");
+    // Deletion revokes the token. A poll that failed for that reason would sign in again, so
+    // polling stops first, and resumes only if the deletion fails.
+    let resume;
+    this.paused = new Promise((resolve) => (resume = resolve));
+    this.relay.cancelPolls();
+    try {
+      await this.relay.ask("DELETE", "account");
+    } catch (error) {
+      resume();
+      throw error;
+    }
     store.forget();
   }
 

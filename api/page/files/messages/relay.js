@@ -33,6 +33,13 @@ export class Relay {
   constructor(nodes, key) {
     this.nodes = [...new Set(nodes)];
     this.key = key;
+    this.polls = new AbortController();
+  }
+
+  // Aborts the long polls that are in flight.
+  cancelPolls() {
+    this.polls.abort();
+    this.polls = new AbortController();
   }
 
   // Answers the addresses of all nodes that browsers reach.
@@ -78,10 +85,11 @@ export class Relay {
 
   async call(method, path, body, waitMs = 0, headers = {}) {
     const options = { method, headers: { "Content-Type": "application/json", ...headers }, body: JSON.stringify(body) };
+    const cancel = waitMs > 0 ? [this.polls.signal] : [];
     let failed;
     for (const node of [...this.nodes]) {
       try {
-        const signal = AbortSignal.any([AbortSignal.timeout(PATIENCE_MS + waitMs), back.signal]);
+        const signal = AbortSignal.any([AbortSignal.timeout(PATIENCE_MS + waitMs), back.signal, ...cancel]);
         const answer = await fetch(`${node}/api/v1/${path}`, { ...options, signal });
         const json = await answer.json();
         if (answer.ok) return json;
