@@ -163,6 +163,8 @@ pub(super) fn in_order(mut remedies: Vec<Fault>) -> Vec<Fault> {
     remedies.sort_by_key(|remedy| match remedy {
         Fault::Join { .. } => 1,
         Fault::Leave { .. } => 2,
+        // Nodes that were stopped in the same step start while their clocks are still wrong.
+        Fault::ClocksRight { .. } => 3,
         _ => 0,
     });
     remedies

@@ -81,9 +81,13 @@ impl Sender {
             let priority = self.letters.priority(message);
             let operation = Operation::Send { mailbox: self.mailbox, priority, message };
             self.recorder.record(self.process, Phase::Invoke, operation.clone());
-            let phase = match self.transport {
+            let typed = match self.transport {
                 Transport::Typed => self.send_typed(line.at, message, priority).await,
-                _ => self.see_through(&mut line, message, priority).await,
+                _ => None,
+            };
+            let phase = match typed {
+                Some(phase) => phase,
+                None => self.see_through(&mut line, message, priority).await,
             };
             self.recorder.record(self.process, phase, operation);
             if phase == Phase::Ok {

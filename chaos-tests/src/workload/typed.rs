@@ -28,12 +28,14 @@ fn client(node: SocketAddr, key: &str) -> Client {
 
 impl Sender {
     /// Sends a message, first to the node at `at`, until it is accepted.
+    ///
+    /// Returns `None` if a node's clock is too far off. The client library does not adapt to that.
     pub(super) async fn send_typed(
         &self,
         at: usize,
         message: MessageNumber,
         priority: u8,
-    ) -> Phase {
+    ) -> Option<Phase> {
         let order = (at..at + self.nodes.len()).map(|at| self.nodes[at % self.nodes.len()]);
         let clients: Vec<Client> = order.map(|node| client(node, &self.device.key)).collect();
         let content = BASE64.decode(self.letters.content(message)).expect("it was just encoded");
@@ -43,13 +45,14 @@ impl Sender {
             ..Letter::new(DeviceId::new(&self.recipient).expect("our ids are valid"), content)
         };
         match send_until_accepted(&clients, &letter, Instant::now() + PERSISTENCE).await {
-            Ok(_) => Phase::Ok,
+            Ok(_) => Some(Phase::Ok),
+            Err(ClientError::Refused(refusal)) if refusal.code == "timestamp_skewed" => None,
             Err(error) => {
                 if !error.is_retryable() {
                     self.progress.refused(format!("typed send: {error}"));
                 }
                 // An earlier attempt may have been taken.
-                Phase::Unknown
+                Some(Phase::Unknown)
             }
         }
     }
