@@ -113,6 +113,10 @@ async fn restored_node_does_not_vote_if_a_peer_saw_it_run_later() -> Result<()> 
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_lost_to_a_stale_majority_are_salvaged() -> Result<()> {
     let mut scenario = Scenario::start("rollback-salvaged").await?;
+    salvage_after_divergence(&mut scenario).await.inspect_err(|_| scenario.cluster.keep_logs())
+}
+
+async fn salvage_after_divergence(scenario: &mut Scenario) -> Result<()> {
     // Node 3 stops first, so it never sees node 2 run after the copy.
     scenario.cluster.stop_node(3).await?;
     scenario.cluster.kill(&[2]).await?;

@@ -15,7 +15,7 @@ use crate::{
     actors::node_message::{NodeMessage, Quarantine},
     context::Context,
     groups::shard_of,
-    raft::{GroupLog, History, RaftGroup, RpcKind, peek_term},
+    raft::{GroupLog, History, RaftGroup, RpcKind, peek_vote},
 };
 
 /// Lifetime of the alarm for an undecided conflict. Elections repeat the check every few seconds.
@@ -50,13 +50,19 @@ pub(crate) async fn admits(
     if !(is_from_leader || kind == RpcKind::Vote) || !group.log.saves_history() {
         return true;
     }
-    let Some(term) = peek_term(body) else { return false };
+    let Some(vote) = peek_vote(body) else { return false };
+    let term = vote.leader_id.term;
     if *group.checked_leader.lock() == Some((peer, term)) {
         return true;
     }
-    let Some((verdict, _)) = compare(context, group.id, &group.log, peer).await else {
-        return false;
+    let verdict = if is_from_leader && group.log.has_other_leader(&vote) {
+        // The histories can be identical if the group was idle. Raft would still reject this
+        // leader for the rest of the term, and the replica would never catch up.
+        fetch_history(context, group.id, peer, 0).await.map(|theirs| conflict_with(&theirs))
+    } else {
+        compare(context, group.id, &group.log, peer).await.map(|(verdict, _)| verdict)
     };
+    let Some(verdict) = verdict else { return false };
     match verdict {
         Verdict::Contained if is_from_leader => {
             *group.checked_leader.lock() = Some((peer, term));
@@ -104,19 +110,32 @@ async fn compare(
     // The term is read second, so every entry in the history was committed in or before it.
     let (own, term) = (log.history(), log.term());
     let Some(last) = own.last() else { return Some((Verdict::Contained, false)) };
-    let (request, deadline) =
-        (Request::History { group, index: last.index }, Instant::now() + CHECK_TIMEOUT);
+    let theirs = fetch_history(context, group, peer, last.index).await?;
+    Some((judge(&own, term, &theirs), theirs.leased_term.is_some()))
+}
+
+/// Requests the history of a peer's replica. See [`describe`].
+async fn fetch_history(
+    context: &Context,
+    group: GroupId,
+    peer: NodeId,
+    index: u64,
+) -> Option<PeerHistory> {
+    let (request, deadline) = (Request::History { group, index }, Instant::now() + CHECK_TIMEOUT);
     match wire::call(context.network.as_ref(), peer, &request, deadline).await? {
-        Response::History(theirs) => {
-            Some((judge(&own, term, &theirs), theirs.leased_term.is_some()))
-        }
+        Response::History(theirs) => Some(theirs),
         _ => None,
     }
 }
 
+/// Returns the verdict for a peer that is known to be on the other side of a fork.
+fn conflict_with(peer: &PeerHistory) -> Verdict {
+    if peer.leased_term.is_some() { Verdict::Diverged } else { Verdict::Disputed }
+}
+
 fn judge(own: &History, own_term: u64, peer: &PeerHistory) -> Verdict {
     if own.conflicts_with(&peer.history) {
-        return if peer.leased_term.is_some() { Verdict::Diverged } else { Verdict::Disputed };
+        return conflict_with(peer);
     }
     let is_missing = own.last().is_some_and(|last| {
         peer.last_index < last.index || peer.term_at_index.is_some_and(|term| term != last.term)

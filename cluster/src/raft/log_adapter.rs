@@ -135,6 +135,16 @@ impl GroupLog {
         self.store.save_vote(self.group, encode_record(vote, self.incarnation, history), done);
     }
 
+    /// Returns whether this replica has accepted another leader for the term of `leader`.
+    ///
+    /// Raft elects one leader per term, so this happens only if a voter has forgotten its vote.
+    pub(crate) fn has_other_leader(&self, leader: &Vote) -> bool {
+        self.record.lock().vote.is_some_and(|own| {
+            let is_same_term = own.leader_id.term == leader.leader_id.term;
+            own.committed && leader.committed && is_same_term && own.leader_id != leader.leader_id
+        })
+    }
+
     /// Returns the term of the last vote, or 0.
     pub(crate) fn term(&self) -> u64 {
         self.record.lock().vote.map_or(0, |vote| vote.leader_id.term)

@@ -39,7 +39,7 @@ pub(crate) use self::{
     log_adapter::{GroupLog, durably, log_id, position},
     network_adapter::GroupNetworkFactory,
     offload::offload,
-    rpc::{RpcKind, decode_head, peek_term},
+    rpc::{RpcKind, decode_head, peek_vote},
     runtime::{HEARTBEAT_EARLY, HEARTBEAT_MIN, seed_this_thread},
     soundness::Soundness,
     types::{EntryAnswer, EntryData, Payload, forced_membership, incarnation_of, node_of, raft_id},

@@ -135,10 +135,10 @@ pub(crate) fn decode_head(mut body: Bytes) -> Option<(RpcKind, Asked, Bytes)> {
     Some((kind, Asked { group, incarnation }, body))
 }
 
-/// Returns the sender's term without decoding the rest of a request that starts with a vote.
-pub(crate) fn peek_term(request: &[u8]) -> Option<u64> {
+/// Returns the sender's vote, which is the first field of vote, append and snapshot requests.
+pub(crate) fn peek_vote(request: &[u8]) -> Option<Vote> {
     // The first byte is the header of the array of fields.
-    decode::<Vote>(request.get(1..)?).map(|vote| vote.leader_id.term)
+    decode::<Vote>(request.get(1..)?)
 }
 
 /// Encodes an answer.
@@ -207,8 +207,8 @@ mod tests {
             encode(&SnapshotBegin { vote, applied: Bytes::new(), bytes: 1 }),
             encode(&SnapshotEnd { vote, applied: Bytes::new() }),
         ];
-        assert_eq!(requests.map(|request| peek_term(&request)), [Some(7); 4]);
-        assert_eq!(peek_term(&[]), None);
+        assert_eq!(requests.map(|request| Some(peek_vote(&request)?.leader_id.term)), [Some(7); 4]);
+        assert_eq!(peek_vote(&[]), None);
     }
 
     #[test]

@@ -104,6 +104,31 @@ fn sim_rolled_back_node_does_not_vote_if_a_peer_remembers_its_counter() {
     });
 }
 
+/// Without writes, both sides of the fork have the same log but different leaders in one term.
+#[test]
+fn sim_replica_that_accepted_another_leader_for_the_term_catches_up() {
+    for_each_seed(seeds_or(SEEDS), |seed| {
+        simulate(seed, |seed| async move {
+            let mut world = World::start(seed).await;
+            sleep(Duration::from_secs(1)).await;
+            (0..3).for_each(|index| world.crash(index));
+            let snapshot = world.snapshot_disk(0);
+            world.boot(0).await;
+            world.boot(1).await;
+            sleep(Duration::from_secs(10)).await;
+            world.crash(0);
+            world.crash(1);
+            world.restore_disk(0, snapshot);
+            world.boot(0).await;
+            world.boot(2).await;
+            sleep(Duration::from_secs(10)).await;
+            world.boot(1).await;
+            world.wait_until_reseeded().await;
+            world.check_all_replicas().await;
+        });
+    });
+}
+
 #[test]
 fn sim_messages_of_a_diverged_replica_are_salvaged() {
     for_each_seed(seeds_or(0..4), |seed| {
