@@ -97,7 +97,7 @@ async fn measured(cluster: &LocalCluster, node: u16, name: &str) -> Result<f64> 
 async fn send(socket: &mut Socket, who: &str, count: usize) -> Result<()> {
     let content = "A".repeat(CONTENT_BYTES);
     for number in 0..count {
-        let (id, to) = (format!("{who}-{number}"), format!("box-{}", number % 16));
+        let (id, to) = (format!("{who}-{number}"), format!("box-{who}-{}", number % 16));
         let frame = json!({"type": "message", "recipient_id": to, "message_id": id,
             "content": content});
         socket.send(&frame).await?;

@@ -184,6 +184,8 @@ mod tests {
 
     #[tokio::test]
     async fn sleep_of_a_moment_is_none() {
+        // The grid must start in the past, also when no other test has used it yet.
+        LazyLock::force(&ORIGIN);
         Runtime::sleep(Duration::from_millis(2)).await;
         let sleep = Runtime::sleep_until(TokioInstant::now() + Duration::from_micros(1));
         assert!(sleep.now_or_never().is_some());

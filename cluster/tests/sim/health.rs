@@ -215,16 +215,20 @@ fn sim_impaired_replicas_fail_readiness_and_postpone_a_removal() {
         world.grow().await;
         // The simulation raises the alarm directly. Unlike a stall, it leaves Raft running.
         let alarms = [1, 2].map(|index| world.node(index).alarms());
-        for alarms in &alarms {
-            alarms.raise(AlarmKind::DiskRollback, None, "Injected by the test.");
+        // The alarm is raised per group, because a node clears its own node-wide alarm.
+        let groups = world.status(0).await.groups;
+        let impaired =
+            || alarms.iter().flat_map(|node| groups.iter().map(move |group| (node, group.id)));
+        for (alarms, group) in impaired() {
+            alarms.raise(AlarmKind::DiskRollback, Some(group), "Injected by the test.");
         }
         assert!(world.node(1).not_ready_reason().is_some_and(|why| why.contains("rolled back")));
         world.send_away(0).await;
         sleep(Duration::from_secs(20)).await;
         let status = world.status(0).await;
         assert!(status.groups.iter().all(|group| group.healthy().any(|node| node == 1)));
-        for alarms in &alarms {
-            alarms.clear(AlarmKind::DiskRollback, None);
+        for (alarms, group) in impaired() {
+            alarms.clear(AlarmKind::DiskRollback, Some(group));
         }
         world.forget(0).await;
     });
