@@ -95,7 +95,7 @@ impl Context {
         // First: without its replica of the registry a node knows nothing of the rest.
         if !self.damaged.lock().is_empty() {
             return Some(
-                "a damaged replica begins anew, once the others have a leader: see the log, and check the disk",
+                "a corrupt, rolled-back or diverged replica will be re-seeded when its group has a leader: see the log",
             );
         }
         let Some(topology) = self.topology() else {

@@ -127,7 +127,8 @@ impl Tended {
             return self.alarms.clear(AlarmKind::BlobsLost, self.group);
         }
         let detail = format!(
-            "No replica has a copy of {} blob(s) (large messages or files). Copy the files back \
+            "No replica has a copy of {} blob(s) per listed shard (large messages or files). \
+             Copy the files back \
              from a backup, or run `heliograph cluster accept-blob-loss --yes-lose-data`.",
             self.lost.len()
         );

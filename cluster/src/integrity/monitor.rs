@@ -75,9 +75,9 @@ pub(super) fn update_alarms(context: &Context) {
     let copying = integrity.copying.lock().clone();
     for (_, copy) in quarantine::list(context.storages.log.as_ref()) {
         let detail = format!(
-            "The replica diverged, and a copy with {} waiting messages was saved. Run \
-             `heliograph cluster salvage {node}`, then `heliograph cluster salvage {node} --discard`.",
-            copy.messages
+            "The replica diverged, and a copy of it was saved. Run `heliograph cluster salvage \
+             {node}` to recover its waiting messages. Other changes in the copy, such as key \
+             revocations, bans and settings, are lost and must be repeated."
         );
         details.insert(copy.group.0, detail);
     }

@@ -36,11 +36,20 @@ fn describe(node: u16, action: SalvageAction, report: &SalvageReport) -> String 
     let SalvageReport { copies, salvaged, already_present, expired, rejected } = *report;
     match action {
         _ if copies == 0 => format!("Node {node} has no quarantined copies."),
-        SalvageAction::Replay => format!(
-            "Salvaged {salvaged} messages ({already_present} already present, {expired} expired, \
-             {rejected} rejected).\nRun `heliograph cluster salvage {node} --discard` to delete \
-             the copies and clear the alarm."
-        ),
+        SalvageAction::Replay => {
+            let mut text = format!(
+                "Salvaged {salvaged} messages ({already_present} already present, {expired} \
+                 expired, {rejected} rejected).\nOnly messages are salvaged. Repeat any key \
+                 revocation, ban or setting from the affected period, and ask users to do the same."
+            );
+            if rejected == 0 {
+                text += &format!(
+                    "\nRun `heliograph cluster salvage {node} --discard` to delete the copies and \
+                     clear the alarm."
+                );
+            }
+            text
+        }
         _ => format!("Deleted {copies} quarantined copies on node {node}."),
     }
 }
