@@ -234,7 +234,8 @@ impl Target {
         selector: &MosaicSelector,
         cursor: Option<&str>,
     ) -> Result<MosaicUsagePage, Failure> {
-        self.ask(is_unanswered, async |client| client.mosaic_usage(selector, cursor).await).await
+        let list = async |client: AdminClient| client.mosaic_usage(selector, cursor).await;
+        self.patiently(list).await.map_err(|error| self.remote(error))
     }
 
     /// Prunes one page of stored Mosaic data.
@@ -246,7 +247,7 @@ impl Target {
     ) -> Result<MosaicUsagePage, Failure> {
         let prune =
             async |client: AdminClient| client.prune_mosaic(selector, dry_run, cursor).await;
-        self.ask(is_unanswered, prune).await
+        self.patiently(prune).await.map_err(|error| self.remote(error))
     }
 
     /// Lets a phone have the id of a device.
@@ -404,7 +405,7 @@ impl Target {
         Err(self.remote(ClientError::Deadline))
     }
 
-    /// Asks for something that changes nothing; a node that was asked too often, again later.
+    /// Sends a request that is safe to repeat. Waits and retries if the node rate-limits it.
     async fn patiently<T, F: Future<Output = Result<T, ClientError>>>(
         &self,
         ask: impl Fn(AdminClient) -> F,

@@ -133,5 +133,9 @@ fn full_mosaic_share_degrades_status_until_there_is_space() {
         let output = run(dir, &format!("mosaic prune {options}"));
         assert!(output.contains(expected), "{options}: {output}");
     }
-    assert!(run(dir, "mosaic usage").contains("Total: 1 item"), "the key schedule is left");
+    // Each run makes two requests per shard, so together they exceed the admin API's rate limit.
+    for _ in 0..15 {
+        let output = run(dir, "mosaic usage");
+        assert!(output.contains("Total: 1 item"), "the key schedule is left: {output}");
+    }
 }
