@@ -46,7 +46,7 @@ async fn who_lost_the_end_of_its_log_decides_nothing_and_begins_anew() -> Result
         trial.inflict(Fault::Kill { nodes: vec![1, 2] }).await?;
         lose_end(&trial.cluster.node(2)?.data_dir, loss)?;
         trial.cluster.restart(&[2, 3])?;
-        says_why(&trial.cluster, 2, "damaged").await.inspect_err(|_| trial.cluster.keep_logs())?;
+        says_why(&trial.cluster, 2, "corrupt").await.inspect_err(|_| trial.cluster.keep_logs())?;
         let accepted = trial.workload.accepted();
         sleep(WAIT).await;
         ensure!(trial.workload.accepted() == accepted, "{how}: accepted without node 1");
