@@ -18,7 +18,7 @@ use tokio::time::Instant;
 pub use crate::faults::Fault;
 
 /// The process number of whoever inflicts faults, and runs the cluster.
-pub(crate) const OPERATOR: u32 = 0;
+pub(crate) const NEMESIS_PROCESS: u32 = 0;
 
 /// A mailbox of the workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -33,7 +33,7 @@ pub struct MessageNumber(pub u64);
 /// One WebSocket connection or one REST receive; unique in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Reading(pub u64);
+pub struct ReadId(pub u64);
 
 /// How far an operation is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,14 +67,16 @@ pub enum Operation {
         /// Of this mailbox.
         mailbox: MailboxNumber,
         /// Which reading.
-        reading: Reading,
+        #[serde(rename = "reading")]
+        read_id: ReadId,
     },
     /// A message was seen by its recipient (always *ok*).
     Deliver {
         /// The mailbox it came from.
         mailbox: MailboxNumber,
         /// In which reading.
-        reading: Reading,
+        #[serde(rename = "reading")]
+        read_id: ReadId,
         /// 0 to 3, as the relay said.
         priority: u8,
         /// As the relay said.
@@ -82,14 +84,16 @@ pub enum Operation {
         /// Which message, `None` when the id is none of this run's.
         message: Option<MessageNumber>,
         /// Whether content and sender are those that were sent.
-        intact: Intact,
+        #[serde(rename = "intact")]
+        integrity: Integrity,
     },
     /// Numbers that will never come (always *ok*).
     Skipped {
         /// The mailbox.
         mailbox: MailboxNumber,
         /// In which reading.
-        reading: Reading,
+        #[serde(rename = "reading")]
+        read_id: ReadId,
         /// 0 to 3.
         priority: u8,
         /// First number.
@@ -105,7 +109,8 @@ pub enum Operation {
         messages: Vec<MessageNumber>,
     },
     /// What was still pending in a mailbox when everything had settled (always *ok*).
-    Residue {
+    #[serde(rename = "residue")]
+    FinalRead {
         /// The mailbox.
         mailbox: MailboxNumber,
         /// How many messages.
@@ -119,10 +124,12 @@ pub enum Operation {
         fault: Fault,
         /// Whom it hit.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        hit: Vec<Hit>,
+        #[serde(rename = "hit")]
+        targets: Vec<NodeRoles>,
         /// Why it was skipped or is indeterminate; what showed that it is installed.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        why: Option<String>,
+        #[serde(rename = "why")]
+        reason: Option<String>,
     },
     /// A frame of a live stream was written to a socket (always *ok*).
     SendLive {
@@ -132,13 +139,15 @@ pub enum Operation {
         frame: MessageNumber,
     },
     /// A frame of a live stream came (always *ok*).
-    SeeLive {
+    #[serde(rename = "see-live")]
+    ReceiveLive {
         /// To whom.
         mailbox: MailboxNumber,
         /// Which, `None` when it is none of this run's.
         frame: Option<MessageNumber>,
         /// Whether it is what was sent.
-        intact: Intact,
+        #[serde(rename = "intact")]
+        integrity: Integrity,
     },
     /// A device was registered at a node. *Ok* is the relay's promise that its key works.
     Register {
@@ -160,10 +169,12 @@ pub enum Operation {
         /// Which; unique in a run.
         invitation: u32,
         /// Whether it is still good when the run ends.
-        stays: bool,
+        #[serde(rename = "stays")]
+        outlives_run: bool,
     },
     /// What the list of invitations said when everything had settled (always *ok*).
-    Invited {
+    #[serde(rename = "invited")]
+    ListInvitations {
         /// Which were there, as often as they were.
         invitations: Vec<u32>,
     },
@@ -177,11 +188,13 @@ pub enum Operation {
     /// What an account had when everything had settled (always *ok*).
     Balance(Balance),
     /// A node said for which groups it acts as leader (always *ok*).
-    Acts {
+    #[serde(rename = "acts")]
+    Leadership {
         /// The node.
         node: u16,
         /// When it was asked, as `at`.
-        asked: Duration,
+        #[serde(rename = "asked")]
+        requested_at: Duration,
         /// Group and term.
         groups: Vec<(u32, u64)>,
     },
@@ -190,7 +203,8 @@ pub enum Operation {
         /// The node that responded.
         node: u16,
         /// When the request was sent, on the same clock as `at`.
-        asked: Duration,
+        #[serde(rename = "asked")]
+        requested_at: Duration,
         /// Whether the status was `healthy`.
         is_healthy: bool,
         /// The distinct sets of voters among all groups.
@@ -211,23 +225,27 @@ pub enum Operation {
         blobs: u64,
         /// How many of them are not whole on the node's disk.
         #[serde(default)]
-        lacking: u64,
+        #[serde(rename = "lacking")]
+        missing_blobs: u64,
     },
     /// What a node uses (always *ok*).
     Resources {
         /// The node.
         node: u16,
         /// When.
-        moment: Moment,
+        #[serde(rename = "moment")]
+        sample_point: SamplePoint,
         /// Resident memory that is not of files.
         anonymous_bytes: u64,
         /// Open file descriptors.
-        descriptors: u64,
+        #[serde(rename = "descriptors")]
+        open_fds: u64,
         /// Threads.
         threads: u64,
     },
     /// A node logged something that somebody must look at (always *ok*).
-    Logged {
+    #[serde(rename = "logged")]
+    ErrorLogged {
         /// The node.
         node: u16,
         /// The line.
@@ -237,7 +255,8 @@ pub enum Operation {
         expected: Option<String>,
     },
     /// A node's whole log was read (always *ok*).
-    LogRead {
+    #[serde(rename = "log-read")]
+    LogScanned {
         /// The node.
         node: u16,
         /// How many lines.
@@ -251,51 +270,61 @@ pub struct Balance {
     /// Which.
     pub account: u32,
     /// How many messages it began with.
-    pub had: u64,
+    #[serde(rename = "had")]
+    pub initial: u64,
     /// How many it has.
-    pub left: u64,
+    #[serde(rename = "left")]
+    pub remaining: u64,
     /// How many it has given away.
-    pub taken: u64,
+    #[serde(rename = "taken")]
+    pub debited: u64,
     /// How often it was told that one comes back.
-    pub returned: u64,
+    #[serde(rename = "returned")]
+    pub refunded: u64,
 }
 
 impl Balance {
     /// Whether everything has come back, each once.
     pub fn is_settled(&self) -> bool {
-        self.left == self.had && self.returned == self.taken
+        self.remaining == self.initial && self.refunded == self.debited
     }
 }
 
 /// Whether a delivered message is what was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Intact {
+pub enum Integrity {
     /// It is.
-    Yes,
+    #[serde(rename = "yes")]
+    Intact,
     /// Content or sender differ.
-    No,
+    #[serde(rename = "no")]
+    Corrupt,
 }
 
 /// A node that a fault hit, and what it was at that moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hit {
+pub struct NodeRoles {
     /// The node.
     pub node: u16,
     /// How many groups it led.
-    pub leads: u32,
+    #[serde(rename = "leads")]
+    pub leader_count: u32,
     /// How many replicas it held.
-    pub holds: u32,
+    #[serde(rename = "holds")]
+    pub replica_count: u32,
 }
 
 /// Whether resources were read before the first fault or after everything had settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Moment {
+pub enum SamplePoint {
     /// Before the first fault.
-    Before,
+    #[serde(rename = "before")]
+    Baseline,
     /// When everything had settled.
-    After,
+    #[serde(rename = "after")]
+    Final,
 }
 
 /// One line of a history.
@@ -347,24 +376,24 @@ impl History {
 
 /// The most events a recorder takes, at about 100 bytes each: a run must not take its machine's
 /// memory.
-const EVENTS_MAX: usize = 16_000_000;
+const MAX_EVENTS: usize = 16_000_000;
 
 /// Takes down a history while it happens; clones write into the same one.
 #[derive(Clone, Debug)]
 pub struct Recorder {
-    started: Instant,
+    started_at: Instant,
     events: Arc<Mutex<Vec<Event>>>,
-    events_max: usize,
+    max_events: usize,
 }
 
 impl Recorder {
     /// An empty history that starts at `started`.
-    pub fn new(started: Instant) -> Self {
-        Self::with_room(started, EVENTS_MAX)
+    pub fn new(started_at: Instant) -> Self {
+        Self::with_max_events(started_at, MAX_EVENTS)
     }
 
-    fn with_room(started: Instant, events_max: usize) -> Self {
-        Self { started, events: Arc::default(), events_max }
+    fn with_max_events(started_at: Instant, max_events: usize) -> Self {
+        Self { started_at, events: Arc::default(), max_events }
     }
 
     /// Takes down an event at the present time.
@@ -373,9 +402,9 @@ impl Recorder {
     /// When the run goes on long after [`Self::is_nearly_full`].
     pub fn record(&self, process: u32, phase: Phase, operation: Operation) {
         let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
-        assert!(events.len() < self.events_max, "a run of more than {} events", self.events_max);
+        assert!(events.len() < self.max_events, "a run of more than {} events", self.max_events);
         // The time is read under the lock, so that the order of the list is the order of time.
-        let at = self.started.elapsed();
+        let at = self.started_at.elapsed();
         events.push(Event { at, process, phase, operation });
     }
 
@@ -383,7 +412,7 @@ impl Recorder {
     /// what its end tells.
     pub fn is_nearly_full(&self) -> bool {
         let events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
-        events.len() >= self.events_max / 8 * 7
+        events.len() >= self.max_events / 8 * 7
     }
 
     /// The history of a run that has ended; the recorder is empty then.
@@ -404,9 +433,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_recorder_says_in_time_that_it_is_nearly_full() {
-        let recorder = Recorder::with_room(Instant::now(), 16);
-        let read = Operation::Read { mailbox: MailboxNumber(1), reading: Reading(1) };
+    fn recorder_reports_nearly_full_before_limit() {
+        let recorder = Recorder::with_max_events(Instant::now(), 16);
+        let read = Operation::Read { mailbox: MailboxNumber(1), read_id: ReadId(1) };
         for _ in 0..14 {
             assert!(!recorder.is_nearly_full());
             recorder.record(1, Phase::Invoke, read.clone());
@@ -417,27 +446,27 @@ mod tests {
     }
 
     #[test]
-    fn a_history_survives_being_saved() {
+    fn history_round_trips_through_file() {
         let recorder = Recorder::new(Instant::now());
         let mailbox = MailboxNumber(3);
         let message = MessageNumber(7);
         let send = Operation::Send { mailbox, priority: 2, message };
         recorder.record(1, Phase::Invoke, send.clone());
         recorder.record(1, Phase::Ok, send);
-        let hit = vec![Hit { node: 1, leads: 5, holds: 17 }];
+        let targets = vec![NodeRoles { node: 1, leader_count: 5, replica_count: 17 }];
         let fault = Fault::Kill { nodes: vec![1, 2] };
-        recorder.record(0, Phase::Invoke, Operation::Fault { fault, hit, why: None });
+        recorder.record(0, Phase::Invoke, Operation::Fault { fault, targets, reason: None });
         let links = crate::faults::Impairment { loss_per_mille: 7, ..Default::default() };
-        let why = Some("12 datagrams were lost".to_owned());
+        let reason = Some("12 datagrams were lost".to_owned());
         let fault = Fault::Links { links };
-        recorder.record(0, Phase::Ok, Operation::Fault { fault, hit: Vec::new(), why });
+        recorder.record(0, Phase::Ok, Operation::Fault { fault, targets: Vec::new(), reason });
         let deliver = Operation::Deliver {
             mailbox,
-            reading: Reading(9),
+            read_id: ReadId(9),
             priority: 2,
             seq: 1,
             message: Some(message),
-            intact: Intact::Yes,
+            integrity: Integrity::Intact,
         };
         recorder.record(2, Phase::Ok, deliver);
         let history = recorder.history();

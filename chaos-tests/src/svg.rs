@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 /// Begins a picture of this size.
-pub(crate) fn begin(width: f64, height: f64) -> String {
+pub(crate) fn start(width: f64, height: f64) -> String {
     format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" \
          font-family=\"sans-serif\" font-size=\"11\">\n\
@@ -12,27 +12,27 @@ pub(crate) fn begin(width: f64, height: f64) -> String {
 }
 
 /// Ends it.
-pub(crate) fn end(mut svg: String) -> String {
+pub(crate) fn finish(mut svg: String) -> String {
     svg.push_str("</svg>\n");
     svg
 }
 
 /// A line through points, each where `place` puts it.
-pub(crate) fn curve(
+pub(crate) fn polyline(
     svg: &mut String,
     points: &[(f64, f64)],
-    colour: &str,
-    place: impl Fn((f64, f64)) -> (f64, f64),
+    color: &str,
+    project: impl Fn((f64, f64)) -> (f64, f64),
 ) {
     let mut path = String::new();
     for point in points {
-        let (x, y) = place(*point);
+        let (x, y) = project(*point);
         // Writing to a string cannot fail.
         let _ = write!(path, "{x:.1},{y:.1} ");
     }
     let _ = writeln!(
         svg,
-        "<polyline points=\"{path}\" fill=\"none\" stroke=\"{colour}\" stroke-width=\"1.3\"/>"
+        "<polyline points=\"{path}\" fill=\"none\" stroke=\"{color}\" stroke-width=\"1.3\"/>"
     );
 }
 
@@ -48,7 +48,7 @@ pub(crate) enum Anchor {
 }
 
 /// A text.
-pub(crate) fn text(svg: &mut String, (x, y): (f64, f64), anchor: Anchor, colour: &str, text: &str) {
+pub(crate) fn text(svg: &mut String, (x, y): (f64, f64), anchor: Anchor, color: &str, text: &str) {
     let anchor = match anchor {
         Anchor::Start => "start",
         Anchor::Middle => "middle",
@@ -57,24 +57,24 @@ pub(crate) fn text(svg: &mut String, (x, y): (f64, f64), anchor: Anchor, colour:
     let text = escape(text);
     let _ = writeln!(
         svg,
-        "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\" fill=\"{colour}\">{text}</text>"
+        "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\" fill=\"{color}\">{text}</text>"
     );
 }
 
 /// A straight line.
-pub(crate) fn line(svg: &mut String, (x1, y1): (f64, f64), (x2, y2): (f64, f64), colour: &str) {
+pub(crate) fn line(svg: &mut String, (x1, y1): (f64, f64), (x2, y2): (f64, f64), color: &str) {
     let _ = writeln!(
         svg,
-        "<line x1=\"{x1:.1}\" y1=\"{y1:.1}\" x2=\"{x2:.1}\" y2=\"{y2:.1}\" stroke=\"{colour}\"/>"
+        "<line x1=\"{x1:.1}\" y1=\"{y1:.1}\" x2=\"{x2:.1}\" y2=\"{y2:.1}\" stroke=\"{color}\"/>"
     );
 }
 
 /// A dot, with what is shown when the pointer is on it.
-pub(crate) fn dot(svg: &mut String, (x, y): (f64, f64), colour: &str, title: &str) {
+pub(crate) fn dot(svg: &mut String, (x, y): (f64, f64), color: &str, title: &str) {
     let title = escape(title);
     let _ = writeln!(
         svg,
-        "<circle cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"3\" fill=\"{colour}\"><title>{title}</title></circle>"
+        "<circle cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"3\" fill=\"{color}\"><title>{title}</title></circle>"
     );
 }
 
@@ -88,11 +88,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_are_escaped_and_points_are_placed() {
-        let mut svg = begin(10.0, 10.0);
+    fn text_is_escaped_and_points_are_projected() {
+        let mut svg = start(10.0, 10.0);
         text(&mut svg, (1.0, 2.0), Anchor::End, "black", "a<b & \"c\"");
-        curve(&mut svg, &[(1.0, 1.0), (2.0, 3.0)], "red", |(x, y)| (x * 10.0, y));
-        let svg = end(svg);
+        polyline(&mut svg, &[(1.0, 1.0), (2.0, 3.0)], "red", |(x, y)| (x * 10.0, y));
+        let svg = finish(svg);
         assert!(svg.contains("text-anchor=\"end\"") && svg.contains("a&lt;b &amp; &quot;c&quot;"));
         assert!(svg.contains("points=\"10.0,1.0 20.0,3.0 \"") && svg.ends_with("</svg>\n"));
     }

@@ -7,20 +7,20 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     checker::{Expectation, Verdict, check},
-    cluster::{LocalCluster, Options},
-    faults::{Inflicted, Nemesis},
+    cluster::{ClusterOptions, LocalCluster},
+    faults::{InjectionResult, Nemesis},
     history::{Fault, Recorder},
-    workload::{Config, Report, Workload},
+    workload::{Workload, WorkloadConfig, WorkloadReport},
 };
 
 /// The file a verdict is kept in when it is a bad one.
-const VERDICT: &str = "verdict.json";
+const VERDICT_FILE: &str = "verdict.json";
 /// The file a history is kept in when its verdict is bad.
-const HISTORY: &str = "history.jsonl";
+const HISTORY_FILE: &str = "history.jsonl";
 
 /// A run.
 #[derive(Debug)]
-pub struct Trial {
+pub struct Scenario {
     /// The cluster.
     pub cluster: LocalCluster,
     /// What happens is taken down here.
@@ -31,15 +31,15 @@ pub struct Trial {
     pub nemesis: Nemesis,
 }
 
-impl Trial {
+impl Scenario {
     /// Starts a cluster and senders. Nobody reads yet.
     ///
     /// # Errors
     /// When the cluster does not start, or a device cannot be registered.
-    pub async fn start(options: Options, config: Config) -> Result<Self> {
+    pub async fn start(options: ClusterOptions, config: WorkloadConfig) -> Result<Self> {
         let cluster = LocalCluster::start(options).await?;
         let recorder = Recorder::new(Instant::now());
-        let workload = Workload::start(&cluster.addresses(), config, &recorder).await;
+        let workload = Workload::start(&cluster.client_addresses(), config, &recorder).await;
         match workload {
             Ok(workload) => {
                 let nemesis = Nemesis::new(&recorder, None);
@@ -57,13 +57,13 @@ impl Trial {
     ///
     /// # Errors
     /// When it cannot be inflicted, or a node does not come back.
-    pub async fn inflict(&mut self, fault: Fault) -> Result<()> {
-        let inflicted = self.nemesis.inflict(&mut self.cluster, &mut self.workload, fault.clone());
-        match inflicted.await {
-            Inflicted::Installed(_) => Ok(()),
-            Inflicted::Skipped(why) | Inflicted::Indeterminate(why) => {
+    pub async fn inject(&mut self, fault: Fault) -> Result<()> {
+        let injection = self.nemesis.inject(&mut self.cluster, &mut self.workload, fault.clone());
+        match injection.await {
+            InjectionResult::Installed(_) => Ok(()),
+            InjectionResult::Skipped(reason) | InjectionResult::Indeterminate(reason) => {
                 self.cluster.keep_logs();
-                bail!("{fault}: {why}")
+                bail!("{fault}: {reason}")
             }
         }
     }
@@ -72,14 +72,14 @@ impl Trial {
     ///
     /// # Errors
     /// When no message is accepted for as long again and a minute.
-    pub async fn flow(&mut self, time: Duration) -> Result<()> {
-        sleep(time).await;
-        let flowing = self.workload.more_accepted(1, time + Duration::from_secs(60)).await;
-        if flowing.is_err() {
+    pub async fn run_traffic(&mut self, duration: Duration) -> Result<()> {
+        sleep(duration).await;
+        let result = self.workload.wait_for_accepted(1, duration + Duration::from_secs(60)).await;
+        if result.is_err() {
             self.cluster.keep_logs();
-            self.recorder.history().save(&self.cluster.evidence()?.join(HISTORY))?;
+            self.recorder.history().save(&self.cluster.artifacts_dir()?.join(HISTORY_FILE))?;
         }
-        flowing
+        result
     }
 
     /// Stops sending and compares what the nodes hold, when all have caught up.
@@ -99,17 +99,17 @@ impl Trial {
     ///
     /// # Errors
     /// When the run itself failed.
-    pub async fn judge(self, expectation: &Expectation) -> Result<(Verdict, Report)> {
+    pub async fn finish(self, expectation: &Expectation) -> Result<(Verdict, WorkloadReport)> {
         let Self { mut cluster, recorder, workload, .. } = self;
         let report = workload.finish().await.inspect_err(|_| cluster.keep_logs())?;
         let history = recorder.history();
         let verdict = check(&history, expectation);
         eprintln!("{verdict}{report:?}");
-        if !verdict.passed() || !report.refused.is_empty() || cluster.is_kept() {
+        if !verdict.passed() || !report.rejections.is_empty() || cluster.should_keep_data() {
             cluster.keep_logs();
-            let evidence = cluster.evidence()?;
-            history.save(&evidence.join(HISTORY))?;
-            std::fs::write(evidence.join(VERDICT), serde_json::to_vec_pretty(&verdict)?)?;
+            let artifacts_dir = cluster.artifacts_dir()?;
+            history.save(&artifacts_dir.join(HISTORY_FILE))?;
+            std::fs::write(artifacts_dir.join(VERDICT_FILE), serde_json::to_vec_pretty(&verdict)?)?;
         }
         cluster.stop().await.context("the cluster did not stop cleanly")?;
         Ok((verdict, report))

@@ -14,40 +14,44 @@ use anyhow::{Context as _, Result, ensure};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_chaos_tests::{
     checker::Expectation,
-    cluster::{LocalCluster, Options},
-    faults::Unsynced,
+    cluster::{ClusterOptions, LocalCluster},
+    faults::UnsyncedWrites,
     history::Fault,
     namespace,
-    trial::Trial,
-    wire::{Device, Rest, register},
-    workload::Config,
+    trial::Scenario,
+    wire::{Device, RestClient, register},
+    workload::WorkloadConfig,
 };
 use hyper::StatusCode;
 use serde_json::json;
-use support::metric;
+use support::read_metric;
 use tokio::time::Instant;
 
 /// The node that goes and comes back.
 const NODE: u16 = 3;
-const DEADLINE: Duration = Duration::from_secs(60);
-const EXPECTATION: Expectation = Expectation::of_three(DEADLINE, DEADLINE);
+const TIMEOUT: Duration = Duration::from_secs(60);
+const EXPECTATION: Expectation = Expectation::three_nodes(TIMEOUT, TIMEOUT);
 /// Next to nothing: what flows meanwhile is not to be taken for recovery.
-const WORKLOAD: Config =
-    Config { mailboxes: 1, senders: 1, pace: Duration::from_secs(1), ..Config::modest() };
+const WORKLOAD: WorkloadConfig = WorkloadConfig {
+    mailboxes: 1,
+    senders: 1,
+    send_interval: Duration::from_secs(1),
+    ..WorkloadConfig::light()
+};
 
 /// Counts replicas that were found damaged, each to begin anew.
-const DAMAGED_REPLICAS: &str = "heliograph_cluster_damaged_replicas_total";
+const CORRUPT_REPLICAS_METRIC: &str = "heliograph_cluster_damaged_replicas_total";
 
 const MIB: u64 = 1 << 20;
 /// Of a message.
 const CONTENT_BYTES: u64 = 16 << 10;
 /// What is there before the first fault.
-const STORED: u64 = 24 * MIB / CONTENT_BYTES;
+const STORED_MESSAGES: u64 = 24 * MIB / CONTENT_BYTES;
 /// What is sent while the node is away.
-const MISSED: u64 = 4 * MIB / CONTENT_BYTES;
+const MISSED_MESSAGES: u64 = 4 * MIB / CONTENT_BYTES;
 /// Over the shards.
 const MAILBOXES: usize = 64;
-const AT_ONCE: usize = 16;
+const CONCURRENCY: usize = 16;
 
 /// As operators have it, but for segments of which a run fills several.
 const SETTINGS: [(&str, &str); 4] = [
@@ -59,106 +63,113 @@ const SETTINGS: [(&str, &str); 4] = [
 
 /// What a node has read and been sent since its process began.
 #[derive(Clone, Copy, Debug, Default)]
-struct Traffic {
+struct IoStats {
     /// From files.
-    read: u64,
+    read_bytes: u64,
     /// On the lanes that carry Raft's log.
-    told: u64,
+    log_bytes: u64,
     /// On the bulk connection: snapshots.
-    bulk: u64,
+    bulk_bytes: u64,
     /// Snapshots it has installed.
-    installed: u64,
+    snapshots_installed: u64,
 }
 
-impl Traffic {
-    async fn of(cluster: &LocalCluster) -> Result<Self> {
-        const RECEIVED: &str = "heliograph_transport_received_bytes_total";
-        const INSTALLED: &str = "heliograph_storage_snapshots_installed_total";
+impl IoStats {
+    async fn collect(cluster: &LocalCluster) -> Result<Self> {
+        const RECEIVED_BYTES_METRIC: &str = "heliograph_transport_received_bytes_total";
+        const SNAPSHOTS_INSTALLED_METRIC: &str = "heliograph_storage_snapshots_installed_total";
         let io = fs::read_to_string(format!("/proc/{}/io", cluster.node(NODE)?.pid))?;
-        let read = io.lines().find_map(|line| line.strip_prefix("rchar: ")).context("rchar")?;
-        let all = metric(cluster, NODE, RECEIVED, "").await? as u64;
-        let bulk = metric(cluster, NODE, RECEIVED, "bulk").await? as u64;
-        let installed = metric(cluster, NODE, INSTALLED, "").await? as u64;
-        Ok(Self { read: read.parse()?, told: all - bulk, bulk, installed })
+        let read_bytes =
+            io.lines().find_map(|line| line.strip_prefix("rchar: ")).context("rchar")?;
+        let total_bytes = read_metric(cluster, NODE, RECEIVED_BYTES_METRIC, "").await? as u64;
+        let bulk_bytes = read_metric(cluster, NODE, RECEIVED_BYTES_METRIC, "bulk").await? as u64;
+        let snapshots_installed =
+            read_metric(cluster, NODE, SNAPSHOTS_INSTALLED_METRIC, "").await? as u64;
+        Ok(Self {
+            read_bytes: read_bytes.parse()?,
+            log_bytes: total_bytes - bulk_bytes,
+            bulk_bytes,
+            snapshots_installed,
+        })
     }
 
     fn since(self, before: Self) -> Self {
         Self {
-            read: self.read - before.read,
-            told: self.told - before.told,
-            bulk: self.bulk - before.bulk,
-            installed: self.installed - before.installed,
+            read_bytes: self.read_bytes - before.read_bytes,
+            log_bytes: self.log_bytes - before.log_bytes,
+            bulk_bytes: self.bulk_bytes - before.bulk_bytes,
+            snapshots_installed: self.snapshots_installed - before.snapshots_installed,
         }
     }
 }
 
 /// Puts messages into mailboxes that nobody reads.
-struct Filler {
+struct MailboxFiller {
     devices: Vec<Device>,
-    run: u64,
+    batch: u64,
 }
 
-impl Filler {
+impl MailboxFiller {
     async fn start(cluster: &LocalCluster) -> Result<Self> {
         let mut devices = Vec::new();
-        let mut rest = Rest::new(cluster.addresses()[0], None);
-        for number in 0..AT_ONCE {
-            devices.push(register(&mut rest, &format!("filler-{number}"), DEADLINE).await?);
+        let mut rest = RestClient::new(cluster.client_addresses()[0], None);
+        for i in 0..CONCURRENCY {
+            devices.push(register(&mut rest, &format!("filler-{i}"), TIMEOUT).await?);
         }
         // For an id that nobody registered little waits.
-        for number in 0..MAILBOXES {
-            register(&mut rest, &format!("box-{number}"), DEADLINE).await?;
+        for i in 0..MAILBOXES {
+            register(&mut rest, &format!("box-{i}"), TIMEOUT).await?;
         }
-        Ok(Self { devices, run: 0 })
+        Ok(Self { devices, batch: 0 })
     }
 
     /// Sends so many messages, by the nodes that stay.
     async fn fill(&mut self, cluster: &LocalCluster, messages: u64) -> Result<()> {
-        self.run += 1;
+        self.batch += 1;
         let content = "A".repeat(CONTENT_BYTES as usize);
-        let addresses = cluster.addresses();
-        let sending = self.devices.iter().enumerate().map(|(at, device)| {
-            let (content, run) = (&content, self.run);
-            let mut rest = device.rest(addresses[at % 2]);
+        let addresses = cluster.client_addresses();
+        let sends = self.devices.iter().enumerate().map(|(index, device)| {
+            let (content, batch) = (&content, self.batch);
+            let mut rest = device.rest_client(addresses[index % 2]);
             async move {
-                for number in (at as u64..messages).step_by(AT_ONCE) {
+                for i in (index as u64..messages).step_by(CONCURRENCY) {
                     let body = json!({
-                        "recipient_id": format!("box-{}", number as usize % MAILBOXES),
-                        "message_id": format!("m-{run}-{number}"), "content": content});
-                    let until = Instant::now() + DEADLINE;
+                        "recipient_id": format!("box-{}", i as usize % MAILBOXES),
+                        "message_id": format!("m-{batch}-{i}"), "content": content});
+                    let deadline = Instant::now() + TIMEOUT;
                     loop {
                         // Leaders may be changing: the id makes it safe to ask again.
-                        let reply = rest.post("/api/v1/messages/send", &body, DEADLINE).await?;
+                        let reply = rest.post("/api/v1/messages/send", &body, TIMEOUT).await?;
                         if reply.status == StatusCode::ACCEPTED {
                             break;
                         }
-                        ensure!(Instant::now() < until, "{reply:?}");
+                        ensure!(Instant::now() < deadline, "{reply:?}");
                     }
                 }
                 Ok(())
             }
         });
-        stream::iter(sending).buffer_unordered(AT_ONCE).try_collect().await
+        stream::iter(sends).buffer_unordered(CONCURRENCY).try_collect().await
     }
 }
 
 /// How a node goes, and how it comes back.
 struct Case {
-    what: &'static str,
-    goes: fn() -> Vec<Fault>,
-    comes: fn() -> Fault,
+    name: &'static str,
+    faults: fn() -> Vec<Fault>,
+    recovery: fn() -> Fault,
     /// Whether it is another process afterwards, which counts from zero.
-    is_anew: bool,
-    loses: Loses,
+    restarts_process: bool,
+    data_loss: DataLoss,
 }
 
 /// What is missing beside what was sent meanwhile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Loses {
-    Nothing,
+enum DataLoss {
+    None,
     /// What some replicas need.
-    ALittle,
-    All,
+    Partial,
+    Total,
 }
 
 fn restart() -> Fault {
@@ -167,58 +178,58 @@ fn restart() -> Fault {
 
 const CASES: [Case; 5] = [
     Case {
-        what: "`kill -9`",
-        goes: || vec![Fault::Kill { nodes: vec![NODE] }],
-        comes: restart,
-        is_anew: true,
-        loses: Loses::Nothing,
+        name: "`kill -9`",
+        faults: || vec![Fault::Kill { nodes: vec![NODE] }],
+        recovery: restart,
+        restarts_process: true,
+        data_loss: DataLoss::None,
     },
     Case {
-        what: "clean restart",
-        goes: || vec![Fault::Stop { node: NODE }],
-        comes: restart,
-        is_anew: true,
-        loses: Loses::Nothing,
+        name: "clean restart",
+        faults: || vec![Fault::Stop { node: NODE }],
+        recovery: restart,
+        restarts_process: true,
+        data_loss: DataLoss::None,
     },
     Case {
-        what: "partition",
-        goes: || {
+        name: "partition",
+        faults: || {
             let cuts = vec![(1, NODE), (NODE, 1), (2, NODE), (NODE, 2)];
             vec![Fault::Partition { shape: "single".to_owned(), cuts, clients: Vec::new() }]
         },
-        comes: || Fault::Heal,
-        is_anew: false,
-        loses: Loses::Nothing,
+        recovery: || Fault::Heal,
+        restarts_process: false,
+        data_loss: DataLoss::None,
     },
     Case {
-        what: "damaged log",
-        goes: || vec![Fault::Stop { node: NODE }],
-        comes: restart,
-        is_anew: true,
-        loses: Loses::ALittle,
+        name: "damaged log",
+        faults: || vec![Fault::Stop { node: NODE }],
+        recovery: restart,
+        restarts_process: true,
+        data_loss: DataLoss::Partial,
     },
     Case {
-        what: "lost disk, replaced",
-        goes: || vec![Fault::LoseDisk { node: NODE }],
-        comes: || Fault::Replace { node: NODE },
-        is_anew: true,
-        loses: Loses::All,
+        name: "lost disk, replaced",
+        faults: || vec![Fault::LoseDisk { node: NODE }],
+        recovery: || Fault::Replace { node: NODE },
+        restarts_process: true,
+        data_loss: DataLoss::Total,
     },
 ];
 
 /// Needs a library under the process, which itself reads what is about to be written over: in a
 /// cluster of its own.
 const POWER_LOSS: Case = Case {
-    what: "power loss (the fault library reads, too)",
-    goes: || vec![Fault::PowerCut { nodes: vec![NODE], unsynced: Unsynced::Lost, seed: 1 }],
-    comes: restart,
-    is_anew: true,
-    loses: Loses::Nothing,
+    name: "power loss (the fault library reads, too)",
+    faults: || vec![Fault::PowerCut { nodes: vec![NODE], unsynced: UnsyncedWrites::Lost, seed: 1 }],
+    recovery: restart,
+    restarts_process: true,
+    data_loss: DataLoss::None,
 };
 
 /// Overwrites a few bytes in the middle of the fullest segment of the stopped node's log, and takes
 /// its outline away: behind one the damage would be found by the scrub, some time after the start.
-fn damage_log(cluster: &LocalCluster) -> Result<()> {
+fn corrupt_log(cluster: &LocalCluster) -> Result<()> {
     let mut fullest = None;
     for entry in fs::read_dir(cluster.node(NODE)?.data_dir.join("log"))? {
         let path = entry?.path();
@@ -237,96 +248,107 @@ fn damage_log(cluster: &LocalCluster) -> Result<()> {
     }
 }
 
-async fn recover(trial: &mut Trial, filler: &mut Filler, case: &Case) -> Result<()> {
-    for fault in (case.goes)() {
-        trial.inflict(fault).await?;
+async fn measure_recovery(
+    scenario: &mut Scenario,
+    filler: &mut MailboxFiller,
+    case: &Case,
+) -> Result<()> {
+    for fault in (case.faults)() {
+        scenario.inject(fault).await?;
     }
-    if case.what == "damaged log" {
-        damage_log(&trial.cluster)?;
+    if case.name == "damaged log" {
+        corrupt_log(&scenario.cluster)?;
     }
-    filler.fill(&trial.cluster, MISSED).await?;
-    let before = match case.is_anew {
-        true => Traffic::default(),
-        false => Traffic::of(&trial.cluster).await?,
+    filler.fill(&scenario.cluster, MISSED_MESSAGES).await?;
+    let before = match case.restarts_process {
+        true => IoStats::default(),
+        false => IoStats::collect(&scenario.cluster).await?,
     };
-    let began = Instant::now();
-    trial.inflict((case.comes)()).await?;
-    let ready = began.elapsed();
-    let caught_up = ready + trial.cluster.caught_up().await?;
-    let cost = Traffic::of(&trial.cluster).await?.since(before);
+    let started = Instant::now();
+    scenario.inject((case.recovery)()).await?;
+    let ready = started.elapsed();
+    let caught_up = ready + scenario.cluster.wait_caught_up().await?;
+    let cost = IoStats::collect(&scenario.cluster).await?.since(before);
     let mib = |bytes: u64| bytes as f64 / MIB as f64;
     println!(
         "| {} | {:.1} s | {:.1} s | {:.1} MiB | {:.1} MiB | {:.1} MiB in {} |",
-        case.what,
+        case.name,
         ready.as_secs_f64(),
         caught_up.as_secs_f64(),
-        mib(cost.read),
-        mib(cost.told),
-        mib(cost.bulk),
-        cost.installed
+        mib(cost.read_bytes),
+        mib(cost.log_bytes),
+        mib(cost.bulk_bytes),
+        cost.snapshots_installed
     );
-    match case.loses {
-        Loses::Nothing => ensure!(cost.installed == 0, "it had all but the last: {cost:?}"),
-        Loses::ALittle => {
-            let damaged = metric(&trial.cluster, NODE, DAMAGED_REPLICAS, "").await?;
-            ensure!(damaged > 0.0, "the damage cost nothing");
+    match case.data_loss {
+        DataLoss::None => {
+            ensure!(cost.snapshots_installed == 0, "it had all but the last: {cost:?}")
         }
-        Loses::All => {
+        DataLoss::Partial => {
+            let corrupt_replicas =
+                read_metric(&scenario.cluster, NODE, CORRUPT_REPLICAS_METRIC, "").await?;
+            ensure!(corrupt_replicas > 0.0, "the damage cost nothing");
+        }
+        DataLoss::Total => {
             // Content comes as base64 and is kept as bytes.
-            let stored = STORED * CONTENT_BYTES * 3 / 4;
-            ensure!(cost.told + cost.bulk > stored, "where does it have it from? {cost:?}");
+            let stored = STORED_MESSAGES * CONTENT_BYTES * 3 / 4;
+            ensure!(
+                cost.log_bytes + cost.bulk_bytes > stored,
+                "where does it have it from? {cost:?}"
+            );
         }
     }
     Ok(())
 }
 
 /// A cluster with messages, which is dealt with so, case by case.
-async fn run(mut options: Options, cases: &[Case]) -> Result<()> {
+async fn run_cases(mut options: ClusterOptions, cases: &[Case]) -> Result<()> {
     options.settings = SETTINGS.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();
-    let mut trial = Trial::start(options, WORKLOAD).await?;
-    trial.flow(Duration::ZERO).await?;
-    trial.workload.stop_sending().await?;
+    let mut scenario = Scenario::start(options, WORKLOAD).await?;
+    scenario.run_traffic(Duration::ZERO).await?;
+    scenario.workload.stop_sending().await?;
     let filled = async {
-        let mut filler = Filler::start(&trial.cluster).await?;
-        filler.fill(&trial.cluster, STORED).await?;
+        let mut filler = MailboxFiller::start(&scenario.cluster).await?;
+        filler.fill(&scenario.cluster, STORED_MESSAGES).await?;
         Ok::<_, anyhow::Error>(filler)
     };
-    let mut filler = filled.await.inspect_err(|_| trial.cluster.keep_logs())?;
+    let mut filler = filled.await.inspect_err(|_| scenario.cluster.keep_logs())?;
     for case in cases {
-        if case.what == "partition" && !namespace::is_inside() {
+        if case.name == "partition" && !namespace::is_inside() {
             eprintln!("no partition: it needs an own network namespace");
             continue;
         }
-        let recovered = recover(&mut trial, &mut filler, case).await.context(case.what);
-        recovered.inspect_err(|_| trial.cluster.keep_logs())?;
+        let recovered = measure_recovery(&mut scenario, &mut filler, case).await.context(case.name);
+        recovered.inspect_err(|_| scenario.cluster.keep_logs())?;
     }
-    trial.compare_replicas().await?;
+    scenario.compare_replicas().await?;
     // Of one message no verdict can be made but that it was not lost.
-    let (_, report) = trial.judge(&EXPECTATION).await?;
-    ensure!(report.missing == 0 && report.refused.is_empty(), "{report:?}");
+    let (_, report) = scenario.finish(&EXPECTATION).await?;
+    ensure!(report.missing == 0 && report.rejections.is_empty(), "{report:?}");
     Ok(())
 }
 
 async fn run_all() -> Result<()> {
     println!("| fault | ready after | caught up after | read from files | told | snapshots |");
     println!("|---|---|---|---|---|---|");
-    run(Options::three("recovery"), &CASES).await?;
-    run(Options::three_faulty("recovery-power", 1), &[POWER_LOSS]).await
+    run_cases(ClusterOptions::three_nodes("recovery"), &CASES).await?;
+    run_cases(ClusterOptions::three_nodes_with_faulty_disks("recovery-power", 1), &[POWER_LOSS])
+        .await
 }
 
 fn main() -> ExitCode {
     // The words of the harness: a list, and names of other tests.
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let is_of_others = |word: &str| !word.starts_with('-') && !"recovery".contains(word);
-    if words.iter().any(|word| word == "--list" || is_of_others(word)) {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let is_other_filter = |arg: &str| !arg.starts_with('-') && !"recovery".contains(arg);
+    if args.iter().any(|arg| arg == "--list" || is_other_filter(arg)) {
         return ExitCode::SUCCESS;
     }
-    if !words.iter().any(|word| word.ends_with("-ignored")) {
+    if !args.iter().any(|arg| arg.ends_with("-ignored")) {
         println!("test recovery ... ignored, takes a minute or more: .ci/night runs it");
         return ExitCode::SUCCESS;
     }
-    if let Err(why) = namespace::enter() {
-        eprintln!("no own network namespace: {why:#}");
+    if let Err(reason) = namespace::enter() {
+        eprintln!("no own network namespace: {reason:#}");
     }
     let runtime = tokio::runtime::Runtime::new().expect("a runtime can be made");
     match runtime.block_on(run_all()) {

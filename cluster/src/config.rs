@@ -4,28 +4,28 @@ use std::{sync::Arc, time::Duration};
 
 use heliograph_contracts::{
     JoinToken,
-    admin::{Host, NoHost},
-    entities::Domains,
+    admin::{Host, NullHost},
+    entities::HandlerRegistry,
 };
-use heliograph_storage::{BlobStore, Health, Keyring, LogStore, SnapshotStore, StateStore};
+use heliograph_storage::{BlobStore, Keyring, LogStore, SnapshotStore, StateStore, StoreHealth};
 use heliograph_transport::NodeId;
 
 use crate::{
-    features::FEATURES_KNOWN,
-    raft::{HEARTBEAT_EARLY, HEARTBEAT_MIN},
-    topology::Settings,
+    features::SUPPORTED_FEATURES,
+    raft::{HEARTBEAT_LEAD_TIME, MIN_HEARTBEAT_INTERVAL},
+    topology::ClusterSettings,
     traces::Tracer,
 };
 
 /// Longer than an upgrade of a node takes with its restart, and far shorter than it takes on
 /// average for a second disk to die.
-const REPLACE_AFTER: Duration = Duration::from_secs(10 * 60);
+const DEFAULT_REPLACE_AFTER: Duration = Duration::from_secs(10 * 60);
 /// Shorter, restarts alone would move replicas.
-const REPLACE_AFTER_MIN: Duration = Duration::from_secs(10);
+const MIN_REPLACE_AFTER: Duration = Duration::from_secs(10);
 
 /// A node that the cluster is formed of.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FirstMember {
+pub struct InitialMember {
     /// The node.
     pub id: NodeId,
     /// Where its peers reach it, "host:port".
@@ -34,7 +34,7 @@ pub struct FirstMember {
     pub zone: String,
 }
 
-impl FirstMember {
+impl InitialMember {
     /// A first member without a zone.
     pub fn new(id: NodeId, address: String) -> Self {
         Self { id, address, zone: String::new() }
@@ -45,9 +45,9 @@ impl FirstMember {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckpointConfig {
     /// A group with changes is checkpointed after this long at the latest.
-    pub age_max: Duration,
+    pub max_age: Duration,
     /// A group whose changes take this many bytes is checkpointed now.
-    pub overlay_bytes_max: usize,
+    pub max_memtable_bytes: usize,
     /// Snapshots are written while the log behind them, of all groups together, exceeds this and
     /// twice the state's size: that of all groups' last snapshots. As much as this, in equal shares, is
     /// kept for followers that are a little behind.
@@ -56,21 +56,21 @@ pub struct CheckpointConfig {
     /// one, however small they are.
     pub snapshot_entries: u64,
     /// A snapshot of a changed group is written after this long at the latest.
-    pub snapshot_age_max: Duration,
+    pub max_snapshot_age: Duration,
 }
 
 impl Default for CheckpointConfig {
     fn default() -> Self {
         Self {
             // A crash replays at most this much of the log.
-            age_max: Duration::from_secs(30),
+            max_age: Duration::from_secs(30),
             // 16 shards of it stay far below the memory bar of a node.
-            overlay_bytes_max: 8 * 1024 * 1024,
+            max_memtable_bytes: 8 * 1024 * 1024,
             // Design decision 8.
             snapshot_log_bytes: 256 * 1024 * 1024,
             // The log keeps some 50 bytes of memory for each: 10 MiB a group.
             snapshot_entries: 200_000,
-            snapshot_age_max: Duration::from_secs(60 * 60),
+            max_snapshot_age: Duration::from_secs(60 * 60),
         }
     }
 }
@@ -107,7 +107,7 @@ pub struct RaftConfig {
     pub election_timeout_max: Duration,
     /// How many snapshots this node sends to peers at a time, of all groups it leads; the others
     /// wait their turn.
-    pub snapshots_sent_max: usize,
+    pub max_concurrent_snapshots: usize,
 }
 
 impl Default for RaftConfig {
@@ -117,17 +117,17 @@ impl Default for RaftConfig {
             election_timeout_min: Duration::from_secs(2),
             election_timeout_max: Duration::from_secs(4),
             // One keeps a link busy; a second one goes on where the first one's peer is slow.
-            snapshots_sent_max: 2,
+            max_concurrent_snapshots: 2,
         }
     }
 }
 
 /// A day: what waits is written anew that often.
-const KEY_EPOCH: Duration = Duration::from_secs(24 * 60 * 60);
+const DEFAULT_KEY_EPOCH: Duration = Duration::from_secs(24 * 60 * 60);
 /// One day gives the operator time to see the alarm and to correct a wrong clock.
-const CLOCK_JUMP_HOLD: Duration = Duration::from_secs(24 * 60 * 60);
+const CLOCK_JUMP_CONFIRM_DELAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Below this a node would do nothing but seal anew.
-const KEY_EPOCH_MIN: Duration = Duration::from_secs(1);
+const MIN_KEY_EPOCH: Duration = Duration::from_secs(1);
 
 /// What a node is told at its start.
 #[derive(Clone, Debug)]
@@ -138,13 +138,13 @@ pub struct Config {
     pub cluster_id: [u8; 16],
     /// The nodes the cluster is formed of. A node that is not among them joins them: they tell it
     /// where the cluster is.
-    pub members: Vec<FirstMember>,
+    pub members: Vec<InitialMember>,
     /// How many shards the cluster is formed with (1 to 256).
     pub shards: u16,
     /// How many replicas a shard has (1, 3 or 5).
     pub replicas: u8,
     /// Settings the cluster is formed with; the keys are drawn anew.
-    pub settings: Settings,
+    pub settings: ClusterSettings,
     /// How long a node may be silent before its replicas are made anew on others.
     pub replace_after: Duration,
     /// The one-use token with which a node joins that is not one of `members`, or comes back after
@@ -158,49 +158,49 @@ pub struct Config {
     pub scrub: ScrubConfig,
     /// With fewer free bytes than this the node takes no new messages and leads nothing; 0 for no
     /// bound.
-    pub disk_free_min: u64,
+    pub min_free_disk_bytes: u64,
     /// How long a storage key seals before it is replaced. What was acknowledged is unreadable on
     /// this node's disk after this and the time it takes to seal anew what lives.
     pub key_epoch: Duration,
     /// The time for which a forward jump of the wall clock must last to be confirmed automatically.
     /// Only simulations change this value.
-    pub clock_jump_hold: Duration,
+    pub clock_jump_confirm_delay: Duration,
     /// What the process knows of itself, for operators.
     pub host: Arc<dyn Host>,
     /// Who receives what entities are told, by their kind. The same on every node of a release.
-    pub domains: Domains,
+    pub entity_handlers: HandlerRegistry,
     /// The WebSocket address of this very node, for clients of a node that goes away.
     pub client_url: Option<String>,
     /// Follows messages on their way, if somebody wants to know.
-    pub traces: Option<Tracer>,
-    /// The features this process knows and announces: [`FEATURES_KNOWN`]. Less only in tests, to
+    pub tracer: Option<Tracer>,
+    /// The features this process knows and announces: [`SUPPORTED_FEATURES`]. Less only in tests, to
     /// be of the release before.
     pub features: u64,
 }
 
 impl Config {
     /// The defaults for `node` of a cluster formed of `members`.
-    pub fn new(node: NodeId, cluster_id: [u8; 16], members: Vec<FirstMember>) -> Self {
+    pub fn new(node: NodeId, cluster_id: [u8; 16], members: Vec<InitialMember>) -> Self {
         Self {
             node,
             cluster_id,
             members,
             shards: 16,
             replicas: 3,
-            settings: Settings::default(),
-            replace_after: REPLACE_AFTER,
+            settings: ClusterSettings::default(),
+            replace_after: DEFAULT_REPLACE_AFTER,
             join_token: None,
             raft: RaftConfig::default(),
             checkpoint: CheckpointConfig::default(),
             scrub: ScrubConfig::default(),
-            disk_free_min: 0,
-            key_epoch: KEY_EPOCH,
-            clock_jump_hold: CLOCK_JUMP_HOLD,
-            host: Arc::new(NoHost),
-            domains: Domains::default(),
+            min_free_disk_bytes: 0,
+            key_epoch: DEFAULT_KEY_EPOCH,
+            clock_jump_confirm_delay: CLOCK_JUMP_CONFIRM_DELAY,
+            host: Arc::new(NullHost),
+            entity_handlers: HandlerRegistry::default(),
             client_url: None,
-            traces: None,
-            features: FEATURES_KNOWN,
+            tracer: None,
+            features: SUPPORTED_FEATURES,
         }
     }
 
@@ -208,7 +208,7 @@ impl Config {
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let config = openraft::Config {
             cluster_name: "heliograph".to_owned(),
-            heartbeat_interval: millis(self.raft.heartbeat_interval - HEARTBEAT_EARLY),
+            heartbeat_interval: millis(self.raft.heartbeat_interval - HEARTBEAT_LEAD_TIME),
             // Under traffic replication itself shows that the leader lives.
             heartbeat_min_interval: Some(millis(self.raft.heartbeat_interval / 2)),
             election_timeout_min: millis(self.raft.election_timeout_min),
@@ -243,26 +243,26 @@ impl Config {
             return Err(ConfigError::NoMembers);
         }
         if ids.len() != self.members.len() {
-            return Err(ConfigError::MemberTwice);
+            return Err(ConfigError::DuplicateMember);
         }
         if !(1..=256).contains(&self.shards) {
-            return Err(ConfigError::Shards { shards: self.shards });
+            return Err(ConfigError::InvalidShardCount { shards: self.shards });
         }
         if ![1, 3, 5].contains(&self.replicas) {
-            return Err(ConfigError::Replicas { replicas: self.replicas });
+            return Err(ConfigError::InvalidReplicaCount { replicas: self.replicas });
         }
-        if self.replace_after < REPLACE_AFTER_MIN {
-            return Err(ConfigError::ReplaceAfter);
+        if self.replace_after < MIN_REPLACE_AFTER {
+            return Err(ConfigError::ReplaceAfterTooShort);
         }
-        if self.key_epoch < KEY_EPOCH_MIN {
-            return Err(ConfigError::KeyEpoch);
+        if self.key_epoch < MIN_KEY_EPOCH {
+            return Err(ConfigError::KeyEpochTooShort);
         }
         let raft = &self.raft;
-        if raft.heartbeat_interval < HEARTBEAT_MIN
+        if raft.heartbeat_interval < MIN_HEARTBEAT_INTERVAL
             || raft.heartbeat_interval * 2 >= raft.election_timeout_min
             || raft.election_timeout_min >= raft.election_timeout_max
         {
-            return Err(ConfigError::Timings);
+            return Err(ConfigError::InvalidRaftTimings);
         }
         Ok(())
     }
@@ -277,35 +277,35 @@ pub enum ConfigError {
     NoMembers,
     /// A node id stands twice.
     #[error("members lists a node id twice")]
-    MemberTwice,
+    DuplicateMember,
     /// Too few or too many shards.
     #[error("shards must be 1 to 256, not {shards}")]
-    Shards {
+    InvalidShardCount {
         /// What was given.
         shards: u16,
     },
     /// An unusable number of replicas.
     #[error("replicas must be 1, 3 or 5, not {replicas}")]
-    Replicas {
+    InvalidReplicaCount {
         /// What was given.
         replicas: u8,
     },
     /// Nodes would be replaced while they restart.
     #[error("replace-after must be at least 10s: a restart takes some seconds")]
-    ReplaceAfter,
+    ReplaceAfterTooShort,
     /// Storage keys would be replaced all the time.
     #[error("the key epoch must be a second at least")]
-    KeyEpoch,
+    KeyEpochTooShort,
     /// The timings contradict each other.
     #[error(
         "raft timings must satisfy 500 ms <= heartbeat-interval and 2 x heartbeat-interval < election-timeout-min < election-timeout-max"
     )]
-    Timings,
+    InvalidRaftTimings,
 }
 
 /// A node's stores.
 #[derive(Clone)]
-pub struct Storages {
+pub struct Stores {
     /// The log of all groups.
     pub log: Arc<dyn LogStore>,
     /// The rows of all groups.
@@ -318,19 +318,19 @@ pub struct Storages {
     pub keys: Keyring,
 }
 
-impl Storages {
+impl Stores {
     /// Why one of them takes no more writes; `None` while all do.
     pub(crate) fn failure(&self) -> Option<Arc<str>> {
-        let stores =
+        let healths =
             [self.log.health(), self.state.health(), self.snapshots.health(), self.blobs.health()];
-        stores.into_iter().find_map(|health| match health {
-            Health::Sound => None,
-            Health::FailSafe(error) => Some(error.to_string().into()),
+        healths.into_iter().find_map(|health| match health {
+            StoreHealth::Healthy => None,
+            StoreHealth::FailSafe(error) => Some(error.to_string().into()),
         })
     }
 }
 
-impl std::fmt::Debug for Storages {
+impl std::fmt::Debug for Stores {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Storages")
     }

@@ -9,7 +9,7 @@ use std::{
     },
 };
 
-use heliograph_contracts::{Surroundings, admin::Alarms};
+use heliograph_contracts::{Env, admin::Alarms};
 use heliograph_storage::{Error as StorageError, GroupId, GroupState};
 use heliograph_transport::{Network, NodeId};
 use parking_lot::{Mutex, RwLock};
@@ -18,21 +18,21 @@ use tokio::{sync::Semaphore, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    actors::{controller_port::ControllerPort, node_message::NodeMessage},
-    admin::Copies,
-    blobs::Keeper,
-    config::{Config, Storages},
-    detector::Detector,
+    actors::{controller_port::ControllerHandle, node_message::NodeMessage},
+    admin::BackupSnapshots,
+    blobs::BlobRepairer,
+    config::{Config, Stores},
+    detector::FailureDetector,
     failure::{NodeFailure, OpenError},
     features::Feature,
-    fitness::Fitness,
-    holds::Holds,
-    integrity::Integrity,
+    fitness::DiskHealth,
+    holds::BackupBarrier,
+    integrity::IntegrityState,
     member::MemberState,
-    neighbours::{About, Neighbours, Stance},
+    neighbours::{HeartbeatInfo, PeerStatus, PeerTable},
     raft::{
-        Backlog, GroupCore, GroupKind, GroupLog, GroupNetworkFactory, RaftGroup, Reverted,
-        Soundness, durably, offload, raft_id,
+        GroupKind, GroupLog, GroupNetworkFactory, RaftGroup, ReplicaIntegrity, ReplicaState,
+        RevertedReplicas, WriteStall, raft_id, spawn_blocking, write_durably,
     },
     topology::{LeaderTable, LocalShards, Topology},
     watch,
@@ -40,59 +40,59 @@ use crate::{
 
 /// A leadership on its way to another node. Until it arrives the leader takes no proposals.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Transfer {
+pub(crate) struct LeaderTransfer {
     /// Who is to lead.
-    pub(crate) heir: NodeId,
+    pub(crate) transferee: NodeId,
     /// The term that is to end.
     pub(crate) term: u64,
     /// When it was begun.
-    pub(crate) since: Instant,
+    pub(crate) started_at: Instant,
 }
 
 /// What the parts of one node share.
 pub(crate) struct Context {
     pub(crate) config: Config,
-    pub(crate) storages: Storages,
+    pub(crate) stores: Stores,
     pub(crate) network: Arc<dyn Network>,
-    pub(crate) surroundings: Surroundings,
+    pub(crate) env: Env,
     pub(crate) raft_config: Arc<openraft::Config>,
     pub(crate) groups: RwLock<BTreeMap<GroupId, Arc<RaftGroup>>>,
     pub(crate) shards: Arc<LocalShards>,
     pub(crate) leaders: Arc<LeaderTable>,
     pub(crate) topology: watch::Sender<Option<Arc<Topology>>>,
-    pub(crate) detector: Mutex<Detector>,
+    pub(crate) detector: Mutex<FailureDetector>,
     /// Peers' wall clocks (milliseconds since the Unix epoch) as their last beats told, and when.
     pub(crate) peer_clocks: Mutex<BTreeMap<NodeId, (u64, Instant)>>,
     /// What the controller of this node is asked, and what it tells.
-    pub(crate) controller: ControllerPort,
+    pub(crate) controller: ControllerHandle,
     /// What peers said of themselves.
-    pub(crate) neighbours: Neighbours,
+    pub(crate) peer_table: PeerTable,
     /// A random number of this process.
-    pub(crate) boot: u64,
+    pub(crate) boot_id: u64,
     /// When this process began.
-    pub(crate) started: Instant,
+    pub(crate) started_at: Instant,
     /// How far peers have applied the registry, as their last beats told.
-    pub(crate) peer_registries: Mutex<BTreeMap<NodeId, u64>>,
+    pub(crate) peer_metadata_versions: Mutex<BTreeMap<NodeId, u64>>,
     /// Where peers are that this node was told of while it takes its place: its own registry, if it
     /// has one, may be older than they.
-    pub(crate) met: Mutex<BTreeMap<NodeId, String>>,
+    pub(crate) discovered_peers: Mutex<BTreeMap<NodeId, String>>,
     /// Leaderships this node is handing over.
-    pub(crate) transfers: Mutex<BTreeMap<GroupId, Transfer>>,
+    pub(crate) transfers: Mutex<BTreeMap<GroupId, LeaderTransfer>>,
     /// Groups whose change of voters waits for a healthy majority. The wait is logged once.
-    pub(crate) postponed: Mutex<BTreeSet<GroupId>>,
+    pub(crate) postponed_voter_changes: Mutex<BTreeSet<GroupId>>,
     /// How many snapshots may be on their way to peers.
-    pub(crate) snapshot_turns: Arc<Semaphore>,
+    pub(crate) snapshot_permits: Arc<Semaphore>,
     /// Copies for backups that leaders of this node write.
-    pub(crate) copies: Copies,
+    pub(crate) backup_snapshots: BackupSnapshots,
     /// Shards whose messages to others wait for a backup.
-    pub(crate) holds: Arc<Holds>,
+    pub(crate) backup_barrier: Arc<BackupBarrier>,
     /// Peers' replicas that lost a part of their logs unnoticed.
-    pub(crate) reverted: Arc<Reverted>,
+    pub(crate) reverted_replicas: Arc<RevertedReplicas>,
     /// What is applied and not yet written.
-    pub(crate) backlog: Arc<Backlog>,
+    pub(crate) write_stall: Arc<WriteStall>,
     pub(crate) failure: watch::Sender<Option<NodeFailure>>,
     /// Whether the disk lets this node lead.
-    pub(crate) fitness: Fitness,
+    pub(crate) disk_health: DiskHealth,
     /// Conditions on this node that operators must know about.
     pub(crate) alarms: Alarms,
     pub(crate) stopping: CancellationToken,
@@ -100,19 +100,19 @@ pub(crate) struct Context {
     /// Whether every replica has caught up with its leader since this process began.
     pub(crate) has_caught_up: watch::Sender<bool>,
     /// Looks after the blobs of this node's replicas.
-    pub(crate) keeper: Keeper,
+    pub(crate) blob_repairer: BlobRepairer,
     /// The mark of this node's disk.
-    pub(crate) disk: [u8; 16],
+    pub(crate) storage_id: [u8; 16],
     /// Damaged replicas, by incarnation, that wait for the registry's leave to begin anew.
-    pub(crate) damaged: Mutex<BTreeMap<GroupId, u32>>,
+    pub(crate) corrupt_replicas: Mutex<BTreeMap<GroupId, u32>>,
     /// The checks for rolled-back disks and diverged replicas.
-    pub(crate) integrity: Integrity,
+    pub(crate) integrity: IntegrityState,
     /// Starts and stops replicas.
-    pub(crate) actor: OnceLock<ActorRef<NodeMessage>>,
+    pub(crate) node_actor: OnceLock<ActorRef<NodeMessage>>,
 }
 
 impl Context {
-    pub(crate) fn local(&self) -> NodeId {
+    pub(crate) fn local_id(&self) -> NodeId {
         self.config.node
     }
 
@@ -129,8 +129,8 @@ impl Context {
     }
 
     /// Whether the cluster has switched a feature on.
-    pub(crate) fn is_active(&self, feature: Feature) -> bool {
-        self.topology().is_some_and(|topology| topology.has(feature))
+    pub(crate) fn is_feature_enabled(&self, feature: Feature) -> bool {
+        self.topology().is_some_and(|topology| topology.has_feature(feature))
     }
 
     /// All peers: the registry's, the configured ones, and those that this node was told of.
@@ -142,38 +142,38 @@ impl Context {
                 peers.entry(member.id).or_insert_with(|| member.address.clone());
             }
         }
-        for (node, address) in &*self.met.lock() {
+        for (node, address) in &*self.discovered_peers.lock() {
             peers.entry(*node).or_insert_with(|| address.clone());
         }
-        peers.remove(&self.local());
+        peers.remove(&self.local_id());
         peers.into_iter().collect()
     }
 
     /// Connects to a peer that this node was told of. Whom it knows already it need not meet, and
     /// must not keep once the registry forgets them.
-    pub(crate) fn meet(&self, node: NodeId, address: String) {
-        let is_met = self.met.lock().contains_key(&node);
-        if !is_met && self.peers().iter().any(|(known, _)| *known == node) {
+    pub(crate) fn add_discovered_peer(&self, node: NodeId, address: String) {
+        let is_discovered = self.discovered_peers.lock().contains_key(&node);
+        if !is_discovered && self.peers().iter().any(|(peer, _)| *peer == node) {
             return;
         }
-        self.met.lock().insert(node, address);
+        self.discovered_peers.lock().insert(node, address);
         self.network.set_peers(self.peers());
     }
 
     /// Forgets whom it was told of: its registry knows them by now, or they are gone.
-    pub(crate) fn forget_met(&self) {
-        if !std::mem::take(&mut *self.met.lock()).is_empty() {
+    pub(crate) fn clear_discovered_peers(&self) {
+        if !std::mem::take(&mut *self.discovered_peers.lock()).is_empty() {
             self.network.set_peers(self.peers());
         }
     }
 
     /// Whether the cluster was formed with this node, as far as its configuration tells.
-    pub(crate) fn is_first_member(&self) -> bool {
-        self.config.members.iter().any(|member| member.id == self.local())
+    pub(crate) fn is_initial_member(&self) -> bool {
+        self.config.members.iter().any(|member| member.id == self.local_id())
     }
 
     /// Returns the number of replicas that each shard should have.
-    pub(crate) fn replicas(&self, topology: &Topology) -> u8 {
+    pub(crate) fn replication_factor(&self, topology: &Topology) -> u8 {
         match topology.settings.replicas {
             0 => self.config.replicas,
             replicas => replicas,
@@ -189,8 +189,8 @@ impl Context {
     }
 
     /// Whether this node's disks still take writes.
-    pub(crate) fn storage_is_sound(&self) -> bool {
-        self.storages.failure().is_none()
+    pub(crate) fn is_storage_healthy(&self) -> bool {
+        self.stores.failure().is_none()
     }
 
     /// Ends the node; the first reason stays.
@@ -198,62 +198,64 @@ impl Context {
         if self.stopping.is_cancelled() {
             return;
         }
-        self.failure.send_if_modified(|known| {
-            if known.is_some() {
+        self.failure.send_if_modified(|current| {
+            if current.is_some() {
                 return false;
             }
             tracing::error!(%failure, "the node cannot go on");
-            *known = Some(failure);
+            *current = Some(failure);
             true
         });
     }
 
     pub(crate) fn is_draining(&self) -> bool {
-        self.is_draining.load(Ordering::Relaxed) || self.is_asked_to_drain(self.local())
+        self.is_draining.load(Ordering::Relaxed) || self.is_drain_requested(self.local_id())
     }
 
     /// How long this process runs.
     pub(crate) fn uptime_ms(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
     /// What this node says of itself in a beat.
-    pub(crate) fn about(&self) -> About {
-        let stance = match self.not_ready_reason() {
-            _ if self.is_draining() => Stance::Draining,
-            _ if self.tells_short() => Stance::Short,
-            None => Stance::Ready,
-            Some(_) => Stance::Unready,
+    pub(crate) fn heartbeat_info(&self) -> HeartbeatInfo {
+        let status = match self.not_ready_reason() {
+            _ if self.is_draining() => PeerStatus::Draining,
+            _ if self.reports_low_space() => PeerStatus::LowSpace,
+            None => PeerStatus::Ready,
+            Some(_) => PeerStatus::NotReady,
         };
-        About {
-            boot: self.boot,
+        HeartbeatInfo {
+            boot_id: self.boot_id,
             uptime_ms: self.uptime_ms(),
-            stance,
+            status,
             client_url: self.config.client_url.clone(),
         }
     }
 
     /// Whether this node is short of space and its peers understand when it says so.
-    pub(crate) fn tells_short(&self) -> bool {
-        self.fitness.is_short() && self.is_active(Feature::BeatsTellSpace)
+    pub(crate) fn reports_low_space(&self) -> bool {
+        self.disk_health.is_low_on_space() && self.is_feature_enabled(Feature::HeartbeatDiskSpace)
     }
 
     /// Whether the registry wants `node` to lead nothing and serve nobody.
-    pub(crate) fn is_asked_to_drain(&self, node: NodeId) -> bool {
+    pub(crate) fn is_drain_requested(&self, node: NodeId) -> bool {
         let topology = self.topology();
         let member = topology.as_ref().and_then(|topology| topology.member(node));
         member.is_some_and(|member| match member.state {
             MemberState::Invited | MemberState::Active => false,
             MemberState::Draining | MemberState::Leaving => true,
             // The process that was to end has ended: the registry hears of it.
-            MemberState::Restarting { boot } => node != self.local() || boot == self.boot,
+            MemberState::Restarting { boot_id } => {
+                node != self.local_id() || boot_id == self.boot_id
+            }
         })
     }
 
     /// Whether `node` may be handed a leadership: it lives, stays and has space.
-    pub(crate) fn may_lead(&self, node: NodeId) -> bool {
-        let stays = !self.neighbours.is_draining(node) && !self.is_asked_to_drain(node);
-        stays && !self.neighbours.is_short(node) && self.detector.lock().is_live(node)
+    pub(crate) fn can_lead(&self, node: NodeId) -> bool {
+        let is_staying = !self.peer_table.is_draining(node) && !self.is_drain_requested(node);
+        is_staying && !self.peer_table.is_low_on_space(node) && self.detector.lock().is_live(node)
     }
 
     /// Opens a group's state and starts its Raft, on its data or empty.
@@ -264,9 +266,9 @@ impl Context {
         incarnation: u32,
     ) -> Result<Arc<RaftGroup>, OpenError> {
         let opened = self.open_group(id, kind, incarnation).await;
-        let group = opened.map_err(|error| self.judge(id, &error))?;
-        let earlier = self.groups.write().insert(id, Arc::clone(&group));
-        assert!(earlier.is_none(), "two replicas of group {} would write into one log", id.0);
+        let group = opened.map_err(|error| self.classify_open_error(id, &error))?;
+        let previous = self.groups.write().insert(id, Arc::clone(&group));
+        assert!(previous.is_none(), "two replicas of group {} would write into one log", id.0);
         Ok(group)
     }
 
@@ -276,50 +278,52 @@ impl Context {
         kind: GroupKind,
         incarnation: u32,
     ) -> Result<Arc<RaftGroup>, io::Error> {
-        if let Some(damage) = self.storages.log.damage(id) {
-            return Err(io::Error::other(damage));
+        if let Some(corruption) = self.stores.log.corruption(id) {
+            return Err(io::Error::other(corruption));
         }
-        let snapshots = Arc::clone(&self.storages.snapshots);
-        let log = GroupLog::new(Arc::clone(&self.storages.log), id, incarnation);
-        let log = log.traced(self.config.traces.as_ref());
-        let log = log.saving_history_when(&self.integrity.is_enabled);
-        let rows = Arc::clone(&self.storages.state);
+        let snapshots = Arc::clone(&self.stores.snapshots);
+        let log = GroupLog::new(Arc::clone(&self.stores.log), id, incarnation);
+        let log = log.with_tracer(self.config.tracer.as_ref());
+        let log = log.with_history_flag(&self.integrity.is_enabled);
+        let rows = Arc::clone(&self.stores.state);
         // Rows are read, which may take a second or, where a snapshot is installed, far longer.
-        let state = offload(move || GroupState::open(rows, id)).await.map_err(io::Error::other)?;
-        let backlog = Arc::clone(&self.backlog);
-        let core =
-            GroupCore::open(kind, state, id, Arc::clone(&snapshots), log.clone(), backlog).await?;
-        let soundness = core.soundness();
-        if let Soundness::Damaged(reason) = soundness {
+        let state =
+            spawn_blocking(move || GroupState::open(rows, id)).await.map_err(io::Error::other)?;
+        let write_stall = Arc::clone(&self.write_stall);
+        let replica_state =
+            ReplicaState::open(kind, state, id, Arc::clone(&snapshots), log.clone(), write_stall)
+                .await?;
+        let integrity = replica_state.integrity();
+        if let ReplicaIntegrity::Corrupt(reason) = integrity {
             return Err(io::Error::other(reason));
         }
-        let core = Arc::new(core);
-        if soundness == Soundness::SnapshotMissing {
+        let replica_state = Arc::new(replica_state);
+        if integrity == ReplicaIntegrity::SnapshotMissing {
             tracing::error!(group = id.0, "its snapshot is damaged or gone: writing another");
             // Raft takes it for granted that there is one of what was purged.
-            core.write_snapshot().await?;
+            replica_state.write_snapshot().await?;
         }
         let network = GroupNetworkFactory {
             network: Arc::clone(&self.network),
             group: id,
             snapshots,
-            turns: Arc::clone(&self.snapshot_turns),
-            confirmed: Arc::default(),
-            reverted: Arc::clone(&self.reverted),
-            disk_stalled: self.fitness.stall_flag(),
-            gate: self.integrity.gate_of(id, incarnation),
+            snapshot_permits: Arc::clone(&self.snapshot_permits),
+            follower_acks: Arc::default(),
+            reverted: Arc::clone(&self.reverted_replicas),
+            disk_stalled: self.disk_health.stall_flag(),
+            gate: self.integrity.replica_gate(id, incarnation),
         };
-        let raft_id = raft_id(self.local(), incarnation);
+        let raft_id = raft_id(self.local_id(), incarnation);
         let config = Arc::clone(&self.raft_config);
-        let group = RaftGroup::start(id, raft_id, config, network, log, core).await?;
+        let group = RaftGroup::start(id, raft_id, config, network, log, replica_state).await?;
         Ok(group)
     }
 
     /// A replica that cannot be opened on disks that work is damaged.
-    fn judge(&self, id: GroupId, error: &io::Error) -> OpenError {
+    fn classify_open_error(&self, id: GroupId, error: &io::Error) -> OpenError {
         let reason: Arc<str> = error.to_string().into();
-        match self.storage_is_sound() {
-            true => OpenError::Damaged(reason),
+        match self.is_storage_healthy() {
+            true => OpenError::Corrupt(reason),
             false => NodeFailure::GroupUnusable { group: id.0, reason }.into(),
         }
     }
@@ -327,15 +331,15 @@ impl Context {
     /// Drops what this node holds of `group`; nothing of it runs any more. The log goes last: as
     /// long as it knows the group, the next start goes on with this.
     pub(crate) async fn drop_group(&self, group: GroupId) -> Result<(), StorageError> {
-        let Storages { state, snapshots, blobs, .. } = self.storages.clone();
-        offload(move || {
+        let Stores { state, snapshots, blobs, .. } = self.stores.clone();
+        spawn_blocking(move || {
             blobs.drop_group(group)?;
             GroupState::open(state, group)?.erase()?;
             snapshots.remove(group);
             Ok::<_, StorageError>(())
         })
         .await?;
-        durably(self.storages.log.as_ref(), |log, done| log.drop_group(group, done)).await
+        write_durably(self.stores.log.as_ref(), |log, done| log.drop_group(group, done)).await
     }
 
     /// Lets a running replica begin anew: it is damaged. It stops at once, and begins empty as soon as the
@@ -346,7 +350,7 @@ impl Context {
 
     /// Sends a message to the node actor.
     pub(crate) fn notify_actor(&self, message: NodeMessage) {
-        if let Some(actor) = self.actor.get() {
+        if let Some(actor) = self.node_actor.get() {
             // The actor is gone only when the node stops.
             let _ = actor.cast(message);
         }

@@ -15,48 +15,48 @@ use tokio::time::Instant;
 
 /// How often beats go out. The design's least: faster beats would not find more, since the
 /// tripwire finds dead processes at once.
-pub(crate) const BEAT_INTERVAL: Duration = Duration::from_millis(500);
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// How often silence is looked at: what this adds to the time it takes to find it.
-pub(crate) const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// A look so long after the one before says that this node stood still, not its peers. A busy machine
 /// has a task wait for some tens of milliseconds.
-const LATE: Duration = Duration::from_millis(250);
+const LOCAL_PAUSE_THRESHOLD: Duration = Duration::from_millis(250);
 /// Silence shorter than this is never suspicious. Two beats in a row may be late or lost; the third
 /// may not, or an election could not follow within two seconds of a partition. Longer than a cut-off
-/// leader's licence (`FENCE_LEASE`, a second).
-const SILENCE_MIN: Duration = Duration::from_millis(1500);
+/// leader's licence (`LEADER_LEASE_TTL`, a second).
+const MIN_SUSPICION_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Silence longer than this many usual intervals is suspicious.
-const SILENCE_INTERVALS: u32 = 3;
+const MAX_MISSED_INTERVALS: u32 = 3;
 /// Weight of the newest interval in the usual one: one eighth, as TCP does for round trips.
-const SMOOTHING: u32 = 8;
+const SMOOTHING_DIVISOR: u32 = 8;
 /// How long another node's suspicion counts after its last beat.
-const SUSPICION_LIFE: Duration = Duration::from_secs(5);
+const SUSPICION_TTL: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 struct Peer {
-    last_heard: Instant,
+    last_heartbeat: Instant,
     /// How much of the silence since then does not count: nobody here could have heard.
-    excused: Duration,
-    usual_interval: Duration,
+    local_pause: Duration,
+    smoothed_interval: Duration,
     tripwire_broken: bool,
     is_suspected: bool,
-    is_condemned: bool,
+    is_dead: bool,
     /// What this peer says of others, and when it said so.
     suspects: BTreeSet<NodeId>,
 }
 
 /// What changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Verdict {
+pub(crate) struct LivenessChanges {
     /// Nodes newly suspected by this node: tell the others now.
     pub(crate) suspected: Vec<NodeId>,
     /// Nodes newly condemned: begin elections.
-    pub(crate) condemned: Vec<NodeId>,
+    pub(crate) dead: Vec<NodeId>,
     /// Nodes heard of again.
     pub(crate) recovered: Vec<NodeId>,
 }
 
-impl Verdict {
+impl LivenessChanges {
     /// Whether nothing changed.
     pub(crate) fn is_empty(&self) -> bool {
         *self == Self::default()
@@ -65,63 +65,64 @@ impl Verdict {
 
 /// What one node believes of its peers.
 #[derive(Debug, Default)]
-pub(crate) struct Detector {
+pub(crate) struct FailureDetector {
     peers: BTreeMap<NodeId, Peer>,
-    last_look: Option<Instant>,
+    last_check: Option<Instant>,
 }
 
-impl Detector {
+impl FailureDetector {
     /// Notes a beat of `from`, with whom `from` suspects.
-    pub(crate) fn beat(
+    pub(crate) fn on_heartbeat(
         &mut self,
         from: NodeId,
         suspects: BTreeSet<NodeId>,
         now: Instant,
-    ) -> Verdict {
-        self.look(now);
+    ) -> LivenessChanges {
+        self.discount_local_pause(now);
         let peer = self.peers.entry(from).or_insert_with(|| Peer {
-            last_heard: now,
-            excused: Duration::ZERO,
-            usual_interval: BEAT_INTERVAL,
+            last_heartbeat: now,
+            local_pause: Duration::ZERO,
+            smoothed_interval: HEARTBEAT_INTERVAL,
             tripwire_broken: false,
             is_suspected: false,
-            is_condemned: false,
+            is_dead: false,
             suspects: BTreeSet::new(),
         });
-        let interval = now.saturating_duration_since(peer.last_heard);
+        let interval = now.saturating_duration_since(peer.last_heartbeat);
         // Extra beats (news of a suspicion) do not make the usual interval shorter.
-        if interval >= BEAT_INTERVAL / 2 && interval < SILENCE_MIN {
-            peer.usual_interval = (peer.usual_interval * (SMOOTHING - 1) + interval) / SMOOTHING;
+        if interval >= HEARTBEAT_INTERVAL / 2 && interval < MIN_SUSPICION_TIMEOUT {
+            peer.smoothed_interval =
+                (peer.smoothed_interval * (SMOOTHING_DIVISOR - 1) + interval) / SMOOTHING_DIVISOR;
         }
-        peer.last_heard = now;
-        peer.excused = Duration::ZERO;
+        peer.last_heartbeat = now;
+        peer.local_pause = Duration::ZERO;
         peer.tripwire_broken = false;
         peer.suspects = suspects;
-        self.judge(now)
+        self.evaluate(now)
     }
 
     /// Notes that `node`'s process ended.
-    pub(crate) fn tripwire_broken(&mut self, node: NodeId, now: Instant) -> Verdict {
-        self.look(now);
+    pub(crate) fn on_tripwire_broken(&mut self, node: NodeId, now: Instant) -> LivenessChanges {
+        self.discount_local_pause(now);
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.tripwire_broken = true;
         }
-        self.judge(now)
+        self.evaluate(now)
     }
 
-    /// Looks at the time: to be called every [`LOOK_INTERVAL`].
-    pub(crate) fn tick(&mut self, now: Instant) -> Verdict {
-        self.look(now);
-        self.judge(now)
+    /// Looks at the time: to be called every [`CHECK_INTERVAL`].
+    pub(crate) fn tick(&mut self, now: Instant) -> LivenessChanges {
+        self.discount_local_pause(now);
+        self.evaluate(now)
     }
 
     /// Who comes late to look was itself stopped or starved, and its peers' beats wait to be read.
-    fn look(&mut self, now: Instant) {
-        let Some(last_look) = self.last_look.replace(now) else { return };
-        let since = now.saturating_duration_since(last_look);
-        if since > LATE {
+    fn discount_local_pause(&mut self, now: Instant) {
+        let Some(last_check) = self.last_check.replace(now) else { return };
+        let elapsed = now.saturating_duration_since(last_check);
+        if elapsed > LOCAL_PAUSE_THRESHOLD {
             for peer in self.peers.values_mut() {
-                peer.excused += since - LOOK_INTERVAL;
+                peer.local_pause += elapsed - CHECK_INTERVAL;
             }
         }
     }
@@ -138,33 +139,33 @@ impl Detector {
     }
 
     /// For how long `node` has been silent; none when it was never heard.
-    pub(crate) fn silence(&self, node: NodeId, now: Instant) -> Option<Duration> {
+    pub(crate) fn silent_for(&self, node: NodeId, now: Instant) -> Option<Duration> {
         let peer = self.peers.get(&node)?;
-        Some(now.saturating_duration_since(peer.last_heard))
+        Some(now.saturating_duration_since(peer.last_heartbeat))
     }
 
-    fn judge(&mut self, now: Instant) -> Verdict {
-        let mut verdict = Verdict::default();
+    fn evaluate(&mut self, now: Instant) -> LivenessChanges {
+        let mut changes = LivenessChanges::default();
         for (node, peer) in &mut self.peers {
-            let silence = now.saturating_duration_since(peer.last_heard);
-            let silence = silence.saturating_sub(peer.excused);
-            let bound = SILENCE_MIN.max(peer.usual_interval * SILENCE_INTERVALS);
-            let says_unfit = peer.suspects.contains(node);
-            let is_suspected = peer.tripwire_broken || silence > bound || says_unfit;
+            let silent_for = now.saturating_duration_since(peer.last_heartbeat);
+            let silent_for = silent_for.saturating_sub(peer.local_pause);
+            let timeout = MIN_SUSPICION_TIMEOUT.max(peer.smoothed_interval * MAX_MISSED_INTERVALS);
+            let suspects_itself = peer.suspects.contains(node);
+            let is_suspected = peer.tripwire_broken || silent_for > timeout || suspects_itself;
             if is_suspected && !peer.is_suspected {
-                verdict.suspected.push(*node);
+                changes.suspected.push(*node);
             }
             if peer.is_suspected && !is_suspected {
-                verdict.recovered.push(*node);
+                changes.recovered.push(*node);
             }
             peer.is_suspected = is_suspected;
         }
-        let voices: Vec<(NodeId, BTreeSet<NodeId>)> = self
+        let reports: Vec<(NodeId, BTreeSet<NodeId>)> = self
             .peers
             .iter()
             .filter(|(_, peer)| {
                 !peer.is_suspected
-                    && now.saturating_duration_since(peer.last_heard) < SUSPICION_LIFE
+                    && now.saturating_duration_since(peer.last_heartbeat) < SUSPICION_TTL
             })
             .filter(|(_, peer)| !peer.suspects.is_empty())
             .map(|(node, peer)| (*node, peer.suspects.clone()))
@@ -172,17 +173,20 @@ impl Detector {
         for (node, peer) in &mut self.peers {
             // Asked of suspects alone: all peers' voices on all peers, with each beat, would cost a
             // core at a thousand nodes.
-            let is_seconded =
-                || voices.iter().any(|(voice, suspects)| voice != node && suspects.contains(node));
+            let is_confirmed = || {
+                reports
+                    .iter()
+                    .any(|(reporter, suspects)| reporter != node && suspects.contains(node))
+            };
             // Nobody knows better than the node itself.
-            let says_unfit = peer.suspects.contains(node);
-            let is_condemned = peer.is_suspected && (says_unfit || is_seconded());
-            if is_condemned && !peer.is_condemned {
-                verdict.condemned.push(*node);
+            let suspects_itself = peer.suspects.contains(node);
+            let is_dead = peer.is_suspected && (suspects_itself || is_confirmed());
+            if is_dead && !peer.is_dead {
+                changes.dead.push(*node);
             }
-            peer.is_condemned = is_condemned;
+            peer.is_dead = is_dead;
         }
-        verdict
+        changes
     }
 }
 
@@ -194,110 +198,115 @@ mod tests {
     const B: NodeId = NodeId(3);
 
     /// Looks as often as one should until `time` has passed; what was found, one after the other.
-    fn look_on(detector: &mut Detector, from: Instant, time: Duration) -> (Instant, Verdict) {
-        let (mut now, mut found) = (from, Verdict::default());
-        while now < from + time {
-            now += LOOK_INTERVAL;
-            let verdict = detector.tick(now);
-            found.suspected.extend(verdict.suspected);
-            found.condemned.extend(verdict.condemned);
+    fn tick_for(
+        detector: &mut FailureDetector,
+        from: Instant,
+        duration: Duration,
+    ) -> (Instant, LivenessChanges) {
+        let (mut now, mut detected) = (from, LivenessChanges::default());
+        while now < from + duration {
+            now += CHECK_INTERVAL;
+            let changes = detector.tick(now);
+            detected.suspected.extend(changes.suspected);
+            detected.dead.extend(changes.dead);
         }
-        (now, found)
+        (now, detected)
     }
 
-    fn beats(detector: &mut Detector, start: Instant, seconds: u64) -> Instant {
+    fn run_heartbeats(detector: &mut FailureDetector, start: Instant, seconds: u64) -> Instant {
         let mut now = start;
         for _ in 0..seconds * 2 {
-            now = look_on(detector, now, BEAT_INTERVAL).0;
-            assert!(detector.beat(A, BTreeSet::new(), now).is_empty());
-            assert!(detector.beat(B, BTreeSet::new(), now).is_empty());
+            now = tick_for(detector, now, HEARTBEAT_INTERVAL).0;
+            assert!(detector.on_heartbeat(A, BTreeSet::new(), now).is_empty());
+            assert!(detector.on_heartbeat(B, BTreeSet::new(), now).is_empty());
         }
         now
     }
 
     #[test]
-    fn a_node_that_names_itself_is_condemned_until_it_no_longer_does() {
-        let mut detector = Detector::default();
-        let now = beats(&mut detector, Instant::now(), 3);
-        let verdict = detector.beat(A, BTreeSet::from([A]), now);
-        assert_eq!((verdict.suspected, verdict.condemned), (vec![A], vec![A]));
+    fn self_suspecting_peer_is_dead_until_it_retracts() {
+        let mut detector = FailureDetector::default();
+        let now = run_heartbeats(&mut detector, Instant::now(), 3);
+        let changes = detector.on_heartbeat(A, BTreeSet::from([A]), now);
+        assert_eq!((changes.suspected, changes.dead), (vec![A], vec![A]));
         assert!(!detector.is_live(A) && detector.is_live(B));
-        assert!(detector.beat(A, BTreeSet::from([A]), now).is_empty(), "once is enough");
-        let verdict = detector.beat(A, BTreeSet::new(), now);
-        assert_eq!(verdict.recovered, [A]);
+        assert!(detector.on_heartbeat(A, BTreeSet::from([A]), now).is_empty(), "once is enough");
+        let changes = detector.on_heartbeat(A, BTreeSet::new(), now);
+        assert_eq!(changes.recovered, [A]);
         assert!(detector.is_live(A));
     }
 
     #[test]
-    fn one_voice_condemns_nobody() {
-        let mut detector = Detector::default();
-        let now = beats(&mut detector, Instant::now(), 3);
-        let verdict = detector.tripwire_broken(A, now);
-        assert_eq!(verdict, Verdict { suspected: vec![A], ..Verdict::default() });
+    fn single_observer_only_suspects_peer() {
+        let mut detector = FailureDetector::default();
+        let now = run_heartbeats(&mut detector, Instant::now(), 3);
+        let changes = detector.on_tripwire_broken(A, now);
+        assert_eq!(changes, LivenessChanges { suspected: vec![A], ..LivenessChanges::default() });
     }
 
     #[test]
-    fn two_voices_condemn_once() {
-        let mut detector = Detector::default();
-        let now = beats(&mut detector, Instant::now(), 3);
-        detector.tripwire_broken(A, now);
-        let verdict = detector.beat(B, BTreeSet::from([A]), now);
-        assert_eq!(verdict.condemned, [A]);
-        assert!(detector.beat(B, BTreeSet::from([A]), now).is_empty());
+    fn two_observers_declare_peer_dead_once() {
+        let mut detector = FailureDetector::default();
+        let now = run_heartbeats(&mut detector, Instant::now(), 3);
+        detector.on_tripwire_broken(A, now);
+        let changes = detector.on_heartbeat(B, BTreeSet::from([A]), now);
+        assert_eq!(changes.dead, [A]);
+        assert!(detector.on_heartbeat(B, BTreeSet::from([A]), now).is_empty());
     }
 
     #[test]
-    fn anothers_suspicion_alone_is_not_enough() {
-        let mut detector = Detector::default();
-        let now = beats(&mut detector, Instant::now(), 3);
-        assert!(detector.beat(B, BTreeSet::from([A]), now).is_empty());
+    fn remote_suspicion_alone_changes_nothing() {
+        let mut detector = FailureDetector::default();
+        let now = run_heartbeats(&mut detector, Instant::now(), 3);
+        assert!(detector.on_heartbeat(B, BTreeSet::from([A]), now).is_empty());
     }
 
     #[test]
-    fn a_suspects_own_voice_does_not_count() {
-        let mut detector = Detector::default();
-        let now = beats(&mut detector, Instant::now(), 3);
-        detector.beat(B, BTreeSet::from([A]), now);
-        detector.tripwire_broken(B, now);
-        let verdict = detector.tripwire_broken(A, now);
-        assert_eq!(verdict.condemned, []);
+    fn report_from_suspected_peer_is_ignored() {
+        let mut detector = FailureDetector::default();
+        let now = run_heartbeats(&mut detector, Instant::now(), 3);
+        detector.on_heartbeat(B, BTreeSet::from([A]), now);
+        detector.on_tripwire_broken(B, now);
+        let changes = detector.on_tripwire_broken(A, now);
+        assert_eq!(changes.dead, []);
     }
 
     #[test]
-    fn silence_is_suspicious_and_a_beat_recovers() {
-        let mut detector = Detector::default();
-        let now = beats(&mut detector, Instant::now(), 3);
-        let (now, found) = look_on(&mut detector, now, SILENCE_MIN);
-        assert!(found.is_empty(), "two beats may be missing");
-        let (now, found) = look_on(&mut detector, now, LOOK_INTERVAL);
-        assert_eq!(found.suspected, [A, B]);
+    fn silent_peer_is_suspected_and_recovers_on_heartbeat() {
+        let mut detector = FailureDetector::default();
+        let now = run_heartbeats(&mut detector, Instant::now(), 3);
+        let (now, detected) = tick_for(&mut detector, now, MIN_SUSPICION_TIMEOUT);
+        assert!(detected.is_empty(), "two beats may be missing");
+        let (now, detected) = tick_for(&mut detector, now, CHECK_INTERVAL);
+        assert_eq!(detected.suspected, [A, B]);
         assert!(!detector.is_live(A));
-        assert_eq!(detector.beat(A, BTreeSet::new(), now).recovered, [A]);
+        assert_eq!(detector.on_heartbeat(A, BTreeSet::new(), now).recovered, [A]);
         assert!(detector.is_live(A));
     }
 
     #[test]
-    fn a_slow_peer_is_given_more_time() {
-        let mut detector = Detector::default();
+    fn slow_peer_gets_longer_timeout() {
+        let mut detector = FailureDetector::default();
         let mut now = Instant::now();
         for _ in 0..40 {
-            now = look_on(&mut detector, now, Duration::from_millis(1200)).0;
-            assert!(detector.beat(A, BTreeSet::new(), now).is_empty());
+            now = tick_for(&mut detector, now, Duration::from_millis(1200)).0;
+            assert!(detector.on_heartbeat(A, BTreeSet::new(), now).is_empty());
         }
-        assert!(look_on(&mut detector, now, Duration::from_secs(3)).1.is_empty());
+        assert!(tick_for(&mut detector, now, Duration::from_secs(3)).1.is_empty());
     }
 
     #[test]
-    fn who_stood_still_itself_suspects_nobody_for_that() {
-        let mut detector = Detector::default();
-        let now = beats(&mut detector, Instant::now(), 3);
-        let awake = now + Duration::from_secs(30);
-        assert!(detector.tick(awake).is_empty());
-        assert_eq!(detector.silence(A, awake), Some(Duration::from_secs(30)));
+    fn local_pause_does_not_cause_suspicion() {
+        let mut detector = FailureDetector::default();
+        let now = run_heartbeats(&mut detector, Instant::now(), 3);
+        let resumed_at = now + Duration::from_secs(30);
+        assert!(detector.tick(resumed_at).is_empty());
+        assert_eq!(detector.silent_for(A, resumed_at), Some(Duration::from_secs(30)));
         // The first that is read then is no reason to suspect the others either.
-        assert!(detector.beat(A, BTreeSet::new(), awake).is_empty());
+        assert!(detector.on_heartbeat(A, BTreeSet::new(), resumed_at).is_empty());
         // Who stays silent is suspected as soon as somebody can know.
-        let (_, found) = look_on(&mut detector, awake, SILENCE_MIN + LOOK_INTERVAL);
-        assert_eq!(found.suspected, [B, A]);
+        let (_, detected) =
+            tick_for(&mut detector, resumed_at, MIN_SUSPICION_TIMEOUT + CHECK_INTERVAL);
+        assert_eq!(detected.suspected, [B, A]);
     }
 }

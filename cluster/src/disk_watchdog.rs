@@ -11,13 +11,13 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use heliograph_contracts::admin::{AlarmKind, DiskUse};
+use heliograph_contracts::admin::{AlarmKind, DiskUsage};
 use tokio::time::{sleep, timeout};
 
 use crate::{
     actors::beat,
     context::Context,
-    raft::{durably, offload},
+    raft::{spawn_blocking, write_durably},
 };
 
 /// The time between probes. A stall also lasts at least this long, which must exceed the leader
@@ -31,12 +31,12 @@ const TIMEOUT_STEPS: u32 = 10;
 /// The time that a status report waits for the disk. The requester waits 2 s for the report.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1500);
 
-const STALLED: &str = "A disk sync has not returned for 5 s. The node leads no groups and does \
+const STALL_ALARM_DETAIL: &str = "A disk sync has not returned for 5 s. The node leads no groups and does \
     not count toward any majority until the disk responds. Check the volume and the kernel log.";
 
 /// Watches the disk until the node stops.
 pub(crate) async fn run(context: Arc<Context>) {
-    let watch = async {
+    let watchdog = async {
         loop {
             sleep(PROBE_INTERVAL).await;
             let mut probe = pin!(probe(&context));
@@ -48,7 +48,7 @@ pub(crate) async fn run(context: Arc<Context>) {
             }
         }
     };
-    context.stopping.run_until_cancelled(watch).await;
+    context.stopping.run_until_cancelled(watchdog).await;
 }
 
 /// Returns whether a sync requested now is still pending after a short wait.
@@ -56,22 +56,22 @@ pub(crate) async fn run(context: Arc<Context>) {
 /// Status uses this so that it does not call a disk healthy in the seconds before the watchdog's
 /// timeout expires.
 pub(crate) async fn is_sync_pending(context: &Context) -> bool {
-    context.fitness.is_stalled() || timeout(REPORT_TIMEOUT, probe(context)).await.is_err()
+    context.disk_health.is_stalled() || timeout(REPORT_TIMEOUT, probe(context)).await.is_err()
 }
 
 /// Returns the disk's usage, or `None` if the file system does not report it in time.
-pub(crate) async fn disk_use(context: &Context) -> Option<DiskUse> {
+pub(crate) async fn disk_usage(context: &Context) -> Option<DiskUsage> {
     // Each call to a hung file system would occupy another thread.
-    if context.fitness.is_stalled() {
+    if context.disk_health.is_stalled() {
         return None;
     }
     let host = Arc::clone(&context.config.host);
-    timeout(REPORT_TIMEOUT, offload(move || host.disk())).await.ok()?
+    timeout(REPORT_TIMEOUT, spawn_blocking(move || host.disk_usage())).await.ok()?
 }
 
 async fn probe(context: &Context) {
     // An error is not a stall. The log reports it through its health, and `fail_safe` handles it.
-    let _ = durably(context.storages.log.as_ref(), |log, done| log.probe(done)).await;
+    let _ = write_durably(context.stores.log.as_ref(), |log, done| log.probe(done)).await;
 }
 
 async fn completes_in_time(probe: &mut (impl Future<Output = ()> + Unpin)) -> bool {
@@ -85,19 +85,19 @@ async fn completes_in_time(probe: &mut (impl Future<Output = ()> + Unpin)) -> bo
 
 fn suspend(context: &Context) {
     // The leases must end before the heartbeat lets other nodes take over.
-    context.fitness.set_stalled(true);
+    context.disk_health.set_stalled(true);
     beat::send(context);
-    context.alarms.raise(AlarmKind::DiskStalled, None, STALLED);
+    context.alarms.raise(AlarmKind::DiskStalled, None, STALL_ALARM_DETAIL);
 }
 
 fn resume(context: &Context) {
-    if !context.fitness.is_stalled() {
+    if !context.disk_health.is_stalled() {
         return;
     }
     for group in context.all_groups() {
         group.restart_catch_up();
     }
-    context.fitness.set_stalled(false);
+    context.disk_health.set_stalled(false);
     context.alarms.clear(AlarmKind::DiskStalled, None);
     beat::send(context);
 }

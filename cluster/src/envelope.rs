@@ -17,20 +17,20 @@ pub(crate) const BLOBS: u8 = 5;
 pub(crate) const INTEGRITY: u8 = 6;
 
 /// Splits the envelope from the body; `None` for an empty payload.
-pub(crate) fn open(mut payload: Bytes) -> Option<(u8, Bytes)> {
-    let kind = payload.try_get_u8().ok()?;
-    Some((kind, payload))
+pub(crate) fn split(mut payload: Bytes) -> Option<(u8, Bytes)> {
+    let tag = payload.try_get_u8().ok()?;
+    Some((tag, payload))
 }
 
 /// A buffer that begins with `kind`, and has room for `capacity` more.
-pub(crate) fn buffer(kind: u8, capacity: usize) -> Vec<u8> {
+pub(crate) fn buffer(tag: u8, capacity: usize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(capacity + 1);
-    bytes.push(kind);
+    bytes.push(tag);
     bytes
 }
 
 /// What `buffer` holds, then `version`, then `message` as positional MessagePack.
-pub(crate) fn finish(mut buffer: Vec<u8>, version: u8, message: &impl Serialize) -> Bytes {
+pub(crate) fn encode_into(mut buffer: Vec<u8>, version: u8, message: &impl Serialize) -> Bytes {
     buffer.push(version);
     rmp_serde::encode::write(&mut buffer, message).expect("plain data encodes into memory");
     buffer.into()

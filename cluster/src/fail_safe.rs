@@ -18,13 +18,13 @@ use std::sync::Arc;
 use crate::{actors::beat, context::Context, disk_watchdog, metrics};
 
 /// Looks at the stores; the first failure stops every replica. Answers whether there is one.
-pub(crate) fn look(context: &Arc<Context>) -> bool {
-    let Some(why) = context.storages.failure() else { return false };
-    if !context.fitness.note_failure(&why) {
+pub(crate) fn check_stores(context: &Arc<Context>) -> bool {
+    let Some(reason) = context.stores.failure() else { return false };
+    if !context.disk_health.record_failure(&reason) {
         return true;
     }
     tracing::error!(
-        %why,
+        %reason,
         "this node's disk failed: it leads nothing and stores nothing until it is well again"
     );
     ::metrics::gauge!(metrics::FAIL_SAFE).set(1.0);
@@ -45,19 +45,19 @@ pub(crate) fn look(context: &Arc<Context>) -> bool {
 }
 
 /// Looks at the free space.
-pub(crate) async fn measure(context: &Arc<Context>) {
-    let Some(disk) = disk_watchdog::disk_use(context).await else { return };
+pub(crate) async fn check_free_space(context: &Arc<Context>) {
+    let Some(disk) = disk_watchdog::disk_usage(context).await else { return };
     ::metrics::gauge!(metrics::DISK_FREE_BYTES).set(disk.free_bytes as f64);
-    context.fitness.note_disk(disk.free_bytes, disk.total_bytes);
-    let free_min = context.config.disk_free_min;
-    if free_min == 0 {
+    context.disk_health.record_space(disk.free_bytes, disk.total_bytes);
+    let min_free = context.config.min_free_disk_bytes;
+    if min_free == 0 {
         return;
     }
-    match context.fitness.note_free(disk.free_bytes, free_min) {
+    match context.disk_health.update_low_space(disk.free_bytes, min_free) {
         (false, true) => {
             tracing::error!(
                 free_bytes = disk.free_bytes,
-                free_min,
+                min_free,
                 "short of disk space: this node takes no new messages and leads nothing; free some"
             );
             // Ahead of its leaderships, which its peers would else hand back.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 /// Why a node may not join.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum JoinRefusal {
+pub enum JoinRejection {
     /// The registry does not name it.
     #[error("it was not invited; invite it and give it the token")]
     NotInvited,
@@ -14,7 +14,7 @@ pub enum JoinRefusal {
     TokenMissing,
     /// It brought another token.
     #[error("its token is not that of its last invitation")]
-    TokenWrong,
+    TokenMismatch,
     /// The token was used with another disk.
     #[error(
         "its token is used: the cluster knows the node with another data directory; bring that back, or tell the cluster to replace the node"
@@ -61,7 +61,7 @@ pub enum NodeFailure {
     },
     /// The cluster does not let this node join.
     #[error("the cluster refuses this node: {0}")]
-    JoinRefused(JoinRefusal),
+    JoinRejected(JoinRejection),
 }
 
 /// Why a group did not start.
@@ -69,8 +69,8 @@ pub enum NodeFailure {
 pub(crate) enum OpenError {
     /// What the disk holds of it is damaged.
     #[error("the replica is damaged: {0}")]
-    Damaged(Arc<str>),
+    Corrupt(Arc<str>),
     /// The node cannot go on.
     #[error(transparent)]
-    Failed(#[from] NodeFailure),
+    Fatal(#[from] NodeFailure),
 }

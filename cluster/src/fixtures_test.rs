@@ -1,35 +1,36 @@
 //! The bytes of this crate's formats that releases wrote.
 
-#[path = "../../fixtures/kept.rs"]
-pub(crate) mod kept;
+#[path = "../../fixtures/compat.rs"]
+pub(crate) mod compat;
 
 use bytes::Bytes;
 use heliograph_contracts::{
-    Accepts, Admission, ContactState, JoinToken, Quota, Setting,
-    admin::{Resolution, StuckReason},
+    AcceptPolicy, ContactState, JoinToken, Quota, RegistrationPolicy, Setting,
+    admin::{DeadLetterAction, IssueKind},
 };
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 
-use self::kept::Format;
+use self::compat::Format;
 use crate::{
     delivery::wire::{self, tests as relay},
     machine::{
-        Ban, Bounds, Command, CommandBatch, Contacts, ContactsChange, Copied, EntityCommand, Epoch,
-        Limits, Parcel, Register, Release, Rooms, Rules,
+        Ban, Command, CommandBatch, ContactsChange, EntityCommand, LinkedCopy, OutboxEpoch,
+        QuotaOverrides, Register, RegistrationRules, ReleaseDevice, RoutedMessage, ShardConfig,
+        ShardQuotas, UpdateContacts,
     },
     member::MemberState,
-    meta::{MetaCommand, MetaOutcome},
+    meta::{MetadataCommand, MetadataOutcome},
     model::{MailboxKey, Priority, ShardId},
-    neighbours::{About, Stance},
-    node_wire::{self, Beat, NodeAnswer, NodeRequest, Probe},
+    neighbours::{HeartbeatInfo, PeerStatus},
+    node_wire::{self, Heartbeat, NodeRequest, NodeResponse, ProbeResult},
     raft::samples_test,
     replica::Replica,
 };
 
 #[test]
-fn bytes_of_kept_releases_are_read_and_those_of_this_one_are_written() {
-    kept::check(&formats());
+fn formats_match_release_fixtures() {
+    compat::check(&formats());
 }
 
 /// A format whose samples encode by `encode` and decode by `decode`.
@@ -39,20 +40,26 @@ fn format<T: PartialEq + 'static>(
     encode: impl Fn(&T) -> Bytes,
     decode: impl Fn(&[u8]) -> Option<T> + 'static,
 ) -> Format {
-    let written = samples.iter().map(|sample| encode(sample).to_vec()).collect();
-    let reads = Box::new(move |number: usize, bytes: &[u8]| {
-        decode(bytes).is_some_and(|read| read == samples[number])
+    let encoded = samples.iter().map(|sample| encode(sample).to_vec()).collect();
+    let can_read = Box::new(move |index: usize, bytes: &[u8]| {
+        decode(bytes).is_some_and(|decoded| decoded == samples[index])
     });
-    Format { name, written, reads }
+    Format { name, encoded, can_read }
 }
 
-fn keys() -> Vec<Command> {
-    let Register { mailbox, device, clears, .. } = relay::register();
+fn key_commands() -> Vec<Command> {
+    let Register { mailbox, device, clears_contacts, .. } = relay::register();
     vec![
-        Command::Register(Register { rules: Rules::WithKey, ..relay::register() }),
+        Command::Register(Register { policy: RegistrationRules::WithApiKey, ..relay::register() }),
         Command::UseKey { mailbox, key_id: 2 },
-        Command::Release(Release { mailbox, device, public_key: [1; 32], since_ms: 3, clears }),
-        Command::EnqueueForNobody(relay::enqueue().into()),
+        Command::ReleaseDevice(ReleaseDevice {
+            mailbox,
+            device,
+            public_key: [1; 32],
+            requested_ms: 3,
+            clears_contacts,
+        }),
+        Command::EnqueueUnregisteredLegacy(relay::enqueue().into()),
     ]
 }
 
@@ -65,71 +72,82 @@ fn batches() -> Vec<CommandBatch> {
         Command::Acknowledge { mailbox, items: vec![(Priority::High, 300)] },
         Command::Expire { limit: 1000 },
     ];
-    let parcels = vec![];
+    let outbox_messages = vec![];
     let entities = [
         relay::entity_command(),
-        EntityCommand::Arrive {
+        EntityCommand::Receive {
             from: ShardId(1),
-            epoch: Epoch { number: 4, since: 1 },
-            first: 2,
-            parcels,
+            epoch: OutboxEpoch { number: 4, previous_last_seq: 1 },
+            first_seq: 2,
+            messages: outbox_messages,
         },
-        EntityCommand::Sent { to: ShardId(1), last: 3 },
-        EntityCommand::BeginEpoch,
-        EntityCommand::SetAside {
+        EntityCommand::TruncateOutbox { to: ShardId(1), last_seq: 3 },
+        EntityCommand::StartEpoch,
+        EntityCommand::DeadLetter {
             entity: relay::entity(),
-            number: 5,
+            seq: 5,
             attempts: 6,
-            reason: StuckReason::MessageFaulty,
-            why: "why".into(),
+            reason: IssueKind::MessageFaulty,
+            detail: "why".into(),
         },
-        EntityCommand::Resolve { numbers: vec![5], how: Resolution::Repeat },
+        EntityCommand::ResolveDeadLetters { seqs: vec![5], resolution: DeadLetterAction::Retry },
     ];
     let entities = entities.map(|command| Command::Entities(Box::new(command)));
     let time_ms = 1_800_000_000_000;
     let (sender, device) = (6, relay::register().device);
     let contacts = [
-        ContactsChange::Accept(Accepts::Listed, sender),
+        ContactsChange::SetPolicy(AcceptPolicy::Listed, sender),
         ContactsChange::Set(sender, Some(ContactState::Blocked)),
-        ContactsChange::Note(sender),
-        ContactsChange::Wake(true),
+        ContactsChange::AutoApprove(sender),
+        ContactsChange::SetPushEnabled(true),
     ];
-    let contacts =
-        contacts.map(|change| Command::Contacts(Contacts { mailbox, change, key_id: None }.into()));
+    let contacts = contacts.map(|change| {
+        Command::UpdateContacts(UpdateContacts { mailbox, change, key_id: None }.into())
+    });
     let mut senders = contacts.to_vec();
     senders.extend([
         Command::Ban(Ban { mailbox, device, is_banned: true }.into()),
-        Command::Rotate(relay::rotate().into()),
-        Command::Cancel { mailbox, place: (Priority::High, 7) },
+        Command::RotateKey(relay::rotate().into()),
+        Command::Cancel { mailbox, position: (Priority::High, 7) },
     ]);
     let recovery = relay::recovery().map(|command| Command::Recovery(command.into())).into();
-    let bounds = Bounds::formed(&Limits::default());
-    let shaping = vec![Command::Bound(bounds.into())];
-    let rooms = vec![Command::Rooms(Rooms([(mailbox, (200, 2 << 20))].into()).into())];
-    let copied = Copied { link: 1, letter: relay::enqueue() };
-    let arrive = EntityCommand::Arrive {
+    let shard_quotas = ShardQuotas::from_config(&ShardConfig::default());
+    let quota_commands = vec![Command::SetQuotas(shard_quotas.into())];
+    let override_commands =
+        vec![Command::SetQuotaOverrides(QuotaOverrides([(mailbox, (200, 2 << 20))].into()).into())];
+    let copied = LinkedCopy { link_id: 1, message: relay::enqueue() };
+    let arrive = EntityCommand::Receive {
         from: ShardId(1),
-        epoch: Epoch::default(),
-        first: 1,
-        parcels: vec![Parcel::Copy(copied.into())],
+        epoch: OutboxEpoch::default(),
+        first_seq: 1,
+        messages: vec![RoutedMessage::LinkedCopy(copied.into())],
     };
     let mut links: Vec<_> = relay::links().map(|link| Command::Link(link.into())).into();
     links.push(Command::Entities(arrive.into()));
-    [commands, entities.into(), keys(), senders, recovery, shaping, rooms, links]
-        .map(|commands| CommandBatch { time_ms, commands })
-        .into()
+    [
+        commands,
+        entities.into(),
+        key_commands(),
+        senders,
+        recovery,
+        quota_commands,
+        override_commands,
+        links,
+    ]
+    .map(|commands| CommandBatch { time_ms, commands })
+    .into()
 }
 
-fn meta() -> Vec<MetaCommand> {
-    use MetaCommand as C;
-    let (node, group, token) = (NodeId(4), GroupId(2), Some([9; 32]));
+fn metadata_commands() -> Vec<MetadataCommand> {
+    use MetadataCommand as C;
+    let (node, group, token_hash) = (NodeId(4), GroupId(2), Some([9; 32]));
     vec![
-        C::Invite { node, address: "node-4:7400".into(), zone: "west".into(), token },
-        C::Admit { node, incarnation: 1, disk: Some([7; 16]), token },
-        C::SetTarget { group, target: vec![NodeId(1), node], expected_changes: 3 },
-        C::Settled { group, changes: 4 },
+        C::Invite { node, address: "node-4:7400".into(), zone: "west".into(), token_hash },
+        C::Admit { node, incarnation: 1, storage_id: Some([7; 16]), token_hash },
+        C::SetTarget { group, target: vec![NodeId(1), node], expected_version: 3 },
+        C::Settled { group, version: 4 },
         C::Reseed { node, group, incarnation: 1 },
-        C::Replace { node, token: None },
+        C::Replace { node, token_hash: None },
         C::SetState { node, state: MemberState::Draining },
         C::Remove { node },
         C::SetAddress { node, address: "elsewhere:7400".into() },
@@ -139,31 +157,31 @@ fn meta() -> Vec<MetaCommand> {
             groups: vec![(group, vec![Replica { node: NodeId(1), incarnation: 2 }])],
         },
         C::ActivateFeatures { features: 1 },
-        C::SetState { node, state: MemberState::Restarting { boot: 5 } },
-        C::Restarted { node, boot: 5 },
+        C::SetState { node, state: MemberState::Restarting { boot_id: 5 } },
+        C::Restarted { node, boot_id: 5 },
         C::Set { setting: Setting::MessageBytes(4096) },
         C::Set { setting: Setting::RequestsBurst(7) },
-        C::Set { setting: Setting::Registration(Admission::Invite) },
+        C::Set { setting: Setting::Registration(RegistrationPolicy::Invite) },
         C::Set { setting: Setting::Files(false) },
         C::Set { setting: Setting::LinkRate(65_536) },
-        C::Grant {
+        C::SetQuota {
             mailbox: MailboxKey([0xab; 16]),
             quota: Quota { rate: Some(1024), ..Quota::default() },
         },
     ]
 }
 
-fn beats() -> Vec<Beat> {
+fn heartbeats() -> Vec<Heartbeat> {
     let suspects = [NodeId(2)].into_iter().collect();
-    let about = About {
-        boot: 5,
+    let info = HeartbeatInfo {
+        boot_id: 5,
         uptime_ms: 6,
-        stance: Stance::Draining,
+        status: PeerStatus::Draining,
         client_url: Some("wss://node-1/ws".into()),
     };
-    let leads = vec![(ShardId(3), 7)];
-    let beat = Beat { wall_ms: 1000, leads, suspects, about, registry: 0 };
-    vec![Beat { registry: 9, ..beat.clone() }, beat]
+    let led_shards = vec![(ShardId(3), 7)];
+    let heartbeat = Heartbeat { wall_ms: 1000, led_shards, suspects, info, metadata_version: 0 };
+    vec![Heartbeat { metadata_version: 9, ..heartbeat.clone() }, heartbeat]
 }
 
 fn join_token() -> JoinToken {
@@ -172,34 +190,49 @@ fn join_token() -> JoinToken {
 
 fn formats() -> Vec<Format> {
     let body = |bytes: Bytes| bytes.slice(1..);
-    let probes = [Probe::Empty, Probe::Forming, Probe::Formed, Probe::AskerAdmitted];
-    let mut answers: Vec<_> = probes.into_iter().map(NodeAnswer::Probe).collect();
-    answers.extend([
-        NodeAnswer::NotLeader(Some(NodeId(1))),
-        NodeAnswer::Joined { meta: 4 },
-        NodeAnswer::Registry(MetaOutcome::NotAdmitted(NodeId(4))),
-        NodeAnswer::LeaderAt { node: NodeId(5), address: "node-5:7400".into() },
+    let probes = [
+        ProbeResult::Empty,
+        ProbeResult::Forming,
+        ProbeResult::Formed,
+        ProbeResult::CallerAdmitted,
+    ];
+    let mut responses: Vec<_> = probes.into_iter().map(NodeResponse::Probe).collect();
+    responses.extend([
+        NodeResponse::NotLeader(Some(NodeId(1))),
+        NodeResponse::Joined { metadata_incarnation: 4 },
+        NodeResponse::Outcome(MetadataOutcome::NotAdmitted(NodeId(4))),
+        NodeResponse::LeaderAt { node: NodeId(5), address: "node-5:7400".into() },
     ]);
     let mut formats = vec![
         format("command-batch", batches(), CommandBatch::encode, |bytes| {
             CommandBatch::decode(bytes).ok()
         }),
-        format("meta-command", meta(), MetaCommand::encode, MetaCommand::decode),
-        format("beat", beats(), move |beat| body(node_wire::encode(beat)), node_wire::decode),
+        format(
+            "meta-command",
+            metadata_commands(),
+            MetadataCommand::encode,
+            MetadataCommand::decode,
+        ),
+        format(
+            "beat",
+            heartbeats(),
+            move |heartbeat| body(node_wire::encode(heartbeat)),
+            node_wire::decode,
+        ),
         format(
             "node-request",
             vec![
                 NodeRequest::Probe,
-                NodeRequest::Join { disk: [9; 16], token: Some(join_token()) },
-                NodeRequest::Registry { command: vec![2, 3] },
+                NodeRequest::Join { storage_id: [9; 16], token: Some(join_token()) },
+                NodeRequest::Propose { command: vec![2, 3] },
             ],
             move |request| body(node_wire::encode(request)),
             node_wire::decode,
         ),
         format(
             "node-answer",
-            answers,
-            move |answer| body(node_wire::encode(answer)),
+            responses,
+            move |response| body(node_wire::encode(response)),
             node_wire::decode,
         ),
         format(
@@ -208,7 +241,7 @@ fn formats() -> Vec<Format> {
             move |request| body(wire::encode_outgoing(request, 0)),
             wire::decode,
         ),
-        format("relay-answer", relay::answers(), wire::encode_answer, wire::decode),
+        format("relay-answer", relay::responses(), wire::encode_response, wire::decode),
         format(
             "relay-notice",
             relay::notices(),

@@ -7,18 +7,18 @@ use heliograph_storage::GroupId;
 use crate::model::ShardId;
 
 /// The meta group.
-pub(crate) const META: GroupId = GroupId(0);
+pub(crate) const METADATA_GROUP: GroupId = GroupId(0);
 
 /// The log groups that hold copies of diverged replicas: enough for four copies of every group.
-pub(crate) const QUARANTINE: Range<u32> = 0x8_0000..0x8_0404;
+pub(crate) const QUARANTINE_GROUPS: Range<u32> = 0x8_0000..0x8_0404;
 /// The log group whose vote holds this node's progress counter.
-pub(crate) const OWN_COUNTER: GroupId = GroupId(0xF_FFFD);
+pub(crate) const LOCAL_COUNTER_GROUP: GroupId = GroupId(0xF_FFFD);
 /// The log group whose vote holds the progress counters of this node's peers.
-pub(crate) const PEER_COUNTERS: GroupId = GroupId(0xF_FFFC);
+pub(crate) const PEER_COUNTERS_GROUP: GroupId = GroupId(0xF_FFFC);
 
 /// Returns whether a log group holds the node's own records instead of a Raft log.
 pub(crate) fn is_reserved(group: GroupId) -> bool {
-    group.0 >= QUARANTINE.start
+    group.0 >= QUARANTINE_GROUPS.start
 }
 
 /// The group of a shard.

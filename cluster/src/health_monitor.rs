@@ -5,39 +5,39 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use heliograph_contracts::admin::AlarmKind;
 use heliograph_transport::NodeId;
 
-use crate::{context::Context, detector::BEAT_INTERVAL};
+use crate::{context::Context, detector::HEARTBEAT_INTERVAL};
 
 /// Quorum must be missing for this many ticks (3 s) before the alarm is raised. A process that was
 /// paused needs a moment to read the heartbeats that arrived in the meantime.
 const QUORUM_GRACE_TICKS: u32 = 6;
 /// A node that has just started gives its peers this long to start and connect.
-const STARTUP_GRACE: Duration = Duration::from_secs(10);
+const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// The availability of voters, according to their heartbeats.
 #[derive(Debug, Default)]
-struct Quorum {
+struct QuorumStatus {
     /// Voters that are silent or whose disk does not work.
     unavailable: BTreeSet<u16>,
     /// The number of groups in which the remaining voters are no majority.
     groups_lost: usize,
 }
 
-impl Quorum {
+impl QuorumStatus {
     /// Computes the quorum as it would be without the node `excluded`.
-    fn without(context: &Context, excluded: Option<NodeId>) -> Self {
+    fn compute(context: &Context, excluded: Option<NodeId>) -> Self {
         let mut quorum = Self::default();
         let Some(topology) = context.topology() else { return quorum };
-        let disk_works = context.fitness.disk_works();
+        let is_disk_operational = context.disk_health.is_operational();
         let detector = context.detector.lock();
-        let is_available = |node: NodeId| match node == context.local() {
-            true => disk_works,
+        let is_available = |node: NodeId| match node == context.local_id() {
+            true => is_disk_operational,
             false => detector.is_live(node),
         };
         for (_, placement) in topology.placements() {
-            let voters = || placement.held.iter().map(|replica| replica.node);
+            let voters = || placement.voters.iter().map(|replica| replica.node);
             quorum.unavailable.extend(voters().filter(|node| !is_available(*node)).map(|n| n.0));
-            let left = voters().filter(|node| is_available(*node) && Some(*node) != excluded);
-            quorum.groups_lost += usize::from(left.count() * 2 <= placement.held.len());
+            let remaining = voters().filter(|node| is_available(*node) && Some(*node) != excluded);
+            quorum.groups_lost += usize::from(remaining.count() * 2 <= placement.voters.len());
         }
         quorum
     }
@@ -45,18 +45,18 @@ impl Quorum {
 
 /// The state that was last logged.
 #[derive(Debug, Default)]
-struct Monitor {
+struct HealthMonitor {
     /// Until the node has been ready once, the process reports on its startup.
     was_ready: bool,
-    not_ready: Option<&'static str>,
+    not_ready_reason: Option<&'static str>,
     unavailable: BTreeSet<u16>,
     ticks_without_quorum: u32,
     ticks_without_leaders: u32,
 }
 
-impl Monitor {
+impl HealthMonitor {
     fn check_quorum(&mut self, context: &Context) {
-        let Quorum { unavailable, groups_lost } = Quorum::without(context, None);
+        let QuorumStatus { unavailable, groups_lost } = QuorumStatus::compute(context, None);
         if unavailable != self.unavailable {
             match unavailable.is_empty() {
                 true => tracing::info!("all voters are available"),
@@ -98,15 +98,15 @@ impl Monitor {
     }
 
     fn check_readiness(&mut self, context: &Context) {
-        let not_ready = context.sends_away_reason();
+        let not_ready_reason = context.redirect_reason();
         if !self.was_ready {
-            self.was_ready = not_ready.is_none();
+            self.was_ready = not_ready_reason.is_none();
             return;
         }
-        if std::mem::replace(&mut self.not_ready, not_ready) == not_ready {
+        if std::mem::replace(&mut self.not_ready_reason, not_ready_reason) == not_ready_reason {
             return;
         }
-        match not_ready {
+        match not_ready_reason {
             None => tracing::info!("node is ready again"),
             Some(reason) if context.is_draining() => tracing::info!(reason, "node is not ready"),
             Some(reason) => tracing::warn!(reason, "node is not ready"),
@@ -116,31 +116,32 @@ impl Monitor {
 
 /// Monitors the node until it stops.
 pub(crate) async fn run(context: Arc<Context>) {
-    let mut monitor = Monitor::default();
-    let watch = async {
+    let mut monitor = HealthMonitor::default();
+    let monitor_loop = async {
         loop {
-            tokio::time::sleep(BEAT_INTERVAL).await;
-            if monitor.was_ready || context.started.elapsed() >= STARTUP_GRACE {
+            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+            if monitor.was_ready || context.started_at.elapsed() >= STARTUP_GRACE_PERIOD {
                 monitor.check_quorum(&context);
                 monitor.check_leaders(&context);
             }
             monitor.check_readiness(&context);
         }
     };
-    context.stopping.run_until_cancelled(watch).await;
+    context.stopping.run_until_cancelled(monitor_loop).await;
 }
 
 /// Clears the quorum alarm ahead of the next tick, so that a status report is never out of date.
 pub(crate) fn clear_stale_alarm(context: &Context) {
     let is_active = context.alarms.is_active(AlarmKind::QuorumLost);
-    if is_active && Quorum::without(context, None).groups_lost == 0 {
+    if is_active && QuorumStatus::compute(context, None).groups_lost == 0 {
         context.alarms.clear(AlarmKind::QuorumLost, None);
     }
 }
 
 /// Logs a warning if stopping this node costs a quorum because other voters are unavailable.
 pub(crate) fn warn_if_stop_loses_quorum(context: &Context) {
-    let Quorum { unavailable, groups_lost } = Quorum::without(context, Some(context.local()));
+    let QuorumStatus { unavailable, groups_lost } =
+        QuorumStatus::compute(context, Some(context.local_id()));
     if groups_lost > 0 && !unavailable.is_empty() {
         tracing::warn!(
             groups = groups_lost,

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use heliograph_storage::{BlobId, BlobStore, Error, GroupId, GroupState, StateStore};
 
 use crate::{
-    disk_mark::MARKS,
-    groups::{META, QUARANTINE, group_of, is_reserved},
-    machine::{BlobRow, blobs::held, queries},
-    meta::MetaMachine,
-    raft::Applied,
+    disk_mark::STORAGE_ID_GROUPS,
+    groups::{METADATA_GROUP, QUARANTINE_GROUPS, group_of, is_reserved},
+    machine::{BlobRow, blobs::list_blobs, queries},
+    meta::MetadataStateMachine,
+    raft::AppliedState,
 };
 
 /// One replica as of its last checkpoint; a clean shutdown ends with one.
@@ -25,15 +25,15 @@ pub struct ReplicaDigest {
     /// How many blobs its rows hold.
     pub blobs: usize,
     /// How many of them are not whole on this disk.
-    pub lacking: usize,
+    pub missing_blobs: usize,
 }
 
 /// What people call a group: "meta", or its shard.
 pub fn group_name(group: GroupId) -> String {
     match group.0.checked_sub(1) {
         None => "meta".to_owned(),
-        Some(_) if MARKS.contains(&group) => "the disk's mark".to_owned(),
-        Some(_) if QUARANTINE.contains(&group.0) => "a quarantined copy".to_owned(),
+        Some(_) if STORAGE_ID_GROUPS.contains(&group) => "the disk's mark".to_owned(),
+        Some(_) if QUARANTINE_GROUPS.contains(&group.0) => "a quarantined copy".to_owned(),
         Some(_) if is_reserved(group) => "the progress counters".to_owned(),
         Some(shard) => format!("shard {shard}"),
     }
@@ -42,7 +42,7 @@ pub fn group_name(group: GroupId) -> String {
 /// The index up to which the log is applied, by an applied position as rows and snapshots note it;
 /// none where it is not one.
 pub fn applied_index(applied: &[u8]) -> Option<u64> {
-    Some(Applied::decode(applied).ok()?.index())
+    Some(AppliedState::decode(applied).ok()?.index())
 }
 
 /// Digests of every shard's replica in `store`, whose blobs are in `pieces`. Reads everything.
@@ -51,30 +51,35 @@ pub fn applied_index(applied: &[u8]) -> Option<u64> {
 /// When rows cannot be read.
 pub fn replica_digests(
     store: &Arc<dyn StateStore>,
-    pieces: &dyn BlobStore,
+    blob_store: &dyn BlobStore,
 ) -> Result<Vec<ReplicaDigest>, Error> {
     let state = |group: GroupId| GroupState::open(Arc::clone(store), group);
-    let meta = MetaMachine::load(&state(META)?.read())?;
-    let shards = meta.topology().map(|topology| topology.shards().collect::<Vec<_>>());
+    let metadata = MetadataStateMachine::load(&state(METADATA_GROUP)?.read())?;
+    let shards = metadata.topology().map(|topology| topology.shards().collect::<Vec<_>>());
     let mut digests = Vec::new();
     for shard in shards.unwrap_or_default() {
         let group = group_of(shard);
         let state = state(group)?;
         let Some(applied) = state.durable_applied() else { continue };
-        let applied_index = Applied::decode(&applied).map_or(0, |applied| applied.index());
+        let applied_index = AppliedState::decode(&applied).map_or(0, |applied| applied.index());
         let digest = queries::digest(&state.read())?;
-        let blobs = held(&state.read(), BlobId([0; 16]), usize::MAX)?;
-        let lacking = blobs.iter().filter(|blob| !is_whole(pieces, group, blob)).count();
+        let blobs = list_blobs(&state.read(), BlobId([0; 16]), usize::MAX)?;
+        let missing_blobs =
+            blobs.iter().filter(|blob| !is_blob_complete(blob_store, group, blob)).count();
         let (group, blobs) = (group.0, blobs.len());
-        digests.push(ReplicaDigest { group, applied_index, digest, blobs, lacking });
+        digests.push(ReplicaDigest { group, applied_index, digest, blobs, missing_blobs });
     }
     Ok(digests)
 }
 
 /// Whether all pieces of a blob are there, and sound inside.
-fn is_whole(pieces: &dyn BlobStore, group: GroupId, (blob, row): &(BlobId, BlobRow)) -> bool {
-    let is_sound = |index| pieces.get(group, *blob, index).is_some();
+fn is_blob_complete(
+    blob_store: &dyn BlobStore,
+    group: GroupId,
+    (blob, row): &(BlobId, BlobRow),
+) -> bool {
+    let has_chunk = |index| blob_store.get(group, *blob, index).is_some();
     row.is_written_off()
-        || (0..row.pieces()).all(is_sound)
-            && pieces.root(group, *blob, row.pieces()) == Some(row.root)
+        || (0..row.chunk_count()).all(has_chunk)
+            && blob_store.root_checksum(group, *blob, row.chunk_count()) == Some(row.root)
 }

@@ -3,59 +3,59 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use heliograph_storage::{Error, GroupId, Retirement};
+use heliograph_storage::{Error, GroupId, RetirementProgress};
 use tokio::time::Instant;
 
 use crate::{
     context::Context,
-    raft::{RaftGroup, offload},
+    raft::{RaftGroup, spawn_blocking},
 };
 
 /// Groups that write a snapshot at a time: the disk is the log's first of all.
-const SNAPSHOTS_MAX: usize = 2;
+const MAX_CONCURRENT_SNAPSHOTS: usize = 2;
 /// How often Raft is asked again for a snapshot or a purge that it put off.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const TRIGGER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for a snapshot, a purge, or the log's writer.
-const POLL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The least time that snapshots and purges get, and the part of the epoch they get.
-const PURGE_PATIENCE_MIN: Duration = Duration::from_secs(10);
-const PURGE_PATIENCE_PART: u32 = 2;
+const MIN_PURGE_TIMEOUT: Duration = Duration::from_secs(10);
+const PURGE_TIMEOUT_EPOCH_DIVISOR: u32 = 2;
 /// After a step of sealing rows anew the disk rests this many times as long.
-const REST: u32 = 3;
+const THROTTLE_FACTOR: u32 = 3;
 /// The least pause, so that others come in between.
-const REST_MIN: Duration = Duration::from_millis(1);
+const MIN_STEP_DELAY: Duration = Duration::from_millis(1);
 
 /// Keys on their way out.
 pub(crate) struct KeyRetirement {
-    began: Instant,
+    started_at: Instant,
     stage: Stage,
 }
 
 /// What a step says.
 #[derive(Debug)]
-pub(crate) enum Step {
+pub(crate) enum RetirementStep {
     /// Go on after this long.
-    Pause(Duration),
+    ContinueAfter(Duration),
     /// The keys are destroyed; so long it took.
     Complete(Duration),
 }
 
 enum Stage {
-    Purging(BTreeMap<GroupId, Purge>),
+    Purging(BTreeMap<GroupId, PendingPurge>),
     Sweeping(Vec<GroupId>),
-    Sealing,
+    Reencrypting,
 }
 
 /// A group whose log is to be purged.
-struct Purge {
+struct PendingPurge {
     /// Up to what was applied when the epoch ended.
-    upto: u64,
+    up_to: u64,
     /// What Raft was last asked for, and when.
-    asked: Option<(Ask, Instant)>,
+    last_trigger: Option<(Trigger, Instant)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Ask {
+enum Trigger {
     Snapshot,
     Purge,
 }
@@ -64,22 +64,22 @@ impl KeyRetirement {
     /// Begins: what the groups have applied by now is to be dropped from their logs.
     pub(crate) fn new(context: &Context) -> KeyRetirement {
         let purge = |group: Arc<RaftGroup>| {
-            let upto = group.core.applied().log_id?.index;
-            Some((group.id, Purge { upto, asked: None }))
+            let up_to = group.state.applied().log_id?.index;
+            Some((group.id, PendingPurge { up_to, last_trigger: None }))
         };
         let groups = context.all_groups().into_iter().filter_map(purge).collect();
-        KeyRetirement { began: Instant::now(), stage: Stage::Purging(groups) }
+        KeyRetirement { started_at: Instant::now(), stage: Stage::Purging(groups) }
     }
 
     /// Takes one step.
-    pub(crate) async fn step(&mut self, context: &Context) -> Result<Step, Error> {
+    pub(crate) async fn step(&mut self, context: &Context) -> Result<RetirementStep, Error> {
         match &mut self.stage {
             Stage::Purging(groups) => {
                 purge_groups(context, groups).await;
-                let patience = context.config.key_epoch / PURGE_PATIENCE_PART;
-                let is_late = self.began.elapsed() > patience.max(PURGE_PATIENCE_MIN);
-                if !groups.is_empty() && !is_late {
-                    return Ok(Step::Pause(POLL));
+                let timeout = context.config.key_epoch / PURGE_TIMEOUT_EPOCH_DIVISOR;
+                let has_timed_out = self.started_at.elapsed() > timeout.max(MIN_PURGE_TIMEOUT);
+                if !groups.is_empty() && !has_timed_out {
+                    return Ok(RetirementStep::ContinueAfter(POLL_INTERVAL));
                 }
                 for group in groups.keys() {
                     tracing::warn!(
@@ -89,70 +89,72 @@ impl KeyRetirement {
                 }
                 let groups = context.all_groups();
                 self.stage = Stage::Sweeping(groups.iter().map(|group| group.id).collect());
-                Ok(Step::Pause(REST_MIN))
+                Ok(RetirementStep::ContinueAfter(MIN_STEP_DELAY))
             }
             Stage::Sweeping(groups) => {
-                let began = Instant::now();
+                let started = Instant::now();
                 match groups.last().map(|group| context.group(*group)) {
-                    None => self.stage = Stage::Sealing,
+                    None => self.stage = Stage::Reencrypting,
                     Some(None) => drop(groups.pop()),
                     Some(Some(group)) => {
-                        let state = group.core.state().clone();
-                        if offload(move || state.sweep()).await? {
+                        let state = group.state.store().clone();
+                        if spawn_blocking(move || state.sweep()).await? {
                             groups.pop();
                         }
                     }
                 }
-                Ok(rest(began))
+                Ok(throttle(started))
             }
-            Stage::Sealing => {
-                let (keys, began) = (context.storages.keys.clone(), Instant::now());
-                match offload(move || keys.retire_step()).await? {
-                    Retirement::Complete | Retirement::Destroyed(_) => {
-                        Ok(Step::Complete(self.began.elapsed()))
+            Stage::Reencrypting => {
+                let (keys, started) = (context.stores.keys.clone(), Instant::now());
+                match spawn_blocking(move || keys.retire_step()).await? {
+                    RetirementProgress::Complete | RetirementProgress::Destroyed(_) => {
+                        Ok(RetirementStep::Complete(self.started_at.elapsed()))
                     }
-                    Retirement::Waiting => Ok(Step::Pause(POLL)),
-                    Retirement::Moved(_) => Ok(rest(began)),
+                    RetirementProgress::Waiting => Ok(RetirementStep::ContinueAfter(POLL_INTERVAL)),
+                    RetirementProgress::Reencrypted(_) => Ok(throttle(started)),
                 }
             }
         }
     }
 }
 
-fn rest(began: Instant) -> Step {
-    Step::Pause((began.elapsed() * REST).max(REST_MIN))
+fn throttle(started: Instant) -> RetirementStep {
+    RetirementStep::ContinueAfter((started.elapsed() * THROTTLE_FACTOR).max(MIN_STEP_DELAY))
 }
 
 /// Brings each group nearer to a log without what was applied; forgets those that are there.
-async fn purge_groups(context: &Context, groups: &mut BTreeMap<GroupId, Purge>) {
+async fn purge_groups(context: &Context, groups: &mut BTreeMap<GroupId, PendingPurge>) {
     let mut snapshots = 0;
     let mut done = Vec::new();
     for (id, purge) in groups.iter_mut() {
         let group = context.group(*id);
-        let Some(group) = group.filter(|group| group.log.purged_index() < Some(purge.upto)) else {
+        let Some(group) = group.filter(|group| group.log.purged_index() < Some(purge.up_to)) else {
             done.push(*id);
             continue;
         };
-        let snapshot = group.core.current_snapshot().ok().flatten();
+        let snapshot = group.state.current_snapshot().ok().flatten();
         let covered = snapshot.and_then(|(meta, _)| meta.last_log_id).map(|last| last.index);
-        let ask = if covered >= Some(purge.upto) { Ask::Purge } else { Ask::Snapshot };
-        if ask == Ask::Snapshot {
-            if snapshots == SNAPSHOTS_MAX {
+        let action = if covered >= Some(purge.up_to) { Trigger::Purge } else { Trigger::Snapshot };
+        if action == Trigger::Snapshot {
+            if snapshots == MAX_CONCURRENT_SNAPSHOTS {
                 continue;
             }
             snapshots += 1;
         }
-        let is_asked = |(asked, at): (Ask, Instant)| asked == ask && at.elapsed() < ASK_AGAIN;
-        if purge.asked.is_some_and(is_asked) {
+        let is_recent = |(triggered, at): (Trigger, Instant)| {
+            triggered == action && at.elapsed() < TRIGGER_RETRY_INTERVAL
+        };
+        if purge.last_trigger.is_some_and(is_recent) {
             continue;
         }
-        purge.asked = Some((ask, Instant::now()));
+        purge.last_trigger = Some((action, Instant::now()));
         let trigger = group.raft.trigger();
-        let asked = match ask {
-            Ask::Purge => trigger.purge_log(purge.upto).await,
-            Ask::Snapshot => trigger.snapshot().await,
+        let triggered = match action {
+            Trigger::Purge => trigger.purge_log(purge.up_to).await,
+            Trigger::Snapshot => trigger.snapshot().await,
         };
-        if let Err(error) = asked {
+        if let Err(error) = triggered {
             tracing::warn!(group = id.0, %error, "raft is gone");
             done.push(*id);
         }

@@ -72,20 +72,20 @@ pub mod watch;
 pub use heliograph_transport::NodeId;
 
 pub use config::{
-    CheckpointConfig, Config, ConfigError, FirstMember, RaftConfig, ScrubConfig, Storages,
+    CheckpointConfig, Config, ConfigError, InitialMember, RaftConfig, ScrubConfig, Stores,
 };
-pub use failure::{JoinRefusal, NodeFailure};
-pub use features::{FEATURES_KNOWN, Feature};
+pub use failure::{JoinRejection, NodeFailure};
+pub use features::{Feature, SUPPORTED_FEATURES};
 pub use inspect::{ReplicaDigest, applied_index, group_name, replica_digests};
 pub use member::{Member, MemberState};
 pub use node::{Node, StartError};
 pub use replica::{Placement, Replica};
-pub use shape::Shape;
+pub use shape::RuntimeSettings;
 pub use shard_handle::{
-    Fence, Leadership, ProposeError, Role, ShardHandle, ShardObserver, ShardPort, Stored,
+    Fence, Leadership, ProposeError, Role, ShardBackend, ShardHandle, ShardObserver, ShardUsage,
 };
-pub use terms::Allowed;
-pub use topology::{LeaderTable, LocalShards, Settings, Topology};
+pub use terms::ClientLimits;
+pub use topology::{ClusterSettings, LeaderTable, LocalShards, Topology};
 pub use traces::Tracer;
 
 /// What deterministic simulations need beyond a node's public face.
@@ -93,6 +93,6 @@ pub mod simulation {
     /// Makes all randomness that Raft draws on this thread follow from `seed`. Only for
     /// simulations on a single-threaded runtime.
     pub fn seed_raft(seed: u64) {
-        crate::raft::seed_this_thread(seed);
+        crate::raft::seed_thread_rng(seed);
     }
 }

@@ -17,7 +17,7 @@ pub enum MemberState {
     /// As `Draining`, until another process of it comes.
     Restarting {
         /// The random number of the process that is to end.
-        boot: u64,
+        boot_id: u64,
     },
 }
 
@@ -40,15 +40,15 @@ pub struct Member {
     pub state: MemberState,
     /// BLAKE3 of the one-use token that the node must bring to be admitted.
     #[serde(with = "serde_bytes")]
-    pub token: Option<[u8; 32]>,
+    pub token_hash: Option<[u8; 32]>,
     /// The mark of the disk with which it was admitted; unknown for members of old.
     #[serde(with = "serde_bytes")]
-    pub disk: Option<[u8; 16]>,
+    pub storage_id: Option<[u8; 16]>,
 }
 
 impl Member {
     /// One of the nodes the cluster is formed of.
-    pub fn first(id: NodeId, address: String, zone: String) -> Self {
+    pub fn initial(id: NodeId, address: String, zone: String) -> Self {
         Self {
             id,
             address,
@@ -56,23 +56,28 @@ impl Member {
             admitted: false,
             zone,
             state: MemberState::Active,
-            token: None,
-            disk: None,
+            token_hash: None,
+            storage_id: None,
         }
     }
 
     /// A node that the operator has named and that has not come yet.
-    pub fn invited(id: NodeId, address: String, zone: String, token: Option<[u8; 32]>) -> Self {
-        Self { state: MemberState::Invited, token, ..Self::first(id, address, zone) }
+    pub fn invited(
+        id: NodeId,
+        address: String,
+        zone: String,
+        token_hash: Option<[u8; 32]>,
+    ) -> Self {
+        Self { state: MemberState::Invited, token_hash, ..Self::initial(id, address, zone) }
     }
 
     /// Whether it may lead groups.
-    pub fn may_lead(&self) -> bool {
+    pub fn can_lead(&self) -> bool {
         self.state == MemberState::Active
     }
 
     /// Whether new replicas may be placed on it.
-    pub fn may_hold(&self) -> bool {
+    pub fn can_host_replicas(&self) -> bool {
         self.admitted && self.state == MemberState::Active
     }
 }

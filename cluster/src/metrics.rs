@@ -24,15 +24,15 @@ pub(crate) const FAIL_SAFE: &str = "heliograph_cluster_fail_safe";
 /// Bytes free on the file system of the data directory.
 pub(crate) const DISK_FREE_BYTES: &str = "heliograph_cluster_disk_free_bytes";
 /// Changes of the registry that some peer has applied and this node has not.
-pub(crate) const REGISTRY_LAG: &str = "heliograph_cluster_registry_lag_changes";
+pub(crate) const METADATA_LAG: &str = "heliograph_cluster_registry_lag_changes";
 /// Bytes the scrub has read.
 pub(crate) const SCRUB_BYTES_TOTAL: &str = "heliograph_cluster_scrub_bytes_total";
 /// Damaged places the scrub has found.
-pub(crate) const SCRUB_DAMAGES_TOTAL: &str = "heliograph_cluster_scrub_damages_total";
+pub(crate) const SCRUB_CORRUPTIONS_TOTAL: &str = "heliograph_cluster_scrub_damages_total";
 /// Seconds since the scrub last ended a pass, or since the start.
 pub(crate) const SCRUB_PASS_AGE_SECONDS: &str = "heliograph_cluster_scrub_pass_age_seconds";
 /// Replicas that were found damaged.
-pub(crate) const DAMAGED_REPLICAS_TOTAL: &str = "heliograph_cluster_damaged_replicas_total";
+pub(crate) const CORRUPT_REPLICAS_TOTAL: &str = "heliograph_cluster_damaged_replicas_total";
 /// Rollbacks of this node's disk that peers have reported.
 pub(crate) const DISK_ROLLBACKS_TOTAL: &str = "heliograph_cluster_disk_rollbacks_total";
 /// Seconds a checkpoint took.
@@ -41,13 +41,13 @@ pub(crate) const CHECKPOINT_SECONDS: &str = "heliograph_cluster_checkpoint_durat
 pub(crate) const KEY_RETIREMENT_SECONDS: &str =
     "heliograph_cluster_key_retirement_duration_seconds";
 /// Bytes of changes not yet checkpointed, all groups.
-pub(crate) const OVERLAY_BYTES: &str = "heliograph_cluster_overlay_bytes";
+pub(crate) const MEMTABLE_BYTES: &str = "heliograph_cluster_overlay_bytes";
 /// Groups whose replicas are moving; 0 where this node does not decide.
 pub(crate) const GROUPS_MOVING: &str = "heliograph_cluster_groups_moving";
 /// Nodes silent for so long that their replicas are made anew; 0 where this node does not decide.
-pub(crate) const NODES_GONE: &str = "heliograph_cluster_nodes_gone";
+pub(crate) const NODES_LOST: &str = "heliograph_cluster_nodes_gone";
 /// Targets written, by reason.
-pub(crate) const TARGETS_TOTAL: &str = "heliograph_cluster_targets_total";
+pub(crate) const PLACEMENT_CHANGES_TOTAL: &str = "heliograph_cluster_targets_total";
 /// Blobs that replicas of this node lack.
 pub(crate) const BLOBS_MISSING: &str = "heliograph_cluster_missing_blobs";
 /// Blobs fetched from other replicas.
@@ -68,7 +68,7 @@ pub(crate) const PUSHED_TOTAL: &str = "heliograph_cluster_pushed_messages_total"
 /// Subscriptions asked for, first ones and those made again.
 pub(crate) const SUBSCRIPTIONS_TOTAL: &str = "heliograph_cluster_subscriptions_total";
 /// Deliveries noticed as lost on the way to this node.
-pub(crate) const GAPS_TOTAL: &str = "heliograph_cluster_lost_deliveries_total";
+pub(crate) const DELIVERY_GAPS_TOTAL: &str = "heliograph_cluster_lost_deliveries_total";
 /// Connections closed because their queue was full.
 pub(crate) const SLOW_READERS_TOTAL: &str = "heliograph_cluster_slow_readers_total";
 /// Connections closed because work for them panicked.
@@ -80,9 +80,9 @@ pub(crate) const REQUESTS_SHED_TOTAL: &str = "heliograph_cluster_shed_requests_t
 /// Requests asked again at another node, or of the same one after a pause.
 pub(crate) const REQUESTS_REROUTED_TOTAL: &str = "heliograph_cluster_rerouted_requests_total";
 /// Live frames sent to a node that holds the recipient's connection.
-pub(crate) const LIVE_FORWARDED_TOTAL: &str = "heliograph_cluster_live_forwarded_frames_total";
+pub(crate) const EPHEMERAL_FORWARDED_TOTAL: &str = "heliograph_cluster_live_forwarded_frames_total";
 /// Live frames dropped because a queue on their way was full.
-pub(crate) const LIVE_DROPPED_TOTAL: &str = "heliograph_cluster_live_dropped_frames_total";
+pub(crate) const EPHEMERAL_DROPPED_TOTAL: &str = "heliograph_cluster_live_dropped_frames_total";
 /// API keys told from a lease, without asking their shard.
 pub(crate) const KEY_HITS_TOTAL: &str = "heliograph_cluster_key_lease_hits_total";
 /// API keys asked of their shard.
@@ -99,23 +99,24 @@ pub(crate) const ENTITY_INBOX: &str = "heliograph_cluster_entity_inbox_messages"
 /// Messages of entities that wait in shards led by this node to be sent to others.
 pub(crate) const ENTITY_OUTBOX: &str = "heliograph_cluster_entity_outbox_messages";
 /// Changes that shards led by this node remember, so as not to do them twice.
-pub(crate) const ENTITY_REMEMBERED: &str = "heliograph_cluster_entity_remembered_changes";
+pub(crate) const ENTITY_IDEMPOTENCY_KEYS: &str = "heliograph_cluster_entity_remembered_changes";
 /// Entities watched from this node.
 pub(crate) const ENTITY_WATCHES: &str = "heliograph_cluster_entity_watches";
 /// What waits for a person, by reason.
-pub(crate) const STUCK: &str = "heliograph_cluster_stuck";
+pub(crate) const PENDING_ISSUES: &str = "heliograph_cluster_stuck";
 
 // Resolved once, at the recorder installed by then: a look-up for each message would be one of the
 // larger costs of counting it.
 
 /// [`ENTRY_COMMANDS`].
-pub(crate) static COMMANDS_OF_ENTRY: LazyLock<Histogram> =
+pub(crate) static ENTRY_COMMANDS_HISTOGRAM: LazyLock<Histogram> =
     LazyLock::new(|| metrics::histogram!(ENTRY_COMMANDS));
 /// [`REQUESTS_IN_FLIGHT`].
-pub(crate) static IN_FLIGHT: LazyLock<Gauge> =
+pub(crate) static IN_FLIGHT_GAUGE: LazyLock<Gauge> =
     LazyLock::new(|| metrics::gauge!(REQUESTS_IN_FLIGHT));
 /// [`PUSHED_TOTAL`].
-pub(crate) static PUSHED: LazyLock<Counter> = LazyLock::new(|| metrics::counter!(PUSHED_TOTAL));
+pub(crate) static PUSHED_COUNTER: LazyLock<Counter> =
+    LazyLock::new(|| metrics::counter!(PUSHED_TOTAL));
 
 // Each of them is there from the start.
 
@@ -124,14 +125,14 @@ pub const COUNTERS: &[(&str, &str)] = &[
     (ELECTIONS_TOTAL, "Elections this node began after a peer was condemned"),
     (SUSPICIONS_TOTAL, "Peers newly suspected"),
     (SCRUB_BYTES_TOTAL, "Bytes the scrub has read"),
-    (SCRUB_DAMAGES_TOTAL, "Damaged places the scrub has found"),
+    (SCRUB_CORRUPTIONS_TOTAL, "Damaged places the scrub has found"),
     (DISK_ROLLBACKS_TOTAL, "Rollbacks of this node's disk that peers have reported"),
     (
-        DAMAGED_REPLICAS_TOTAL,
+        CORRUPT_REPLICAS_TOTAL,
         "Replicas of this node that were found damaged, each to be seeded anew",
     ),
     (
-        TARGETS_TOTAL,
+        PLACEMENT_CHANGES_TOTAL,
         "New places decided for a group's replicas by this node, by reason (replace, evacuate, grow, shrink, zones, balance, leaders)",
     ),
     (
@@ -144,7 +145,7 @@ pub const COUNTERS: &[(&str, &str)] = &[
     ),
     (PUSHED_TOTAL, "Messages handed to connections of this node"),
     (SUBSCRIPTIONS_TOTAL, "Subscriptions asked for, first ones and those made again"),
-    (GAPS_TOTAL, "Deliveries noticed as lost on the way to this node"),
+    (DELIVERY_GAPS_TOTAL, "Deliveries noticed as lost on the way to this node"),
     (SESSION_PANICS_TOTAL, "Connections closed because work for them panicked; each is a defect"),
     (SLOW_READERS_TOTAL, "Connections closed because their queue was full"),
     (REQUESTS_SHED_TOTAL, "Requests refused because too many were under way"),
@@ -152,8 +153,8 @@ pub const COUNTERS: &[(&str, &str)] = &[
         REQUESTS_REROUTED_TOTAL,
         "Requests asked again at another node, or of the same one after a pause",
     ),
-    (LIVE_FORWARDED_TOTAL, "Live frames sent to a node that holds the recipient's connection"),
-    (LIVE_DROPPED_TOTAL, "Live frames dropped because a queue on their way was full"),
+    (EPHEMERAL_FORWARDED_TOTAL, "Live frames sent to a node that holds the recipient's connection"),
+    (EPHEMERAL_DROPPED_TOTAL, "Live frames dropped because a queue on their way was full"),
     (KEY_HITS_TOTAL, "API keys told from a lease, without asking their shard"),
     (KEY_MISSES_TOTAL, "API keys asked of their shard"),
     (TICKETS_ISSUED_TOTAL, "Tickets written for connections of this node, which goes away"),
@@ -170,7 +171,7 @@ pub const GAUGES: &[(&str, &str)] = &[
     (SHARDS_WITHOUT_LEADER, "Shards of the cluster of which this node knows no leader"),
     (READY, "1 while this node is ready for clients, as /readyz tells"),
     (
-        REGISTRY_LAG,
+        METADATA_LAG,
         "Changes of the registry that some peer has applied and this node has not; above 0 for more than seconds: it does not hear of changes",
     ),
     (
@@ -179,11 +180,11 @@ pub const GAUGES: &[(&str, &str)] = &[
     ),
     (FAIL_SAFE, "1 after this node's disk failed: its replicas have stopped"),
     (DISK_FREE_BYTES, "Free space for the data directory, where storage.disk-free-min is set"),
-    (OVERLAY_BYTES, "Changes not yet checkpointed, all groups"),
+    (MEMTABLE_BYTES, "Changes not yet checkpointed, all groups"),
     (SCRUB_PASS_AGE_SECONDS, "Seconds since the scrub last read everything, or since the start"),
     (GROUPS_MOVING, "Groups whose replicas are moving; 0 on nodes that do not lead meta"),
     (
-        NODES_GONE,
+        NODES_LOST,
         "Nodes silent for so long that their replicas are made anew; 0 on nodes that do not lead meta",
     ),
     (
@@ -206,12 +207,12 @@ pub const GAUGES: &[(&str, &str)] = &[
         "Messages of entities that wait to be sent to other shards, in shards led by this node",
     ),
     (
-        ENTITY_REMEMBERED,
+        ENTITY_IDEMPOTENCY_KEYS,
         "Changes of entities that are remembered for a day, in shards led by this node; a shard refuses further ones at 5 million",
     ),
     (ENTITY_WATCHES, "Watches of entities on this node; at most 100,000"),
     (
-        STUCK,
+        PENDING_ISSUES,
         "What waits for a person, in shards led by this node and on it, by reason: message-refused, message-faulty, disk-space; `heliograph cluster stuck` lists it",
     ),
 ];
@@ -224,7 +225,7 @@ pub const HISTOGRAMS: &[(&str, &str)] = &[
 /// The labels of metrics that have some, with values that are there from the start.
 pub const LABELS: &[(&str, &str, &[&str])] = &[
     (
-        TARGETS_TOTAL,
+        PLACEMENT_CHANGES_TOTAL,
         "reason",
         &["replace", "evacuate", "grow", "shrink", "zones", "balance", "leaders"],
     ),
@@ -235,5 +236,5 @@ pub const LABELS: &[(&str, &str, &[&str])] = &[
         "outcome",
         &["done", "known", "stale", "refused", "overloaded", "unavailable"],
     ),
-    (STUCK, "reason", &["message-refused", "message-faulty", "disk-space"]),
+    (PENDING_ISSUES, "reason", &["message-refused", "message-faulty", "disk-space"]),
 ];

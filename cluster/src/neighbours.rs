@@ -10,43 +10,45 @@ use tokio::time::Instant;
 
 /// What a peer said longer ago than this is not sent to clients: it may be gone. Five beats:
 /// longer than silence stays unsuspicious.
-const FRESH: Duration = Duration::from_millis(2500);
+const PEER_INFO_TTL: Duration = Duration::from_millis(2500);
 /// Bytes of a client URL in a beat; longer ones are not taken.
-const URL_BYTES_MAX: usize = 512;
+const MAX_URL_BYTES: usize = 512;
 
 /// Whether a node takes clients and leaderships.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Stance {
+pub(crate) enum PeerStatus {
     /// Not yet: it starts, or something is missing.
     #[default]
-    Unready,
+    #[serde(rename = "Unready")]
+    NotReady,
     /// It serves.
     Ready,
     /// It goes away: it shall lead nothing, and clients shall go elsewhere.
     Draining,
     /// It is short of disk space: it shall lead nothing, and serves clients. Told only once
-    /// `Feature::BeatsTellSpace` is on: the release before does not read it.
-    Short,
+    /// `Feature::HeartbeatDiskSpace` is on: the release before does not read it.
+    #[serde(rename = "Short")]
+    LowSpace,
 }
 
 /// What a node says of itself in each beat.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct About {
+pub(crate) struct HeartbeatInfo {
     /// A random number of its process.
-    pub(crate) boot: u64,
+    pub(crate) boot_id: u64,
     /// How long the process runs: the clock by which tickets to it expire.
     pub(crate) uptime_ms: u64,
     /// Whether it takes clients and leaderships.
-    pub(crate) stance: Stance,
+    pub(crate) status: PeerStatus,
     /// The WebSocket address of this very node, where its operator gave one.
     pub(crate) client_url: Option<String>,
 }
 
 /// A node that a client may be sent to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Home {
+pub(crate) struct RedirectTarget {
     pub(crate) node: NodeId,
-    pub(crate) boot: u64,
+    pub(crate) boot_id: u64,
     /// Its uptime now, as far as its last beat tells: never ahead of its own clock.
     pub(crate) uptime_ms: u64,
     pub(crate) url: Option<String>,
@@ -54,103 +56,112 @@ pub(crate) struct Home {
 
 #[derive(Debug, Default)]
 struct State {
-    peers: BTreeMap<NodeId, (About, Instant)>,
+    peers: BTreeMap<NodeId, (HeartbeatInfo, Instant)>,
     /// Who was named to a client last: they are named in turn.
-    last: Option<NodeId>,
+    last_redirect: Option<NodeId>,
 }
 
 /// See the module. Bounded by the registry: beats come from its nodes alone.
 #[derive(Debug, Default)]
-pub(crate) struct Neighbours(Mutex<State>);
+pub(crate) struct PeerTable(Mutex<State>);
 
-impl Neighbours {
+impl PeerTable {
     /// Takes a beat.
-    pub(crate) fn heard(&self, from: NodeId, mut about: About, now: Instant) {
-        about.client_url = about.client_url.filter(|url| url.len() <= URL_BYTES_MAX);
-        self.0.lock().peers.insert(from, (about, now));
+    pub(crate) fn on_heartbeat(&self, from: NodeId, mut info: HeartbeatInfo, now: Instant) {
+        info.client_url = info.client_url.filter(|url| url.len() <= MAX_URL_BYTES);
+        self.0.lock().peers.insert(from, (info, now));
     }
 
     /// Where clients reach those that serve, as far as their operators said.
-    pub(crate) fn addresses(&self, now: Instant) -> Vec<String> {
+    pub(crate) fn client_urls(&self, now: Instant) -> Vec<String> {
         let state = self.0.lock();
-        let serving = state.peers.values().filter(|known| serves(known, now));
-        serving.filter_map(|(about, _)| about.client_url.clone()).collect()
+        let serving = state.peers.values().filter(|entry| is_serving(entry, now));
+        serving.filter_map(|(info, _)| info.client_url.clone()).collect()
     }
 
     /// Whether `node` said that it goes away. A node that comes back says otherwise at once.
     pub(crate) fn is_draining(&self, node: NodeId) -> bool {
         let state = self.0.lock();
-        state.peers.get(&node).is_some_and(|(about, _)| about.stance == Stance::Draining)
+        state.peers.get(&node).is_some_and(|(info, _)| info.status == PeerStatus::Draining)
     }
 
     /// Whether `node` said that it is short of disk space.
-    pub(crate) fn is_short(&self, node: NodeId) -> bool {
+    pub(crate) fn is_low_on_space(&self, node: NodeId) -> bool {
         let state = self.0.lock();
-        state.peers.get(&node).is_some_and(|(about, _)| about.stance == Stance::Short)
+        state.peers.get(&node).is_some_and(|(info, _)| info.status == PeerStatus::LowSpace)
     }
 
     /// The next node to send a client to: those that serve, in turn.
-    pub(crate) fn next_home(&self, now: Instant) -> Option<Home> {
+    pub(crate) fn next_redirect_target(&self, now: Instant) -> Option<RedirectTarget> {
         let mut state = self.0.lock();
-        let ready = state.peers.iter().filter(|(_, known)| serves(known, now));
+        let ready = state.peers.iter().filter(|(_, entry)| is_serving(entry, now));
         let nodes: Vec<NodeId> = ready.map(|(node, _)| *node).collect();
-        let after = nodes.iter().find(|node| Some(**node) > state.last);
-        let node = *after.or(nodes.first())?;
-        state.last = Some(node);
-        let (about, heard) = state.peers.get(&node)?;
-        let since = now.saturating_duration_since(*heard).as_millis();
-        Some(Home {
+        let next = nodes.iter().find(|node| Some(**node) > state.last_redirect);
+        let node = *next.or(nodes.first())?;
+        state.last_redirect = Some(node);
+        let (info, received_at) = state.peers.get(&node)?;
+        let age_ms = now.saturating_duration_since(*received_at).as_millis();
+        Some(RedirectTarget {
             node,
-            boot: about.boot,
-            uptime_ms: about.uptime_ms.saturating_add(u64::try_from(since).unwrap_or(u64::MAX)),
-            url: about.client_url.clone(),
+            boot_id: info.boot_id,
+            uptime_ms: info.uptime_ms.saturating_add(u64::try_from(age_ms).unwrap_or(u64::MAX)),
+            url: info.client_url.clone(),
         })
     }
 }
 
 /// Whether a peer said lately that it takes clients.
-fn serves((about, heard): &(About, Instant), now: Instant) -> bool {
-    matches!(about.stance, Stance::Ready | Stance::Short)
-        && now.saturating_duration_since(*heard) < FRESH
+fn is_serving((info, received_at): &(HeartbeatInfo, Instant), now: Instant) -> bool {
+    matches!(info.status, PeerStatus::Ready | PeerStatus::LowSpace)
+        && now.saturating_duration_since(*received_at) < PEER_INFO_TTL
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn about(stance: Stance) -> About {
-        About { boot: 7, uptime_ms: 1000, stance, client_url: Some("ws://node/ws".into()) }
-    }
-
-    #[test]
-    fn clients_are_sent_to_those_that_serve_in_turn() {
-        let (neighbours, now) = (Neighbours::default(), Instant::now());
-        for (node, stance) in [(1, Stance::Ready), (2, Stance::Draining), (3, Stance::Short)] {
-            neighbours.heard(NodeId(node), about(stance), now);
+    fn info(status: PeerStatus) -> HeartbeatInfo {
+        HeartbeatInfo {
+            boot_id: 7,
+            uptime_ms: 1000,
+            status,
+            client_url: Some("ws://node/ws".into()),
         }
-        neighbours.heard(NodeId(4), about(Stance::Unready), now);
-        let named: Vec<u16> =
-            (0..4).filter_map(|_| neighbours.next_home(now)).map(|home| home.node.0).collect();
-        assert_eq!(named, [1, 3, 1, 3]);
-        assert!(neighbours.is_draining(NodeId(2)));
-        assert!(!neighbours.is_draining(NodeId(1)));
-        assert!(neighbours.is_short(NodeId(3)) && !neighbours.is_short(NodeId(1)));
     }
 
     #[test]
-    fn who_was_not_heard_for_long_is_not_named() {
-        let (neighbours, now) = (Neighbours::default(), Instant::now());
-        neighbours.heard(NodeId(1), about(Stance::Ready), now);
+    fn redirects_rotate_among_serving_peers() {
+        let (peers, now) = (PeerTable::default(), Instant::now());
+        for (node, status) in
+            [(1, PeerStatus::Ready), (2, PeerStatus::Draining), (3, PeerStatus::LowSpace)]
+        {
+            peers.on_heartbeat(NodeId(node), info(status), now);
+        }
+        peers.on_heartbeat(NodeId(4), info(PeerStatus::NotReady), now);
+        let targets: Vec<u16> = (0..4)
+            .filter_map(|_| peers.next_redirect_target(now))
+            .map(|target| target.node.0)
+            .collect();
+        assert_eq!(targets, [1, 3, 1, 3]);
+        assert!(peers.is_draining(NodeId(2)));
+        assert!(!peers.is_draining(NodeId(1)));
+        assert!(peers.is_low_on_space(NodeId(3)) && !peers.is_low_on_space(NodeId(1)));
+    }
+
+    #[test]
+    fn stale_peer_is_not_redirect_target() {
+        let (peers, now) = (PeerTable::default(), Instant::now());
+        peers.on_heartbeat(NodeId(1), info(PeerStatus::Ready), now);
         let later = now + Duration::from_millis(500);
-        assert_eq!(neighbours.next_home(later).map(|home| home.uptime_ms), Some(1500));
-        assert_eq!(neighbours.next_home(now + FRESH), None);
+        assert_eq!(peers.next_redirect_target(later).map(|target| target.uptime_ms), Some(1500));
+        assert_eq!(peers.next_redirect_target(now + PEER_INFO_TTL), None);
     }
 
     #[test]
-    fn an_overlong_url_is_not_taken() {
-        let (neighbours, now) = (Neighbours::default(), Instant::now());
-        let client_url = Some("w".repeat(URL_BYTES_MAX + 1));
-        neighbours.heard(NodeId(1), About { client_url, ..about(Stance::Ready) }, now);
-        assert_eq!(neighbours.next_home(now).and_then(|home| home.url), None);
+    fn overlong_client_url_is_dropped() {
+        let (peers, now) = (PeerTable::default(), Instant::now());
+        let client_url = Some("w".repeat(MAX_URL_BYTES + 1));
+        peers.on_heartbeat(NodeId(1), HeartbeatInfo { client_url, ..info(PeerStatus::Ready) }, now);
+        assert_eq!(peers.next_redirect_target(now).and_then(|target| target.url), None);
     }
 }

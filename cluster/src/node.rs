@@ -6,9 +6,9 @@ use std::{
 };
 
 use heliograph_contracts::{
-    Relay, Surroundings,
+    Env, Relay,
     admin::{Alarms, ClusterAdmin},
-    blobs::Blobs,
+    blobs::BlobService,
     entities::Entities,
 };
 use heliograph_transport::{BoxFuture, Network};
@@ -22,23 +22,23 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     actors::{
-        controller_port::ControllerPort,
+        controller_port::ControllerHandle,
         node::{NodeActor, NodeArguments},
         node_message::NodeMessage,
     },
-    admin::Admin,
-    blobs::{self, BlobPort},
-    config::{Config, ConfigError, Storages},
+    admin::AdminService,
+    blobs::{self, ClusterBlobs},
+    config::{Config, ConfigError, Stores},
     context::Context,
-    delivery::Delivery,
-    detector::Detector,
+    delivery::RelayService,
+    detector::FailureDetector,
     disk_mark, disk_watchdog, drain,
     failure::NodeFailure,
     features, formation,
-    groups::META,
+    groups::METADATA_GROUP,
     health_monitor,
-    integrity::{self, Integrity},
-    node_handler::NodeHandler,
+    integrity::{self, IntegrityState},
+    node_handler::RpcHandler,
     raft::GroupLog,
     readiness,
     shard_handle::ShardObserver,
@@ -48,7 +48,7 @@ use crate::{
 
 const ACTOR_DIED: NodeFailure = NodeFailure::ActorDied("node");
 /// The interval at which [`Node::ready`] polls replica health, which has no change notification.
-const READY_POLL: Duration = Duration::from_millis(50);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Why a node did not start.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -65,14 +65,14 @@ pub enum StartError {
 /// A running node.
 pub struct Node {
     context: Arc<Context>,
-    delivery: Arc<Delivery>,
+    relay_service: Arc<RelayService>,
     actor: ActorRef<NodeMessage>,
     tasks: TaskTracker,
 }
 
 impl std::fmt::Debug for Node {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Node").field(&self.context.local()).finish()
+        f.debug_tuple("Node").field(&self.context.local_id()).finish()
     }
 }
 
@@ -84,80 +84,82 @@ impl Node {
     /// When the configuration is wrong or a store is unusable.
     pub fn start(
         config: Config,
-        storages: Storages,
+        stores: Stores,
         network: Arc<dyn Network>,
-        surroundings: Surroundings,
+        env: Env,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
         // An `async fn` is compiled where it is awaited, with all that it spawns: Raft and the actors
         // would be compiled anew for each program and each test that starts a node.
-        Box::pin(Self::compose(config, storages, network, surroundings))
+        Box::pin(Self::start_inner(config, stores, network, env))
     }
 
-    async fn compose(
+    async fn start_inner(
         config: Config,
-        storages: Storages,
+        stores: Stores,
         network: Arc<dyn Network>,
-        surroundings: Surroundings,
+        env: Env,
     ) -> Result<Self, StartError> {
         config.validate()?;
-        let disk = disk_mark::of(&storages, &surroundings)
+        let storage_id = disk_mark::load_or_create(&stores, &env)
             .await
             .map_err(|error| NodeFailure::DiskUnusable { reason: error.to_string().into() })?;
-        let context = new_context(config, storages, network, surroundings, disk);
-        let delivery = Delivery::start(&context);
+        let context = new_context(config, stores, network, env, storage_id);
+        let relay_service = RelayService::start(&context);
         let tasks = TaskTracker::new();
-        let actor = spawn_actor(&context, delivery.clone(), &tasks).await?;
-        if let Some(incarnation) = held_meta(&context) {
-            let (begun, is_begun) = oneshot::channel();
-            actor.cast(NodeMessage::Begin(incarnation, begun)).map_err(|_| ACTOR_DIED)?;
-            is_begun.await.unwrap_or(Err(ACTOR_DIED))?;
+        let actor = spawn_actor(&context, relay_service.clone(), &tasks).await?;
+        if let Some(incarnation) = stored_metadata_incarnation(&context) {
+            let (started_tx, started_rx) = oneshot::channel();
+            actor
+                .cast(NodeMessage::OpenMetadata(incarnation, started_tx))
+                .map_err(|_| ACTOR_DIED)?;
+            started_rx.await.unwrap_or(Err(ACTOR_DIED))?;
         }
-        context.network.serve(Arc::new(NodeHandler {
+        context.network.serve(Arc::new(RpcHandler {
             context: Arc::clone(&context),
-            delivery: Arc::clone(&delivery),
+            relay_service: Arc::clone(&relay_service),
         }));
         context.network.set_peers(context.peers());
-        tasks.spawn(follow_topology(Arc::clone(&context), actor.clone()));
-        tasks.spawn(readiness::catch_up(Arc::clone(&context)));
+        tasks.spawn(watch_topology(Arc::clone(&context), actor.clone()));
+        tasks.spawn(readiness::track_initial_catch_up(Arc::clone(&context)));
         tasks.spawn(disk_watchdog::run(Arc::clone(&context)));
         tasks.spawn(health_monitor::run(Arc::clone(&context)));
-        tasks.spawn(drain::end_by_restart(Arc::clone(&context)));
-        tasks.spawn(blobs::keep(Arc::clone(&context)));
-        tasks.spawn(integrity::monitor(Arc::clone(&context)));
+        tasks.spawn(drain::undrain_after_restart(Arc::clone(&context)));
+        tasks.spawn(blobs::run_repair_loop(Arc::clone(&context)));
+        tasks.spawn(integrity::run_monitor(Arc::clone(&context)));
         tasks.spawn(integrity::compare_periodically(Arc::clone(&context)));
-        let placing = Arc::clone(&context);
+        let bootstrap_context = Arc::clone(&context);
         tasks.spawn(async move {
             tokio::select! {
                 biased; // a stopping node takes no place
-                () = placing.stopping.cancelled() => {}
-                placed = formation::take_place(&placing) => {
-                    if let Err(failure) = placed {
-                        placing.fail(failure);
+                () = bootstrap_context.stopping.cancelled() => {}
+                result = formation::run(&bootstrap_context) => {
+                    if let Err(failure) = result {
+                        bootstrap_context.fail(failure);
                     }
                 }
             }
         });
-        Ok(Self { context, delivery, actor, tasks })
+        Ok(Self { context, relay_service, actor, tasks })
     }
 
     /// The node as front doors see it.
     pub fn relay(&self) -> Arc<dyn Relay> {
-        self.delivery.relay()
+        self.relay_service.relay()
     }
 
     /// The cluster's entities, as domains see them.
     pub fn entities(&self) -> Entities {
-        self.delivery.entities()
+        self.relay_service.entities()
     }
 
     /// What is too large for rows, as doors see it.
-    pub fn blobs(&self) -> Arc<dyn Blobs> {
-        Arc::new(BlobPort(Arc::clone(&self.context)))
+    pub fn blobs(&self) -> Arc<dyn BlobService> {
+        Arc::new(ClusterBlobs(Arc::clone(&self.context)))
     }
 
     /// The cluster as its operators see it.
     pub fn admin(&self) -> Arc<dyn ClusterAdmin> {
-        Arc::new(Admin::new(&self.context, &self.delivery))
+        Arc::new(AdminService::new(&self.context, &self.relay_service))
     }
 
     /// Returns this node's alarms.
@@ -198,7 +200,7 @@ impl Node {
                 changed = topology.changed() => changed,
                 changed = leaders.changed() => changed,
                 changed = caught_up.changed() => changed,
-                () = tokio::time::sleep(READY_POLL) => Ok(()),
+                () = tokio::time::sleep(READY_POLL_INTERVAL) => Ok(()),
             };
             if changed.is_err() {
                 return Err(ACTOR_DIED);
@@ -221,20 +223,20 @@ impl Node {
     /// Waits until this node's disk has failed, and says why. The node then serves what needs no disk
     /// here, and the process should be started anew once the disk is well.
     pub async fn disk_failed(&self) -> Arc<str> {
-        self.context.fitness.failure().await
+        self.context.disk_health.wait_for_failure().await
     }
 
     /// Waits until an operator has asked this node to drain.
-    pub async fn asked_to_drain(&self) {
-        self.asked(|context| context.is_asked_to_drain(context.local())).await;
+    pub async fn drain_requested(&self) {
+        self.wait_for_topology(|context| context.is_drain_requested(context.local_id())).await;
     }
 
     /// Waits until no operator asks this node to drain any more.
-    pub async fn asked_to_stay(&self) {
-        self.asked(|context| !context.is_asked_to_drain(context.local())).await;
+    pub async fn drain_canceled(&self) {
+        self.wait_for_topology(|context| !context.is_drain_requested(context.local_id())).await;
     }
 
-    async fn asked(&self, condition: impl Fn(&Context) -> bool) {
+    async fn wait_for_topology(&self, condition: impl Fn(&Context) -> bool) {
         let mut topology = self.context.topology.subscribe();
         while !condition(&self.context) {
             if topology.changed().await.is_err() {
@@ -246,95 +248,95 @@ impl Node {
     /// Begins to go away: the node is not ready any more, nobody hands it a leadership, and those
     /// it has move to nodes that stay. Answers when they have, or `patience` is over. Clients are
     /// still served, and connections stay.
-    pub async fn drain(&self, patience: Duration) {
-        drain::begin(&self.context);
-        self.hand_over(patience).await;
+    pub async fn drain(&self, timeout: Duration) {
+        drain::start(&self.context);
+        self.transfer_leaderships(timeout).await;
     }
 
     /// Moves all leaderships to nodes that stay; answers when they have moved, or `patience` is
     /// over.
-    pub async fn hand_over(&self, patience: Duration) {
-        let left = drain::hand_over(&self.context, Instant::now() + patience).await;
-        if left > 0 {
-            tracing::warn!(left, "leaderships did not move in time: the others will elect");
+    pub async fn transfer_leaderships(&self, timeout: Duration) {
+        let remaining = drain::transfer_leaderships(&self.context, Instant::now() + timeout).await;
+        if remaining > 0 {
+            tracing::warn!(remaining, "leaderships did not move in time: the others will elect");
         }
     }
 
     /// Drains what is not drained yet and stops: connections' last words, Raft, actors, network,
     /// then the log. Takes `patience` at most for the leaderships and as long for the last words,
     /// and a little more for the rest.
-    pub async fn shutdown(self, patience: Duration) {
+    pub async fn shutdown(self, timeout: Duration) {
         let context = &self.context;
-        self.drain(patience).await;
-        self.delivery.drain(patience).await;
+        self.drain(timeout).await;
+        self.relay_service.drain(timeout).await;
         context.stopping.cancel();
         for group in context.all_groups() {
             // A failed disk takes no checkpoint.
-            if context.fitness.has_failed() {
+            if context.disk_health.has_failed() {
                 continue;
             }
-            if let Err(error) = group.core.checkpoint().await {
+            if let Err(error) = group.state.checkpoint().await {
                 tracing::warn!(group = group.id.0, %error, "the last checkpoint failed; the log has everything");
             }
             if let Err(error) = group.raft.shutdown().await {
                 tracing::warn!(group = group.id.0, %error, "raft did not stop cleanly");
             }
         }
-        self.delivery.stop().await;
+        self.relay_service.stop().await;
         self.actor.stop(None);
         context.network.shutdown().await;
         context.shards.clear();
         context.groups.write().clear();
         self.tasks.close();
         self.tasks.wait().await;
-        context.storages.log.close();
+        context.stores.log.close();
     }
 }
 
 /// Creates the shared state of a node that has not opened any replica yet.
 fn new_context(
     config: Config,
-    storages: Storages,
+    stores: Stores,
     network: Arc<dyn Network>,
-    surroundings: Surroundings,
-    disk: [u8; 16],
+    env: Env,
+    storage_id: [u8; 16],
 ) -> Arc<Context> {
     Arc::new(Context {
         raft_config: config.raft_config(),
-        backlog: Arc::default(),
-        reverted: Arc::default(),
-        snapshot_turns: Arc::new(Semaphore::new(config.raft.snapshots_sent_max)),
-        copies: Default::default(),
-        holds: Arc::default(),
-        alarms: Alarms::exported_as(crate::metrics::ALARMS),
-        integrity: Integrity::load(storages.log.as_ref()),
+        write_stall: Arc::default(),
+        reverted_replicas: Arc::default(),
+        snapshot_permits: Arc::new(Semaphore::new(config.raft.max_concurrent_snapshots)),
+        backup_snapshots: Default::default(),
+        backup_barrier: Arc::default(),
+        alarms: Alarms::with_gauge(crate::metrics::ALARMS),
+        integrity: IntegrityState::load(stores.log.as_ref()),
         config,
-        storages,
+        stores,
         network,
-        boot: surroundings.random(),
-        surroundings,
+        boot_id: env.random_u64(),
+        env,
         groups: Default::default(),
         shards: Arc::new(LocalShards::default()),
         leaders: Arc::new(LeaderTable::default()),
         topology: watch::Sender::new(None),
-        detector: Mutex::new(Detector::default()),
+        detector: Mutex::new(FailureDetector::default()),
         peer_clocks: Mutex::default(),
-        controller: ControllerPort::default(),
-        neighbours: Default::default(),
-        started: Instant::now(),
-        peer_registries: Mutex::default(),
-        met: Mutex::default(),
+        controller: ControllerHandle::default(),
+        peer_table: Default::default(),
+        started_at: Instant::now(),
+        peer_metadata_versions: Mutex::default(),
+        discovered_peers: Mutex::default(),
         transfers: Mutex::default(),
-        postponed: Mutex::default(),
+        postponed_voter_changes: Mutex::default(),
         failure: watch::Sender::new(None),
-        fitness: Default::default(),
+        disk_health: Default::default(),
         stopping: CancellationToken::new(),
         is_draining: false.into(),
         has_caught_up: watch::Sender::new(false),
-        keeper: Default::default(),
-        disk,
-        damaged: Mutex::default(),
-        actor: OnceLock::new(),
+        blob_repairer: Default::default(),
+        storage_id,
+        corrupt_replicas: Mutex::default(),
+        node_actor: OnceLock::new(),
     })
 }
 
@@ -346,12 +348,12 @@ async fn spawn_actor(
 ) -> Result<ActorRef<NodeMessage>, NodeFailure> {
     let arguments = NodeArguments { context: Arc::clone(context), observer, tasks: tasks.clone() };
     let spawned = Actor::spawn(None, NodeActor, arguments).await;
-    let (actor, ended) = spawned.map_err(|_| ACTOR_DIED)?;
-    context.actor.get_or_init(|| actor.clone());
+    let (actor, join_handle) = spawned.map_err(|_| ACTOR_DIED)?;
+    context.node_actor.get_or_init(|| actor.clone());
     let context = Arc::clone(context);
     tasks.spawn(async move {
         // However it ended. Of a node that stops it is no failure.
-        drop(ended.await);
+        drop(join_handle.await);
         context.fail(ACTOR_DIED);
     });
     Ok(actor)
@@ -359,23 +361,23 @@ async fn spawn_actor(
 
 /// Which replica of meta to start with: the one whose data is here. Others have to ask first: see
 /// [`formation`].
-fn held_meta(context: &Context) -> Option<u32> {
-    let held = GroupLog::held_incarnation(context.storages.log.as_ref(), META);
+fn stored_metadata_incarnation(context: &Context) -> Option<u32> {
+    let stored = GroupLog::stored_incarnation(context.stores.log.as_ref(), METADATA_GROUP);
     // What cannot be read turns out when the group is opened.
-    held.unwrap_or(Some(0))
+    stored.unwrap_or(Some(0))
 }
 
 /// Connects to the nodes of each new topology and starts its shards.
-async fn follow_topology(context: Arc<Context>, actor: ActorRef<NodeMessage>) {
+async fn watch_topology(context: Arc<Context>, actor: ActorRef<NodeMessage>) {
     let mut topology = context.topology.subscribe();
     loop {
         if let Some(topology) = context.topology() {
-            if let Err(failure) = features::check(context.config.features, &topology) {
+            if let Err(failure) = features::check_supported(context.config.features, &topology) {
                 context.fail(failure);
                 return;
             }
             context.network.set_peers(context.peers());
-            if actor.cast(NodeMessage::Look).is_err() {
+            if actor.cast(NodeMessage::Tick).is_err() {
                 return;
             }
         }

@@ -10,19 +10,19 @@ use crate::{
     actors::pulse,
     admin, blobs,
     context::Context,
-    delivery::Delivery,
+    delivery::RelayService,
     envelope, formation, integrity,
-    node_wire::{self, Beat, NodeRequest},
+    node_wire::{self, Heartbeat, NodeRequest},
     raft,
 };
 
 /// The node's [`Handler`].
-pub(crate) struct NodeHandler {
+pub(crate) struct RpcHandler {
     pub(crate) context: Arc<Context>,
-    pub(crate) delivery: Arc<Delivery>,
+    pub(crate) relay_service: Arc<RelayService>,
 }
 
-impl Handler for NodeHandler {
+impl Handler for RpcHandler {
     fn call(
         self: Arc<Self>,
         from: NodeId,
@@ -30,57 +30,61 @@ impl Handler for NodeHandler {
         request: Bytes,
         deadline: Instant,
     ) -> BoxFuture<'static, Option<Bytes>> {
-        match envelope::open(request) {
+        match envelope::split(request) {
             Some((envelope::RAFT, body)) => Box::pin(async move {
-                let (kind, asked, body) = raft::decode_head(body)?;
-                let group = self.context.group(asked.group)?;
-                if group.incarnation() != asked.incarnation
-                    || !integrity::admits(&self.context, &group, from, kind, &body).await
+                let (kind, target, body) = raft::decode_header(body)?;
+                let group = self.context.group(target.group)?;
+                if group.incarnation() != target.incarnation
+                    || !integrity::should_accept_rpc(&self.context, &group, from, kind, &body).await
                 {
                     return None;
                 }
-                group.serve(kind, body).await
+                group.handle_rpc(kind, body).await
             }),
-            Some((envelope::RELAY, body)) => Arc::clone(&self.delivery).call(from, body, deadline),
+            Some((envelope::RELAY, body)) => {
+                Arc::clone(&self.relay_service).handle_request(from, body, deadline)
+            }
             Some((envelope::NODE, body)) => Box::pin(async move {
                 let request = node_wire::decode::<NodeRequest>(&body)?;
-                let answer = formation::answer(&self.context, from, request).await?;
+                let response = formation::handle_request(&self.context, from, request).await?;
                 // Peers read answers without an envelope.
-                Some(node_wire::encode(&answer).slice(1..))
+                Some(node_wire::encode(&response).slice(1..))
             }),
             Some((envelope::ADMIN, body)) => {
-                let (context, delivery) = (Arc::clone(&self.context), Arc::clone(&self.delivery));
-                Box::pin(admin::answer(context, delivery, body, deadline))
+                let (context, relay_service) =
+                    (Arc::clone(&self.context), Arc::clone(&self.relay_service));
+                Box::pin(admin::handle_rpc(context, relay_service, body, deadline))
             }
             // On a stalled disk, each request would block another thread.
-            Some((envelope::BLOBS, body)) if !self.context.fitness.is_stalled() => {
-                Box::pin(blobs::serve(Arc::clone(&self.context), body))
+            Some((envelope::BLOBS, body)) if !self.context.disk_health.is_stalled() => {
+                Box::pin(blobs::handle_rpc(Arc::clone(&self.context), body))
             }
             Some((envelope::INTEGRITY, body)) => {
-                let (context, delivery) = (Arc::clone(&self.context), Arc::clone(&self.delivery));
-                Box::pin(integrity::serve(context, delivery, from, body, deadline))
+                let (context, relay_service) =
+                    (Arc::clone(&self.context), Arc::clone(&self.relay_service));
+                Box::pin(integrity::handle_rpc(context, relay_service, from, body, deadline))
             }
             _ => Box::pin(std::future::ready(None)),
         }
     }
 
     fn notify(&self, from: NodeId, _lane: Lane, payload: Bytes) {
-        match envelope::open(payload) {
+        match envelope::split(payload) {
             Some((envelope::NODE, body)) => {
-                if let Some(beat) = node_wire::decode::<Beat>(&body) {
-                    pulse::take_beat(&self.context, from, beat);
+                if let Some(heartbeat) = node_wire::decode::<Heartbeat>(&body) {
+                    pulse::on_heartbeat(&self.context, from, heartbeat);
                 }
             }
-            Some((envelope::RELAY, body)) => self.delivery.notify(from, body),
+            Some((envelope::RELAY, body)) => self.relay_service.on_notice(from, body),
             _ => tracing::warn!(peer = %from, "dropped a notice of an unknown kind"),
         }
     }
 
-    fn peer(&self, event: PeerEvent) {
+    fn on_peer_event(&self, event: PeerEvent) {
         if let PeerEvent::Connected(peer) = event {
-            integrity::peer_connected(&self.context, peer);
+            integrity::on_peer_connected(&self.context, peer);
         }
-        pulse::take_peer_event(&self.context, event);
-        self.delivery.peer(event);
+        pulse::on_peer_event(&self.context, event);
+        self.relay_service.on_peer_event(event);
     }
 }

@@ -8,7 +8,7 @@ use heliograph_contracts::JoinToken;
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::{envelope, meta::MetaOutcome, model::ShardId, neighbours::About};
+use crate::{envelope, meta::MetadataOutcome, model::ShardId, neighbours::HeartbeatInfo};
 
 /// The version of these messages.
 const VERSION: u8 = 1;
@@ -22,12 +22,13 @@ pub(crate) enum NodeRequest {
     Join {
         /// The mark of the asking node's disk.
         #[serde(with = "serde_bytes")]
-        disk: [u8; 16],
+        storage_id: [u8; 16],
         /// The one-use token it was given.
         token: Option<JoinToken>,
     },
     /// Apply this command. To the meta leader.
-    Registry {
+    #[serde(rename = "Registry")]
+    Propose {
         /// Its bytes, as in meta's log.
         #[serde(with = "serde_bytes")]
         command: Vec<u8>,
@@ -36,19 +37,20 @@ pub(crate) enum NodeRequest {
 
 /// The answer to a [`NodeRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum NodeAnswer {
+pub(crate) enum NodeResponse {
     /// To [`NodeRequest::Probe`].
-    Probe(Probe),
+    Probe(ProbeResult),
     /// Another node leads meta, perhaps this one.
     NotLeader(Option<NodeId>),
     /// To [`NodeRequest::Join`]: the asker is a member.
     Joined {
         /// The incarnation of its replica of meta.
-        meta: u32,
+        metadata_incarnation: u32,
     },
-    /// To [`NodeRequest::Registry`]: it is applied, with this outcome. Or to a
+    /// To [`NodeRequest::Propose`]: it is applied, with this outcome. Or to a
     /// [`NodeRequest::Join`] that was refused.
-    Registry(MetaOutcome),
+    #[serde(rename = "Registry")]
+    Outcome(MetadataOutcome),
     /// To [`NodeRequest::Join`]: another node leads meta. Who joins may know the first members
     /// alone, and that one came later.
     LeaderAt {
@@ -61,7 +63,7 @@ pub(crate) enum NodeAnswer {
 
 /// What a node holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Probe {
+pub(crate) enum ProbeResult {
     /// Nothing: it has never been part of a cluster.
     Empty,
     /// A cluster that is being formed, or that it has not heard the registry of.
@@ -69,33 +71,34 @@ pub(crate) enum Probe {
     /// A formed cluster, in whose registry the asker never took its place.
     Formed,
     /// A formed cluster in which the asker took its place: it must bring its disk.
-    AskerAdmitted,
+    #[serde(rename = "AskerAdmitted")]
+    CallerAdmitted,
 }
 
 /// Sent every half second to every peer, and at once when a suspicion arises.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Beat {
+pub(crate) struct Heartbeat {
     /// The sender's wall clock, milliseconds since the Unix epoch.
     pub(crate) wall_ms: u64,
     /// Shards the sender leads and acts for, with its term.
-    pub(crate) leads: Vec<(ShardId, u64)>,
+    pub(crate) led_shards: Vec<(ShardId, u64)>,
     /// Whom the sender suspects.
     pub(crate) suspects: BTreeSet<NodeId>,
     /// What the sender says of itself.
-    pub(crate) about: About,
+    pub(crate) info: HeartbeatInfo,
     /// Up to which version the sender has applied the registry; 0, and not written, until
-    /// `Feature::BeatsTellRegistry` is on: the release before does not read it.
-    #[serde(default, skip_serializing_if = "is_untold")]
-    pub(crate) registry: u64,
+    /// `Feature::HeartbeatMetadataIndex` is on: the release before does not read it.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) metadata_version: u64,
 }
 
-fn is_untold(version: &u64) -> bool {
+fn is_zero(version: &u64) -> bool {
     *version == 0
 }
 
 /// Encodes with the envelope.
 pub(crate) fn encode(message: &impl Serialize) -> Bytes {
-    envelope::finish(envelope::buffer(envelope::NODE, 64), VERSION, message)
+    envelope::encode_into(envelope::buffer(envelope::NODE, 64), VERSION, message)
 }
 
 /// Reads what follows the envelope; `None` for bytes this build does not know.
@@ -107,37 +110,37 @@ pub(crate) fn decode<T: DeserializeOwned>(body: &[u8]) -> Option<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::neighbours::Stance;
+    use crate::neighbours::PeerStatus;
 
     #[test]
-    fn messages_read_back_and_strange_ones_do_not() {
-        let beat = Beat {
+    fn heartbeat_round_trips_and_malformed_input_is_rejected() {
+        let heartbeat = Heartbeat {
             wall_ms: 1000,
-            leads: vec![(ShardId(3), 7)],
+            led_shards: vec![(ShardId(3), 7)],
             suspects: BTreeSet::from([NodeId(2)]),
-            about: About {
-                boot: 5,
+            info: HeartbeatInfo {
+                boot_id: 5,
                 uptime_ms: 6,
-                stance: Stance::Draining,
+                status: PeerStatus::Draining,
                 client_url: Some("w".into()),
             },
-            registry: 0,
+            metadata_version: 0,
         };
-        let bytes = encode(&beat);
-        let mut wanted = vec![3, 1, 0x94, 0xCD, 3, 0xE8, 0x91, 0x92, 3, 7, 0x91, 2, 0x94, 5, 6];
-        wanted.extend_from_slice(b"\xA8Draining\xA1w");
-        assert_eq!(bytes.as_ref(), wanted);
-        let telling = Beat { registry: 9, ..beat.clone() };
-        let told = encode(&telling);
-        wanted[2] = 0x95;
-        wanted.push(9);
-        assert_eq!(told.as_ref(), wanted);
-        assert_eq!(decode::<Beat>(&told[1..]), Some(telling));
-        let (kind, body) = envelope::open(bytes).unwrap();
-        assert_eq!(kind, envelope::NODE);
-        assert_eq!(decode::<Beat>(&body), Some(beat));
-        assert_eq!(decode::<Beat>(&[]), None);
-        assert_eq!(decode::<Beat>(&[2, 0x93]), None);
-        assert_eq!(decode::<Beat>(&[1, 0x93]), None);
+        let bytes = encode(&heartbeat);
+        let mut expected = vec![3, 1, 0x94, 0xCD, 3, 0xE8, 0x91, 0x92, 3, 7, 0x91, 2, 0x94, 5, 6];
+        expected.extend_from_slice(b"\xA8Draining\xA1w");
+        assert_eq!(bytes.as_ref(), expected);
+        let with_version = Heartbeat { metadata_version: 9, ..heartbeat.clone() };
+        let encoded_with_version = encode(&with_version);
+        expected[2] = 0x95;
+        expected.push(9);
+        assert_eq!(encoded_with_version.as_ref(), expected);
+        assert_eq!(decode::<Heartbeat>(&encoded_with_version[1..]), Some(with_version));
+        let (tag, body) = envelope::split(bytes).unwrap();
+        assert_eq!(tag, envelope::NODE);
+        assert_eq!(decode::<Heartbeat>(&body), Some(heartbeat));
+        assert_eq!(decode::<Heartbeat>(&[]), None);
+        assert_eq!(decode::<Heartbeat>(&[2, 0x93]), None);
+        assert_eq!(decode::<Heartbeat>(&[1, 0x93]), None);
     }
 }

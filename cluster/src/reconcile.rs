@@ -9,11 +9,11 @@ use crate::{
 };
 
 /// A learner at most this many entries behind becomes a voter.
-const LAG_MAX: u64 = 64;
+const MAX_PROMOTION_LAG: u64 = 64;
 
 /// A group's membership and the state of its replication, as its leader has it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Membership {
+pub(crate) struct ObservedMembership {
     /// The voters; two sets while it is on its way from the one to the other.
     pub(crate) voters: Vec<BTreeSet<u64>>,
     /// Who receives the log without a vote.
@@ -23,12 +23,12 @@ pub(crate) struct Membership {
     /// Up to which index each member has the log.
     pub(crate) matched: BTreeMap<u64, u64>,
     /// The leader's last index.
-    pub(crate) last: u64,
+    pub(crate) last_index: u64,
 }
 
 /// What the leader does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum ReconcileStep {
     /// Nothing: it is where it should be, or something is under way.
     Wait,
     /// Learners catch up.
@@ -38,68 +38,80 @@ pub(crate) enum Step {
     /// Let these receive nothing any more.
     RemoveLearners(BTreeSet<u64>),
     /// End a change of voters that was begun.
-    Flatten,
+    LeaveJoint,
     /// Make these the voters.
     ChangeVoters(BTreeSet<u64>),
     /// Tell the registry that it is done.
-    Report,
+    ReportSettled,
 }
 
-impl Membership {
+impl ObservedMembership {
     fn is_caught_up(&self, id: u64) -> bool {
-        self.matched.get(&id).is_some_and(|matched| matched + LAG_MAX >= self.last)
+        self.matched.get(&id).is_some_and(|matched| matched + MAX_PROMOTION_LAG >= self.last_index)
     }
 }
 
-fn ids(replicas: &[Replica]) -> BTreeSet<u64> {
+fn raft_ids(replicas: &[Replica]) -> BTreeSet<u64> {
     replicas.iter().map(|replica| raft_id(replica.node, replica.incarnation)).collect()
 }
 
 /// Decides.
-pub(crate) fn next(wanted: &Placement, now: &Membership) -> Step {
-    let [voters] = &now.voters[..] else {
-        return if now.is_committed && now.voters.len() > 1 { Step::Flatten } else { Step::Wait };
+pub(crate) fn next_step(desired: &Placement, observed: &ObservedMembership) -> ReconcileStep {
+    let [voters] = &observed.voters[..] else {
+        return if observed.is_committed && observed.voters.len() > 1 {
+            ReconcileStep::LeaveJoint
+        } else {
+            ReconcileStep::Wait
+        };
     };
-    let members = || voters.union(&now.learners).copied();
-    let is_later = |id: u64| u64::from(incarnation_of(id)) > wanted.changes;
-    if !now.is_committed || members().any(is_later) {
+    let members = || voters.union(&observed.learners).copied();
+    let is_newer = |id: u64| u64::from(incarnation_of(id)) > desired.version;
+    if !observed.is_committed || members().any(is_newer) {
         // The second: this node's registry is older than what the membership follows.
-        return Step::Wait;
+        return ReconcileStep::Wait;
     }
-    let (target, learners) = (ids(&wanted.target), ids(&wanted.learners));
+    let (target, learners) = (raft_ids(&desired.target), raft_ids(&desired.learners));
     let missing: BTreeSet<u64> = target
         .union(&learners)
         .copied()
         .filter(|id| !members().any(|member| member == *id))
         .collect();
     if !missing.is_empty() {
-        return Step::AddLearners(missing);
+        return ReconcileStep::AddLearners(missing);
     }
-    let superfluous: BTreeSet<u64> = now
+    let extra: BTreeSet<u64> = observed
         .learners
         .iter()
         .copied()
         .filter(|id| !target.contains(id) && !learners.contains(id))
         .collect();
-    if !superfluous.is_empty() {
-        return Step::RemoveLearners(superfluous);
+    if !extra.is_empty() {
+        return ReconcileStep::RemoveLearners(extra);
     }
     if *voters == target {
-        return if wanted.is_settled() { Step::Wait } else { Step::Report };
+        return if desired.is_settled() {
+            ReconcileStep::Wait
+        } else {
+            ReconcileStep::ReportSettled
+        };
     }
-    let coming: Vec<u64> = target.difference(voters).copied().collect();
-    if coming.iter().all(|id| now.is_caught_up(*id)) {
-        return Step::ChangeVoters(target);
+    let incoming: Vec<u64> = target.difference(voters).copied().collect();
+    if incoming.iter().all(|id| observed.is_caught_up(*id)) {
+        return ReconcileStep::ChangeVoters(target);
     }
     // One that began anew takes the place of its dead former self without waiting for others.
-    let mut better = voters.clone();
-    for id in coming.iter().filter(|id| now.is_caught_up(**id)) {
-        if let Some(former) = voters.iter().find(|voter| node_of(**voter) == node_of(*id)) {
-            better.remove(former);
-            better.insert(*id);
+    let mut next_voters = voters.clone();
+    for id in incoming.iter().filter(|id| observed.is_caught_up(**id)) {
+        if let Some(previous) = voters.iter().find(|voter| node_of(**voter) == node_of(*id)) {
+            next_voters.remove(previous);
+            next_voters.insert(*id);
         }
     }
-    if better == *voters { Step::CatchUp } else { Step::ChangeVoters(better) }
+    if next_voters == *voters {
+        ReconcileStep::CatchUp
+    } else {
+        ReconcileStep::ChangeVoters(next_voters)
+    }
 }
 
 #[cfg(test)]
@@ -113,38 +125,43 @@ mod tests {
     const C: NodeId = NodeId(3);
     const D: NodeId = NodeId(4);
 
-    fn set(ids: &[(NodeId, u32)]) -> BTreeSet<u64> {
-        ids.iter().map(|(node, incarnation)| raft_id(*node, *incarnation)).collect()
+    fn id_set(replicas: &[(NodeId, u32)]) -> BTreeSet<u64> {
+        replicas.iter().map(|(node, incarnation)| raft_id(*node, *incarnation)).collect()
     }
 
-    fn formed() -> Membership {
-        Membership {
-            voters: vec![set(&[(A, 0), (B, 0), (C, 0)])],
+    fn initial_membership() -> ObservedMembership {
+        ObservedMembership {
+            voters: vec![id_set(&[(A, 0), (B, 0), (C, 0)])],
             is_committed: true,
-            last: 1000,
-            ..Membership::default()
+            last_index: 1000,
+            ..ObservedMembership::default()
         }
     }
 
     /// Does what a leader would do, everybody catching up at once; answers the steps.
-    fn run(wanted: &mut Placement, now: &mut Membership) -> Vec<Step> {
+    fn run_to_completion(
+        desired: &mut Placement,
+        observed: &mut ObservedMembership,
+    ) -> Vec<ReconcileStep> {
         let mut steps = Vec::new();
         loop {
-            let step = next(wanted, now);
+            let step = next_step(desired, observed);
             match &step {
-                Step::Wait => return steps,
-                Step::CatchUp => {
-                    let last = now.last;
-                    now.matched.extend(now.learners.iter().map(|id| (*id, last)));
+                ReconcileStep::Wait => return steps,
+                ReconcileStep::CatchUp => {
+                    let last_index = observed.last_index;
+                    observed.matched.extend(observed.learners.iter().map(|id| (*id, last_index)));
                 }
-                Step::AddLearners(ids) => now.learners.extend(ids),
-                Step::RemoveLearners(ids) => now.learners.retain(|id| !ids.contains(id)),
-                Step::Flatten => drop(now.voters.remove(0)),
-                Step::ChangeVoters(ids) => {
-                    now.voters.push(ids.clone());
-                    now.learners.retain(|id| !ids.contains(id));
+                ReconcileStep::AddLearners(ids) => observed.learners.extend(ids),
+                ReconcileStep::RemoveLearners(ids) => {
+                    observed.learners.retain(|id| !ids.contains(id))
                 }
-                Step::Report => wanted.settle(),
+                ReconcileStep::LeaveJoint => drop(observed.voters.remove(0)),
+                ReconcileStep::ChangeVoters(ids) => {
+                    observed.voters.push(ids.clone());
+                    observed.learners.retain(|id| !ids.contains(id));
+                }
+                ReconcileStep::ReportSettled => desired.settle(),
             }
             steps.push(step);
             assert!(steps.len() < 20, "it does not end: {steps:?}");
@@ -152,82 +169,94 @@ mod tests {
     }
 
     #[test]
-    fn where_all_is_well_nothing_is_done() {
-        assert_eq!(next(&Placement::formed(&[A, B, C]), &formed()), Step::Wait);
-    }
-
-    #[test]
-    fn a_replica_moves_step_by_step() {
-        let mut wanted = Placement::formed(&[A, B, C]);
-        wanted.retarget(&[A, B, D]);
-        let mut now = formed();
-        let d = set(&[(D, 1)]);
-        let target = set(&[(A, 0), (B, 0), (D, 1)]);
-        let expected = [
-            Step::AddLearners(d),
-            Step::CatchUp,
-            Step::ChangeVoters(target.clone()),
-            Step::Flatten,
-            Step::Report,
-        ];
-        assert_eq!(run(&mut wanted, &mut now), expected);
-        assert_eq!(now.voters, [target]);
-        assert!(wanted.is_settled());
-    }
-
-    #[test]
-    fn a_target_given_up_is_left_behind() {
-        let mut wanted = Placement::formed(&[A, B, C]);
-        wanted.retarget(&[A, B, D]);
-        let mut now = formed();
-        now.learners = set(&[(D, 1)]);
-        wanted.retarget(&[A, B, C]);
+    fn settled_membership_needs_no_step() {
         assert_eq!(
-            run(&mut wanted, &mut now),
-            [Step::RemoveLearners(set(&[(D, 1)])), Step::Report]
+            next_step(&Placement::initial(&[A, B, C]), &initial_membership()),
+            ReconcileStep::Wait
         );
     }
 
     #[test]
-    fn who_began_anew_takes_its_place_before_others_have_come() {
-        let mut wanted = Placement::formed(&[A, B, C]);
-        wanted.renew(B).unwrap();
-        wanted.retarget(&[A, B, D]);
-        let mut now = formed();
-        now.learners = set(&[(B, 1), (D, 2)]);
-        now.matched = BTreeMap::from([(raft_id(B, 1), 990)]);
-        let better = set(&[(A, 0), (B, 1), (C, 0)]);
-        assert_eq!(next(&wanted, &now), Step::ChangeVoters(better));
+    fn replica_move_adds_learner_then_changes_voters() {
+        let mut desired = Placement::initial(&[A, B, C]);
+        desired.retarget(&[A, B, D]);
+        let mut observed = initial_membership();
+        let d = id_set(&[(D, 1)]);
+        let target = id_set(&[(A, 0), (B, 0), (D, 1)]);
+        let expected = [
+            ReconcileStep::AddLearners(d),
+            ReconcileStep::CatchUp,
+            ReconcileStep::ChangeVoters(target.clone()),
+            ReconcileStep::LeaveJoint,
+            ReconcileStep::ReportSettled,
+        ];
+        assert_eq!(run_to_completion(&mut desired, &mut observed), expected);
+        assert_eq!(observed.voters, [target]);
+        assert!(desired.is_settled());
     }
 
     #[test]
-    fn nothing_is_done_before_the_last_change_is_committed() {
-        let mut wanted = Placement::formed(&[A, B, C]);
-        wanted.retarget(&[A, B, D]);
-        let now = Membership { is_committed: false, ..formed() };
-        assert_eq!(next(&wanted, &now), Step::Wait);
-        let voters = vec![set(&[(A, 0), (B, 0), (C, 0)]), set(&[(A, 0), (B, 0), (D, 1)])];
-        let joint = Membership { voters, ..formed() };
-        assert_eq!(next(&wanted, &joint), Step::Flatten);
-        assert_eq!(next(&wanted, &Membership { is_committed: false, ..joint }), Step::Wait);
+    fn learner_of_abandoned_target_is_removed() {
+        let mut desired = Placement::initial(&[A, B, C]);
+        desired.retarget(&[A, B, D]);
+        let mut observed = initial_membership();
+        observed.learners = id_set(&[(D, 1)]);
+        desired.retarget(&[A, B, C]);
+        assert_eq!(
+            run_to_completion(&mut desired, &mut observed),
+            [ReconcileStep::RemoveLearners(id_set(&[(D, 1)])), ReconcileStep::ReportSettled]
+        );
     }
 
     #[test]
-    fn an_old_registry_moves_nothing() {
-        let wanted = Placement::formed(&[A, B, C]);
-        let voters = vec![set(&[(A, 0), (B, 0), (D, 1)])];
-        assert_eq!(next(&wanted, &Membership { voters, ..formed() }), Step::Wait);
+    fn reseeded_replica_is_promoted_without_waiting_for_other_learners() {
+        let mut desired = Placement::initial(&[A, B, C]);
+        desired.reseed(B).unwrap();
+        desired.retarget(&[A, B, D]);
+        let mut observed = initial_membership();
+        observed.learners = id_set(&[(B, 1), (D, 2)]);
+        observed.matched = BTreeMap::from([(raft_id(B, 1), 990)]);
+        let next_voters = id_set(&[(A, 0), (B, 1), (C, 0)]);
+        assert_eq!(next_step(&desired, &observed), ReconcileStep::ChangeVoters(next_voters));
     }
 
     #[test]
-    fn meta_keeps_everybody_as_a_learner() {
-        let mut wanted = Placement::formed(&[A, B, C]);
-        wanted.add_learner(D);
-        let mut now = formed();
-        assert_eq!(run(&mut wanted, &mut now), [Step::AddLearners(set(&[(D, 1)]))]);
-        wanted.retarget_voters(&[D, B, C]);
-        let steps = run(&mut wanted, &mut now);
-        assert_eq!(steps.last(), Some(&Step::Report));
-        assert_eq!(now.voters, [set(&[(D, 1), (B, 0), (C, 0)])]);
+    fn uncommitted_membership_blocks_next_step() {
+        let mut desired = Placement::initial(&[A, B, C]);
+        desired.retarget(&[A, B, D]);
+        let observed = ObservedMembership { is_committed: false, ..initial_membership() };
+        assert_eq!(next_step(&desired, &observed), ReconcileStep::Wait);
+        let voters = vec![id_set(&[(A, 0), (B, 0), (C, 0)]), id_set(&[(A, 0), (B, 0), (D, 1)])];
+        let joint = ObservedMembership { voters, ..initial_membership() };
+        assert_eq!(next_step(&desired, &joint), ReconcileStep::LeaveJoint);
+        assert_eq!(
+            next_step(&desired, &ObservedMembership { is_committed: false, ..joint }),
+            ReconcileStep::Wait
+        );
+    }
+
+    #[test]
+    fn stale_metadata_does_not_change_membership() {
+        let desired = Placement::initial(&[A, B, C]);
+        let voters = vec![id_set(&[(A, 0), (B, 0), (D, 1)])];
+        assert_eq!(
+            next_step(&desired, &ObservedMembership { voters, ..initial_membership() }),
+            ReconcileStep::Wait
+        );
+    }
+
+    #[test]
+    fn metadata_group_adds_learner_then_promotes_it() {
+        let mut desired = Placement::initial(&[A, B, C]);
+        desired.add_learner(D);
+        let mut observed = initial_membership();
+        assert_eq!(
+            run_to_completion(&mut desired, &mut observed),
+            [ReconcileStep::AddLearners(id_set(&[(D, 1)]))]
+        );
+        desired.retarget_voters(&[D, B, C]);
+        let steps = run_to_completion(&mut desired, &mut observed);
+        assert_eq!(steps.last(), Some(&ReconcileStep::ReportSettled));
+        assert_eq!(observed.voters, [id_set(&[(D, 1), (B, 0), (C, 0)])]);
     }
 }

@@ -9,97 +9,102 @@ use tokio::time::Instant;
 use crate::{
     ProposeError,
     context::Context,
-    groups::META,
-    meta::{MetaCommand, MetaOutcome},
-    node_wire::{self, NodeAnswer, NodeRequest},
-    raft::EntryAnswer,
+    groups::METADATA_GROUP,
+    meta::{MetadataCommand, MetadataOutcome},
+    node_wire::{self, NodeRequest, NodeResponse},
+    raft::EntryResponse,
     topology::Topology,
 };
 
 /// How long one question to a peer may take.
-const ASK_DEADLINE: Duration = Duration::from_secs(2);
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many nodes are asked for the leader in one try: the members of a meta group, and one more.
-const ASKED_MAX: usize = 8;
+const MAX_ATTEMPTS: usize = 8;
 
 /// What came of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Told {
+pub(crate) enum ProposeResult {
     /// It is applied, with this outcome.
-    Applied(MetaOutcome),
+    Applied(MetadataOutcome),
     /// Certainly nothing was done: nobody leads.
-    NotDone,
+    NotApplied,
     /// It may or may not be done.
     Unknown,
 }
 
 /// Brings `command` to the leader of meta. Commands may be repeated.
-pub(crate) async fn tell(context: &Arc<Context>, command: &MetaCommand, deadline: Instant) -> Told {
-    let request = NodeRequest::Registry { command: command.encode().to_vec() };
-    match ask_leader(context, request, deadline).await {
-        Ok(NodeAnswer::Registry(outcome)) => Told::Applied(outcome),
-        Err(Unheard::Unsent) => Told::NotDone,
-        Ok(_) | Err(Unheard::Unknown) => Told::Unknown,
+pub(crate) async fn propose(
+    context: &Arc<Context>,
+    command: &MetadataCommand,
+    deadline: Instant,
+) -> ProposeResult {
+    let request = NodeRequest::Propose { command: command.encode().to_vec() };
+    match call_leader(context, request, deadline).await {
+        Ok(NodeResponse::Outcome(outcome)) => ProposeResult::Applied(outcome),
+        Err(NodeCallError::NotSent) => ProposeResult::NotApplied,
+        Ok(_) | Err(NodeCallError::Unknown) => ProposeResult::Unknown,
     }
 }
 
 /// Why a question has no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Unheard {
+pub(crate) enum NodeCallError {
     /// It reached nobody who would do something about it.
-    Unsent,
+    NotSent,
     /// Perhaps it was heard.
     Unknown,
 }
 
 /// Asks a peer's node.
-pub(crate) async fn ask(
+pub(crate) async fn call(
     context: &Context,
     node: NodeId,
     request: &NodeRequest,
     deadline: Instant,
-) -> Result<NodeAnswer, Unheard> {
-    let deadline = deadline.min(Instant::now() + ASK_DEADLINE);
+) -> Result<NodeResponse, NodeCallError> {
+    let deadline = deadline.min(Instant::now() + RPC_TIMEOUT);
     let request = node_wire::encode(request);
-    let unheard = |error: CallError| match error.is_unsent() {
-        true => Unheard::Unsent,
-        false => Unheard::Unknown,
+    let classify = |error: CallError| match error.is_unprocessed() {
+        true => NodeCallError::NotSent,
+        false => NodeCallError::Unknown,
     };
-    let answer = context.network.call(node, Lane::Urgent, request, deadline).await;
-    node_wire::decode(&answer.map_err(unheard)?).ok_or(Unheard::Unknown)
+    let response = context.network.call(node, Lane::Urgent, request, deadline).await;
+    node_wire::decode(&response.map_err(classify)?).ok_or(NodeCallError::Unknown)
 }
 
 /// Asks whoever leads the meta group, here or elsewhere.
-pub(crate) async fn ask_leader(
+pub(crate) async fn call_leader(
     context: &Arc<Context>,
     request: NodeRequest,
     deadline: Instant,
-) -> Result<NodeAnswer, Unheard> {
-    let local = context.local();
-    let mut next = context.group(META).and_then(|meta| meta.leads().leader);
+) -> Result<NodeResponse, NodeCallError> {
+    let local = context.local_id();
+    let mut next =
+        context.group(METADATA_GROUP).and_then(|metadata| metadata.current_leadership().leader);
     let mut others = context.peers().into_iter().map(|(node, _)| node);
-    let mut unheard = Unheard::Unsent;
-    for _ in 0..ASKED_MAX {
+    let mut last_error = NodeCallError::NotSent;
+    for _ in 0..MAX_ATTEMPTS {
         let Some(node) = next.take().or_else(|| others.next()) else { break };
-        let answer = match node == local {
-            true => serve(context, local, request.clone()).await.ok_or(Unheard::Unknown),
-            false => ask(context, node, &request, deadline).await,
+        let response = match node == local {
+            true => serve(context, local, request.clone()).await.ok_or(NodeCallError::Unknown),
+            false => call(context, node, &request, deadline).await,
         };
-        match answer {
-            Ok(NodeAnswer::NotLeader(hint)) => next = hint.filter(|hint| *hint != node),
-            Ok(NodeAnswer::LeaderAt { node: leader, address }) => {
-                context.meet(leader, address);
+        match response {
+            Ok(NodeResponse::NotLeader(hint)) => next = hint.filter(|hint| *hint != node),
+            Ok(NodeResponse::LeaderAt { node: leader, address }) => {
+                context.add_discovered_peer(leader, address);
                 next = Some(leader).filter(|leader| *leader != node);
             }
-            Ok(answer) => return Ok(answer),
-            Err(Unheard::Unsent) => {}
+            Ok(response) => return Ok(response),
+            Err(NodeCallError::NotSent) => {}
             // Whoever asks may be told twice: nothing that is said here may not be repeated.
-            Err(Unheard::Unknown) => unheard = Unheard::Unknown,
+            Err(NodeCallError::Unknown) => last_error = NodeCallError::Unknown,
         }
         if Instant::now() >= deadline {
             break;
         }
     }
-    Err(unheard)
+    Err(last_error)
 }
 
 /// Answers what is asked of the leader of meta.
@@ -107,58 +112,65 @@ pub(crate) async fn serve(
     context: &Arc<Context>,
     from: NodeId,
     request: NodeRequest,
-) -> Option<NodeAnswer> {
+) -> Option<NodeResponse> {
     match request {
         NodeRequest::Probe => None,
-        NodeRequest::Join { disk, token } => join(context, from, disk, token).await,
-        NodeRequest::Registry { command } => {
+        NodeRequest::Join { storage_id, token } => {
+            handle_join(context, from, storage_id, token).await
+        }
+        NodeRequest::Propose { command } => {
             // Bytes that are no command never enter the log.
-            let command = MetaCommand::decode(&command)?;
+            let command = MetadataCommand::decode(&command)?;
             let topology = context.topology();
             let member = topology.as_ref().and_then(|topology| topology.member(from));
             if topology.is_some() && !member.is_some_and(|member| member.admitted) {
                 // Who was only invited has no say yet.
-                return Some(NodeAnswer::Registry(MetaOutcome::NotAdmitted(from)));
+                return Some(NodeResponse::Outcome(MetadataOutcome::NotAdmitted(from)));
             }
-            propose(context, &command).await
+            propose_locally(context, &command).await
         }
     }
 }
 
-async fn join(
+async fn handle_join(
     context: &Arc<Context>,
     node: NodeId,
-    disk: [u8; 16],
+    storage_id: [u8; 16],
     token: Option<JoinToken>,
-) -> Option<NodeAnswer> {
+) -> Option<NodeResponse> {
     // This node's registry may be older than the leader's: then the command is refused.
-    let Some(topology) = context.topology() else { return Some(NodeAnswer::NotLeader(None)) };
+    let Some(topology) = context.topology() else { return Some(NodeResponse::NotLeader(None)) };
     let incarnation = topology.member(node).map_or(0, |member| member.incarnation);
-    let token = token.map(|token| token.hash());
-    let command = MetaCommand::Admit { node, incarnation, disk: Some(disk), token };
-    match propose(context, &command).await? {
-        NodeAnswer::Registry(MetaOutcome::Done) => {}
-        NodeAnswer::NotLeader(Some(leader)) => return Some(leader_at(&topology, leader)),
+    let token_hash = token.map(|token| token.hash());
+    let command =
+        MetadataCommand::Admit { node, incarnation, storage_id: Some(storage_id), token_hash };
+    match propose_locally(context, &command).await? {
+        NodeResponse::Outcome(MetadataOutcome::Done) => {}
+        NodeResponse::NotLeader(Some(leader)) => return Some(leader_redirect(&topology, leader)),
         other => return Some(other),
     }
-    let replica = context.topology()?.meta.replica_of(node)?;
-    Some(NodeAnswer::Joined { meta: replica.incarnation })
+    let replica = context.topology()?.metadata.replica_of(node)?;
+    Some(NodeResponse::Joined { metadata_incarnation: replica.incarnation })
 }
 
 /// Where the leader is, as far as the registry here tells.
-fn leader_at(topology: &Topology, leader: NodeId) -> NodeAnswer {
+fn leader_redirect(topology: &Topology, leader: NodeId) -> NodeResponse {
     match topology.member(leader) {
-        Some(member) => NodeAnswer::LeaderAt { node: leader, address: member.address.clone() },
-        None => NodeAnswer::NotLeader(Some(leader)),
+        Some(member) => NodeResponse::LeaderAt { node: leader, address: member.address.clone() },
+        None => NodeResponse::NotLeader(Some(leader)),
     }
 }
 
 /// Proposes as the leader of meta; `None` when it is unknown what came of it.
-async fn propose(context: &Context, command: &MetaCommand) -> Option<NodeAnswer> {
-    let Some(meta) = context.group(META) else { return Some(NodeAnswer::NotLeader(None)) };
-    match meta.write(command.encode()).await {
-        Ok(EntryAnswer::Meta(outcome)) => Some(NodeAnswer::Registry(outcome)),
-        Err(ProposeError::NotLeader { .. }) => Some(NodeAnswer::NotLeader(meta.leads().leader)),
+async fn propose_locally(context: &Context, command: &MetadataCommand) -> Option<NodeResponse> {
+    let Some(metadata) = context.group(METADATA_GROUP) else {
+        return Some(NodeResponse::NotLeader(None));
+    };
+    match metadata.propose(command.encode()).await {
+        Ok(EntryResponse::Meta(outcome)) => Some(NodeResponse::Outcome(outcome)),
+        Err(ProposeError::NotLeader { .. }) => {
+            Some(NodeResponse::NotLeader(metadata.current_leadership().leader))
+        }
         _ => None,
     }
 }

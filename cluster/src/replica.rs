@@ -19,21 +19,21 @@ pub struct Placement {
     /// Where replicas should be, the preferred leader first.
     pub target: Vec<Replica>,
     /// The voters of the Raft membership that was last reported as in place.
-    pub held: Vec<Replica>,
+    pub voters: Vec<Replica>,
     /// Replicas of targets that were given up before they were in place: until the next report
     /// they may be voters.
-    pub former: Vec<Replica>,
+    pub abandoned: Vec<Replica>,
     /// Replicas without a vote (only of the meta group: all other nodes).
     pub learners: Vec<Replica>,
     /// Nodes whose replica began anew since the last report.
-    pub renewed: Vec<NodeId>,
+    pub reseeding: Vec<NodeId>,
     /// Counts changes of the target. 0 is as formed: only then may a pristine group be initialised.
-    pub changes: u64,
+    pub version: u64,
 }
 
 /// Why a replica may not begin anew.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RenewError {
+pub(crate) enum ReseedError {
     /// Too few sound replicas would be left to tell what was accepted.
     WouldLoseMajority,
     /// The node is to hold no replica.
@@ -42,25 +42,27 @@ pub(crate) enum RenewError {
 
 impl Placement {
     /// A group as it is formed, on `nodes`, the preferred leader first.
-    pub fn formed(nodes: &[NodeId]) -> Self {
-        let first = |node: &NodeId| Replica { node: *node, incarnation: 0 };
-        let target: Vec<_> = nodes.iter().map(first).collect();
-        Self { held: target.clone(), target, ..Self::default() }
+    pub fn initial(nodes: &[NodeId]) -> Self {
+        let initial_replica = |node: &NodeId| Replica { node: *node, incarnation: 0 };
+        let target: Vec<_> = nodes.iter().map(initial_replica).collect();
+        Self { voters: target.clone(), target, ..Self::default() }
     }
 
     /// The replica that `node` is to run, if any.
     pub fn replica_of(&self, node: NodeId) -> Option<Replica> {
-        let all = self.target.iter().chain(&self.learners).chain(&self.former).chain(&self.held);
+        let all =
+            self.target.iter().chain(&self.learners).chain(&self.abandoned).chain(&self.voters);
         all.copied().find(|replica| replica.node == node)
     }
 
     /// The nodes that hold the group's data, the preferred leader first.
-    pub fn holders(&self) -> Vec<NodeId> {
-        let holds = |node: &NodeId| self.held.iter().any(|held| held.node == *node);
-        let mut holders: Vec<_> = nodes(&self.target).filter(holds).collect();
-        let others: Vec<_> = nodes(&self.held).filter(|node| !holders.contains(node)).collect();
-        holders.extend(others);
-        holders
+    pub fn voter_nodes(&self) -> Vec<NodeId> {
+        let is_voter = |node: &NodeId| self.voters.iter().any(|voter| voter.node == *node);
+        let mut voter_nodes: Vec<_> = nodes(&self.target).filter(is_voter).collect();
+        let others: Vec<_> =
+            nodes(&self.voters).filter(|node| !voter_nodes.contains(node)).collect();
+        voter_nodes.extend(others);
+        voter_nodes
     }
 
     /// The nodes that are to hold the group, the preferred leader first.
@@ -75,112 +77,117 @@ impl Placement {
             replicas.sort_unstable();
             replicas
         };
-        self.former.is_empty()
-            && self.renewed.is_empty()
-            && sorted(&self.target) == sorted(&self.held)
+        self.abandoned.is_empty()
+            && self.reseeding.is_empty()
+            && sorted(&self.target) == sorted(&self.voters)
     }
 
     /// Returns whether `node` is a voter in the last reported membership.
-    pub(crate) fn votes(&self, node: NodeId) -> bool {
-        has(&self.held, node)
+    pub(crate) fn is_voter(&self, node: NodeId) -> bool {
+        contains_node(&self.voters, node)
     }
 
     /// Whether `node` votes, should vote, or may still be a voter.
-    pub fn is_on(&self, node: NodeId) -> bool {
-        [&self.target, &self.held, &self.former].into_iter().any(|list| has(list, node))
+    pub fn involves(&self, node: NodeId) -> bool {
+        [&self.target, &self.voters, &self.abandoned]
+            .into_iter()
+            .any(|list| contains_node(list, node))
     }
 
     /// Sets where the replicas should be. One that runs already keeps its incarnation; others get
     /// one that no replica of this group ever had.
-    pub(crate) fn retarget(&mut self, wanted: &[NodeId]) {
-        self.changes += 1;
-        let made = self.next_incarnation();
+    pub(crate) fn retarget(&mut self, target_nodes: &[NodeId]) {
+        self.version += 1;
+        let incarnation = self.next_incarnation();
         let replica = |node: &NodeId| {
-            self.replica_of(*node).unwrap_or(Replica { node: *node, incarnation: made })
+            self.replica_of(*node).unwrap_or(Replica { node: *node, incarnation: incarnation })
         };
-        let target: Vec<_> = wanted.iter().map(replica).collect();
+        let target: Vec<_> = target_nodes.iter().map(replica).collect();
         let old = std::mem::replace(&mut self.target, target);
-        self.former.extend(old);
-        let (target, held) = (&self.target, &self.held);
-        self.former.retain(|former| !has(target, former.node) && !held.contains(former));
-        self.learners.retain(|learner| !has(target, learner.node));
-        self.renewed.retain(|node| has(target, *node));
+        self.abandoned.extend(old);
+        let (target, voters) = (&self.target, &self.voters);
+        self.abandoned
+            .retain(|entry| !contains_node(target, entry.node) && !voters.contains(entry));
+        self.learners.retain(|learner| !contains_node(target, learner.node));
+        self.reseeding.retain(|node| contains_node(target, *node));
     }
 
     /// As [`Placement::retarget`], of a group that all nodes follow: who loses its vote stays as a
     /// learner.
-    pub(crate) fn retarget_voters(&mut self, wanted: &[NodeId]) {
-        self.retarget(wanted);
-        let leaving = [&self.held[..], &self.former[..]].concat();
+    pub(crate) fn retarget_voters(&mut self, target_nodes: &[NodeId]) {
+        self.retarget(target_nodes);
+        let leaving = [&self.voters[..], &self.abandoned[..]].concat();
         for replica in leaving {
-            if !has(&self.target, replica.node) && !has(&self.learners, replica.node) {
+            if !contains_node(&self.target, replica.node)
+                && !contains_node(&self.learners, replica.node)
+            {
                 self.learners.push(replica);
             }
         }
-        self.former.clear();
+        self.abandoned.clear();
     }
 
     /// Adds a replica without a vote.
     pub(crate) fn add_learner(&mut self, node: NodeId) {
         if self.replica_of(node).is_none() {
-            self.changes += 1;
+            self.version += 1;
             self.learners.push(Replica { node, incarnation: self.next_incarnation() });
         }
     }
 
     /// Lets the replica on `node` begin anew, with nothing of what it held.
-    pub(crate) fn renew(&mut self, node: NodeId) -> Result<Replica, RenewError> {
-        if !has(&self.target, node) && !has(&self.learners, node) {
-            return Err(RenewError::NotTargeted);
+    pub(crate) fn reseed(&mut self, node: NodeId) -> Result<Replica, ReseedError> {
+        if !contains_node(&self.target, node) && !contains_node(&self.learners, node) {
+            return Err(ReseedError::NotTargeted);
         }
-        if self.is_on(node) {
+        if self.involves(node) {
             // The membership in place may be the one that was reported or already the target.
-            for voters in [&self.held, &self.target] {
-                let is_sound = |voter: &NodeId| *voter != node && !self.renewed.contains(voter);
-                let sound = nodes(voters).filter(is_sound).count();
-                if has(voters, node) && sound < voters.len() / 2 + 1 {
-                    return Err(RenewError::WouldLoseMajority);
+            for config in [&self.voters, &self.target] {
+                let is_healthy = |voter: &NodeId| *voter != node && !self.reseeding.contains(voter);
+                let healthy = nodes(config).filter(is_healthy).count();
+                if contains_node(config, node) && healthy < config.len() / 2 + 1 {
+                    return Err(ReseedError::WouldLoseMajority);
                 }
             }
-            self.renewed.push(node);
+            self.reseeding.push(node);
         }
-        self.changes += 1;
-        let renewed = Replica { node, incarnation: self.next_incarnation() };
+        self.version += 1;
+        let reseeded = Replica { node, incarnation: self.next_incarnation() };
         for replica in self.target.iter_mut().chain(&mut self.learners) {
             if replica.node == node {
-                *replica = renewed;
+                *replica = reseeded;
             }
         }
-        Ok(renewed)
+        Ok(reseeded)
     }
 
     /// Notes that the membership is the target.
     pub(crate) fn settle(&mut self) {
-        self.held.clone_from(&self.target);
-        self.former.clear();
-        self.renewed.clear();
+        self.voters.clone_from(&self.target);
+        self.abandoned.clear();
+        self.reseeding.clear();
     }
 
     /// Makes `voters` all there is, whatever was agreed before: see [`crate::recovery`].
-    pub(crate) fn force(&mut self, voters: Vec<Replica>) {
-        self.changes += 1;
-        self.former.clear();
-        self.renewed.clear();
-        self.learners.retain(|learner| !has(&voters, learner.node));
+    pub(crate) fn force_voters(&mut self, voters: Vec<Replica>) {
+        self.version += 1;
+        self.abandoned.clear();
+        self.reseeding.clear();
+        self.learners.retain(|learner| !contains_node(&voters, learner.node));
         self.target.clone_from(&voters);
-        self.held = voters;
+        self.voters = voters;
     }
 
     /// Forgets a learner; whether there was one.
     pub(crate) fn remove_learner(&mut self, node: NodeId) {
-        if has(&self.learners, node) {
-            self.changes += 1;
+        if contains_node(&self.learners, node) {
+            self.version += 1;
             self.learners.retain(|learner| learner.node != node);
         }
     }
 
     fn next_incarnation(&self) -> u32 {
-        u32::try_from(self.changes).expect("a group's replicas move less than 2^32 times")
+        u32::try_from(self.version).expect("a group's replicas move less than 2^32 times")
     }
 }
 
@@ -188,8 +195,8 @@ fn nodes(replicas: &[Replica]) -> impl Iterator<Item = NodeId> {
     replicas.iter().map(|replica| replica.node)
 }
 
-fn has(replicas: &[Replica], node: NodeId) -> bool {
-    nodes(replicas).any(|held| held == node)
+fn contains_node(replicas: &[Replica], node: NodeId) -> bool {
+    nodes(replicas).any(|other| other == node)
 }
 
 #[cfg(test)]
@@ -207,20 +214,20 @@ mod tests {
     }
 
     #[test]
-    fn a_formed_group_is_settled() {
-        let placement = Placement::formed(&[A, B, C]);
+    fn initial_placement_is_settled() {
+        let placement = Placement::initial(&[A, B, C]);
         assert!(placement.is_settled());
-        assert_eq!((placement.changes, placement.replica_of(B)), (0, Some(replica(B, 0))));
-        assert_eq!(placement.holders(), [A, B, C]);
+        assert_eq!((placement.version, placement.replica_of(B)), (0, Some(replica(B, 0))));
+        assert_eq!(placement.voter_nodes(), [A, B, C]);
     }
 
     #[test]
-    fn a_move_keeps_both_until_it_is_reported() {
-        let mut placement = Placement::formed(&[A, B, C]);
+    fn move_keeps_old_and_new_replica_until_settled() {
+        let mut placement = Placement::initial(&[A, B, C]);
         placement.retarget(&[D, B, C]);
         assert_eq!(placement.replica_of(D), Some(replica(D, 1)));
         assert_eq!(placement.replica_of(A), Some(replica(A, 0)));
-        assert_eq!(placement.holders(), [B, C, A]);
+        assert_eq!(placement.voter_nodes(), [B, C, A]);
         assert!(!placement.is_settled());
         placement.settle();
         assert!(placement.is_settled());
@@ -228,8 +235,8 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_back_is_another_replica() {
-        let mut placement = Placement::formed(&[A, B, C]);
+    fn returning_node_gets_new_incarnation() {
+        let mut placement = Placement::initial(&[A, B, C]);
         placement.retarget(&[D, B, C]);
         placement.settle();
         placement.retarget(&[A, B, C]);
@@ -240,12 +247,12 @@ mod tests {
     }
 
     #[test]
-    fn a_target_given_up_may_still_vote_until_the_report() {
-        let mut placement = Placement::formed(&[A, B, C]);
+    fn abandoned_target_is_tracked_until_settled() {
+        let mut placement = Placement::initial(&[A, B, C]);
         placement.retarget(&[D, B, C]);
         placement.retarget(&[E, B, C]);
-        assert_eq!(placement.former, [replica(D, 1)]);
-        assert!(placement.is_on(D));
+        assert_eq!(placement.abandoned, [replica(D, 1)]);
+        assert!(placement.involves(D));
         placement.retarget(&[A, B, C]);
         assert!(!placement.is_settled(), "the membership may be any of the three");
         placement.settle();
@@ -254,55 +261,55 @@ mod tests {
     }
 
     #[test]
-    fn a_minority_may_begin_anew_and_no_more() {
-        let mut placement = Placement::formed(&[A, B, C]);
-        assert_eq!(placement.renew(B), Ok(replica(B, 1)));
+    fn only_minority_can_reseed_concurrently() {
+        let mut placement = Placement::initial(&[A, B, C]);
+        assert_eq!(placement.reseed(B), Ok(replica(B, 1)));
         assert_eq!(placement.replica_of(B), Some(replica(B, 1)));
-        assert_eq!(placement.renew(C), Err(RenewError::WouldLoseMajority));
-        assert_eq!(placement.renew(B), Ok(replica(B, 2)), "it was damaged again");
+        assert_eq!(placement.reseed(C), Err(ReseedError::WouldLoseMajority));
+        assert_eq!(placement.reseed(B), Ok(replica(B, 2)), "it was damaged again");
         placement.settle();
-        assert_eq!(placement.held, [replica(A, 0), replica(B, 2), replica(C, 0)]);
-        assert_eq!(placement.renew(C), Ok(replica(C, 3)));
-        let mut alone = Placement::formed(&[A]);
-        assert_eq!(alone.renew(A), Err(RenewError::WouldLoseMajority));
+        assert_eq!(placement.voters, [replica(A, 0), replica(B, 2), replica(C, 0)]);
+        assert_eq!(placement.reseed(C), Ok(replica(C, 3)));
+        let mut single = Placement::initial(&[A]);
+        assert_eq!(single.reseed(A), Err(ReseedError::WouldLoseMajority));
     }
 
     #[test]
-    fn beginning_anew_counts_the_target_as_well_as_what_is_held() {
-        let mut placement = Placement::formed(&[A, B, C]);
+    fn reseed_requires_majority_of_both_voters_and_target() {
+        let mut placement = Placement::initial(&[A, B, C]);
         placement.retarget(&[B, C, D]);
-        assert_eq!(placement.renew(A), Err(RenewError::NotTargeted));
-        assert!(placement.renew(D).is_ok());
+        assert_eq!(placement.reseed(A), Err(ReseedError::NotTargeted));
+        assert!(placement.reseed(D).is_ok());
         // B, C, D may be in place already: with B there would be C alone.
-        assert_eq!(placement.renew(B), Err(RenewError::WouldLoseMajority));
+        assert_eq!(placement.reseed(B), Err(ReseedError::WouldLoseMajority));
     }
 
     #[test]
-    fn a_replica_that_began_anew_and_leaves_runs_as_it_is() {
-        let mut placement = Placement::formed(&[A, B, C]);
-        placement.renew(B).unwrap();
+    fn reseeded_replica_leaving_target_keeps_its_incarnation() {
+        let mut placement = Placement::initial(&[A, B, C]);
+        placement.reseed(B).unwrap();
         placement.retarget(&[A, C, D]);
         assert_eq!(placement.replica_of(B), Some(replica(B, 1)));
-        assert_eq!(placement.renewed, []);
+        assert_eq!(placement.reseeding, []);
     }
 
     #[test]
-    fn learners_follow_and_become_voters_as_they_are() {
-        let mut meta = Placement::formed(&[A, B, C]);
-        meta.add_learner(D);
-        assert_eq!(meta.replica_of(D), Some(replica(D, 1)));
-        assert!(meta.is_settled());
-        meta.retarget_voters(&[D, B, C]);
+    fn promotion_and_demotion_keep_incarnation() {
+        let mut metadata = Placement::initial(&[A, B, C]);
+        metadata.add_learner(D);
+        assert_eq!(metadata.replica_of(D), Some(replica(D, 1)));
+        assert!(metadata.is_settled());
+        metadata.retarget_voters(&[D, B, C]);
         assert_eq!(
-            (meta.replica_of(D), meta.replica_of(A)),
+            (metadata.replica_of(D), metadata.replica_of(A)),
             (Some(replica(D, 1)), Some(replica(A, 0)))
         );
-        assert_eq!(meta.learners, [replica(A, 0)]);
-        meta.settle();
-        assert_eq!(meta.replica_of(A), Some(replica(A, 0)));
-        assert_eq!(meta.renew(A), Ok(replica(A, 3)));
-        assert_eq!(meta.renewed, []);
-        meta.remove_learner(A);
-        assert_eq!(meta.replica_of(A), None);
+        assert_eq!(metadata.learners, [replica(A, 0)]);
+        metadata.settle();
+        assert_eq!(metadata.replica_of(A), Some(replica(A, 0)));
+        assert_eq!(metadata.reseed(A), Ok(replica(A, 3)));
+        assert_eq!(metadata.reseeding, []);
+        metadata.remove_learner(A);
+        assert_eq!(metadata.replica_of(A), None);
     }
 }

@@ -8,51 +8,51 @@ use crate::replica::Replica;
 
 /// What is known of one group on this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Residence {
+pub(crate) struct LocalReplicaState {
     /// The replica that the registry gives this node.
-    pub(crate) wanted: Option<Replica>,
+    pub(crate) desired: Option<Replica>,
     /// The changes of the group's placement that the registry has seen.
-    pub(crate) changes: u64,
+    pub(crate) placement_version: u64,
     /// Whether the registry is known to be the newest: nothing begins or ends on an old one.
-    pub(crate) is_current: bool,
+    pub(crate) is_metadata_current: bool,
     /// The incarnation of the replica that runs.
     pub(crate) running: Option<u32>,
     /// The incarnation of the replica whose data lies on the disk.
-    pub(crate) held: Option<u32>,
+    pub(crate) stored: Option<u32>,
     /// Whether that data is damaged.
-    pub(crate) is_damaged: bool,
+    pub(crate) is_corrupt: bool,
 }
 
 /// What to do next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Move {
+pub(crate) enum ReplicaAction {
     /// Nothing (for now).
-    Stay,
+    Wait,
     /// Start the replica of this incarnation: on its data, or, where there is none, empty.
     Start(u32),
     /// Stop what runs and drop its data.
     Drop,
 }
 
-impl Residence {
+impl LocalReplicaState {
     /// Decides.
-    pub(crate) fn next(&self) -> Move {
-        let wanted = self.wanted.map(|replica| replica.incarnation);
-        match self.running.or(self.held) {
-            None => match wanted {
-                Some(wanted) if self.is_current => Move::Start(wanted),
-                _ => Move::Stay,
+    pub(crate) fn next_action(&self) -> ReplicaAction {
+        let desired = self.desired.map(|replica| replica.incarnation);
+        match self.running.or(self.stored) {
+            None => match desired {
+                Some(desired) if self.is_metadata_current => ReplicaAction::Start(desired),
+                _ => ReplicaAction::Wait,
             },
-            Some(held) if wanted == Some(held) => match self.running {
-                None if !self.is_damaged => Move::Start(held),
-                _ => Move::Stay,
+            Some(stored) if desired == Some(stored) => match self.running {
+                None if !self.is_corrupt => ReplicaAction::Start(stored),
+                _ => ReplicaAction::Wait,
             },
-            Some(held) => {
-                let is_known = self.changes >= u64::from(held);
-                let is_replaced = wanted.is_none_or(|wanted| wanted > held);
-                match self.is_current && is_known && is_replaced {
-                    true => Move::Drop,
-                    false => Move::Stay,
+            Some(stored) => {
+                let is_known = self.placement_version >= u64::from(stored);
+                let is_replaced = desired.is_none_or(|desired| desired > stored);
+                match self.is_metadata_current && is_known && is_replaced {
+                    true => ReplicaAction::Drop,
+                    false => ReplicaAction::Wait,
                 }
             }
         }
@@ -65,42 +65,76 @@ mod tests {
 
     use super::*;
 
-    fn registry(wanted: Option<u32>, changes: u64) -> Residence {
+    fn with_metadata(desired: Option<u32>, placement_version: u64) -> LocalReplicaState {
         let replica = |incarnation| Replica { node: NodeId(1), incarnation };
-        Residence { wanted: wanted.map(replica), changes, is_current: true, ..Default::default() }
+        LocalReplicaState {
+            desired: desired.map(replica),
+            placement_version,
+            is_metadata_current: true,
+            ..Default::default()
+        }
     }
 
     #[test]
-    fn a_replica_starts_where_the_registry_wants_it() {
-        assert_eq!(registry(Some(3), 3).next(), Move::Start(3));
-        assert_eq!(Residence { is_current: false, ..registry(Some(3), 3) }.next(), Move::Stay);
-        assert_eq!(registry(None, 3).next(), Move::Stay);
+    fn new_replica_starts_only_on_current_metadata() {
+        assert_eq!(with_metadata(Some(3), 3).next_action(), ReplicaAction::Start(3));
+        assert_eq!(
+            LocalReplicaState { is_metadata_current: false, ..with_metadata(Some(3), 3) }
+                .next_action(),
+            ReplicaAction::Wait
+        );
+        assert_eq!(with_metadata(None, 3).next_action(), ReplicaAction::Wait);
     }
 
     #[test]
-    fn data_that_is_there_starts_at_once_even_on_an_old_registry() {
-        let old = Residence { is_current: false, held: Some(3), ..registry(Some(3), 3) };
-        assert_eq!(old.next(), Move::Start(3));
-        assert_eq!(Residence { running: Some(3), ..old }.next(), Move::Stay);
-        assert_eq!(Residence { is_damaged: true, ..old }.next(), Move::Stay);
+    fn stored_replica_starts_even_on_stale_metadata() {
+        let stale = LocalReplicaState {
+            is_metadata_current: false,
+            stored: Some(3),
+            ..with_metadata(Some(3), 3)
+        };
+        assert_eq!(stale.next_action(), ReplicaAction::Start(3));
+        assert_eq!(
+            LocalReplicaState { running: Some(3), ..stale }.next_action(),
+            ReplicaAction::Wait
+        );
+        assert_eq!(
+            LocalReplicaState { is_corrupt: true, ..stale }.next_action(),
+            ReplicaAction::Wait
+        );
     }
 
     #[test]
-    fn only_a_registry_that_knew_the_replica_drops_it() {
-        let gone = Residence { running: Some(3), held: Some(3), ..registry(None, 4) };
-        assert_eq!(gone.next(), Move::Drop);
-        assert_eq!(Residence { changes: 2, ..gone }.next(), Move::Stay);
-        assert_eq!(Residence { is_current: false, ..gone }.next(), Move::Stay);
-        assert_eq!(Residence { running: None, ..gone }.next(), Move::Drop, "after a restart");
+    fn replica_is_dropped_only_by_up_to_date_metadata() {
+        let removed =
+            LocalReplicaState { running: Some(3), stored: Some(3), ..with_metadata(None, 4) };
+        assert_eq!(removed.next_action(), ReplicaAction::Drop);
+        assert_eq!(
+            LocalReplicaState { placement_version: 2, ..removed }.next_action(),
+            ReplicaAction::Wait
+        );
+        assert_eq!(
+            LocalReplicaState { is_metadata_current: false, ..removed }.next_action(),
+            ReplicaAction::Wait
+        );
+        assert_eq!(
+            LocalReplicaState { running: None, ..removed }.next_action(),
+            ReplicaAction::Drop,
+            "after a restart"
+        );
     }
 
     #[test]
-    fn a_replica_that_begins_anew_drops_what_was() {
-        let renewed = Residence { held: Some(3), is_damaged: true, ..registry(Some(5), 5) };
-        assert_eq!(renewed.next(), Move::Drop);
-        assert_eq!(Residence { held: None, is_damaged: false, ..renewed }.next(), Move::Start(5));
+    fn reseed_drops_old_data_before_starting() {
+        let reseeded =
+            LocalReplicaState { stored: Some(3), is_corrupt: true, ..with_metadata(Some(5), 5) };
+        assert_eq!(reseeded.next_action(), ReplicaAction::Drop);
+        assert_eq!(
+            LocalReplicaState { stored: None, is_corrupt: false, ..reseeded }.next_action(),
+            ReplicaAction::Start(5)
+        );
         // An old registry that still names an earlier replica.
-        let old = Residence { held: Some(5), ..registry(Some(3), 4) };
-        assert_eq!(old.next(), Move::Stay);
+        let stale = LocalReplicaState { stored: Some(5), ..with_metadata(Some(3), 4) };
+        assert_eq!(stale.next_action(), ReplicaAction::Wait);
     }
 }

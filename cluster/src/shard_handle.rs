@@ -7,7 +7,7 @@ use heliograph_transport::{BoxFuture, NodeId};
 use tokio::time::Instant;
 
 use crate::{
-    machine::{Calendar, Command, Effect, Outcome, Removal, Tally},
+    machine::{Calendar, Command, Effect, Outcome, RemovalReason, UsageTotals},
     model::ShardId,
     watch,
 };
@@ -20,9 +20,9 @@ pub enum Role {
     Follower,
     /// It was elected, but has not applied the first entry of its term yet: its rows may miss what
     /// an earlier leader accepted.
-    Elected,
+    LeaderElect,
     /// It leads and its rows hold everything accepted before its term.
-    Acting,
+    Leader,
 }
 
 /// Who leads a shard, as one replica knows it.
@@ -47,11 +47,11 @@ pub struct Fence {
 
 /// What waits in a shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Stored {
+pub struct ShardUsage {
     /// Those who have much, by the hashes of their ids.
-    pub senders: Vec<(u64, Tally)>,
+    pub senders: Vec<(u64, UsageTotals)>,
     /// Bytes of all who had registered within a day when they sent.
-    pub newcomers_bytes: u64,
+    pub new_device_bytes: u64,
 }
 
 /// Why a command has no outcome.
@@ -77,7 +77,7 @@ pub enum ProposeError {
 }
 
 /// What a replica offers; implemented over Raft, and in tests over a state machine alone.
-pub trait ShardPort: Send + Sync + 'static {
+pub trait ShardBackend: Send + Sync + 'static {
     /// See [`ShardHandle::id`].
     fn id(&self) -> ShardId;
     /// See [`ShardHandle::propose`].
@@ -91,7 +91,7 @@ pub trait ShardPort: Send + Sync + 'static {
     /// See [`ShardHandle::fence`].
     fn fence(&self) -> Option<Fence>;
     /// Runs `reader` on the rows, which do not change meanwhile.
-    fn rows(&self, reader: &mut dyn FnMut(&dyn RowsRead));
+    fn with_rows(&self, reader: &mut dyn FnMut(&dyn RowsRead));
     /// See [`ShardHandle::time_ms`].
     fn time_ms(&self) -> u64;
     /// See [`ShardHandle::now_ms`].
@@ -104,17 +104,20 @@ pub trait ShardPort: Send + Sync + 'static {
     }
     /// See [`ShardHandle::applied_index`].
     fn applied_index(&self) -> u64;
-    /// See [`ShardHandle::left`].
-    fn left(&self, fingerprint: u128, sender: u64) -> Option<Removal>;
-    /// See [`ShardHandle::stored`].
-    fn stored(&self) -> Stored;
-    /// See [`ShardHandle::stored_by`].
-    fn stored_by(&self, senders: &[u64]) -> Result<Vec<Tally>, heliograph_storage::Error>;
+    /// See [`ShardHandle::removal_reason`].
+    fn removal_reason(&self, fingerprint: u128, sender: u64) -> Option<RemovalReason>;
+    /// See [`ShardHandle::usage`].
+    fn usage(&self) -> ShardUsage;
+    /// See [`ShardHandle::usage_by_sender`].
+    fn usage_by_sender(
+        &self,
+        senders: &[u64],
+    ) -> Result<Vec<UsageTotals>, heliograph_storage::Error>;
 }
 
 /// A local replica of a shard. Cloning shares it.
 #[derive(Clone)]
-pub struct ShardHandle(Arc<dyn ShardPort>);
+pub struct ShardHandle(Arc<dyn ShardBackend>);
 
 impl fmt::Debug for ShardHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -124,8 +127,8 @@ impl fmt::Debug for ShardHandle {
 
 impl ShardHandle {
     /// A handle to `port`.
-    pub fn new(port: Arc<dyn ShardPort>) -> Self {
-        Self(port)
+    pub fn new(backend: Arc<dyn ShardBackend>) -> Self {
+        Self(backend)
     }
 
     /// The shard.
@@ -152,7 +155,7 @@ impl ShardHandle {
         self.0.leadership()
     }
 
-    /// The licence to act: only while this replica is [`Role::Acting`] and a quorum has answered
+    /// The licence to act: only while this replica is [`Role::Leader`] and a quorum has answered
     /// it within the last second.
     pub fn fence(&self) -> Option<Fence> {
         self.0.fence()
@@ -161,13 +164,13 @@ impl ShardHandle {
     /// Reads the rows; they do not change while `reader` runs, so it must be short.
     pub fn read<T>(&self, reader: impl FnOnce(&dyn RowsRead) -> T) -> T {
         let mut reader = Some(reader);
-        let mut answer = None;
-        self.0.rows(&mut |rows| {
+        let mut result = None;
+        self.0.with_rows(&mut |rows| {
             if let Some(reader) = reader.take() {
-                answer = Some(reader(rows));
+                result = Some(reader(rows));
             }
         });
-        answer.expect("a port runs the reader before it returns")
+        result.expect("a port runs the reader before it returns")
     }
 
     /// Shard time, milliseconds since the Unix epoch.
@@ -193,21 +196,24 @@ impl ShardHandle {
 
     /// Why a message left its mailbox, if that was no longer ago than ids are remembered. It is found by the
     /// fingerprints of its id and its sender.
-    pub fn left(&self, fingerprint: u128, sender: u64) -> Option<Removal> {
-        self.0.left(fingerprint, sender)
+    pub fn removal_reason(&self, fingerprint: u128, sender: u64) -> Option<RemovalReason> {
+        self.0.removal_reason(fingerprint, sender)
     }
 
     /// Of whom much waits in the shard. Looks at some thousand senders: not for a hot path.
-    pub fn stored(&self) -> Stored {
-        self.0.stored()
+    pub fn usage(&self) -> ShardUsage {
+        self.0.usage()
     }
 
     /// What waits of these in the shard, by the hashes of their ids.
     ///
     /// # Errors
     /// When the rows cannot be read.
-    pub fn stored_by(&self, senders: &[u64]) -> Result<Vec<Tally>, heliograph_storage::Error> {
-        self.0.stored_by(senders)
+    pub fn usage_by_sender(
+        &self,
+        senders: &[u64],
+    ) -> Result<Vec<UsageTotals>, heliograph_storage::Error> {
+        self.0.usage_by_sender(senders)
     }
 
     /// A digest of what the shard's rows say of devices and mailboxes: equal for replicas that have
@@ -223,7 +229,7 @@ impl ShardHandle {
 /// Hears what happens to the shards of this node. Called on the apply path: must not block.
 pub trait ShardObserver: Send + Sync + 'static {
     /// An entry of `term` was applied here.
-    fn applied(&self, shard: ShardId, term: u64, effects: Vec<Effect>);
+    fn on_applied(&self, shard: ShardId, term: u64, effects: Vec<Effect>);
     /// Leadership changed, as this replica sees it.
-    fn leadership(&self, shard: ShardId, leadership: &Leadership);
+    fn on_leadership_change(&self, shard: ShardId, leadership: &Leadership);
 }

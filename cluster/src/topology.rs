@@ -10,19 +10,19 @@ use serde::{Deserialize, Serialize};
 use crate::{
     ShardHandle,
     features::Feature,
-    groups::{META, shard_of},
-    machine::Limits,
+    groups::{METADATA_GROUP, shard_of},
+    machine::ShardConfig,
     member::Member,
-    model::{KeyHasher, SLOTS, ShardId, Slot},
+    model::{RoutingHasher, SLOT_COUNT, ShardId, Slot},
     replica::{Placement, Replica},
-    shape::Shape,
-    terms::Allowed,
+    shape::RuntimeSettings,
+    terms::ClientLimits,
     watch,
 };
 
 /// What the cluster agreed on at its start. Replicated; the same on every node.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Settings {
+pub struct ClusterSettings {
     /// The key under which device ids are hashed to mailboxes.
     #[serde(with = "serde_bytes")]
     pub routing_key: [u8; 32],
@@ -30,45 +30,45 @@ pub struct Settings {
     #[serde(with = "serde_bytes")]
     pub secret_key: [u8; 32],
     /// How long a message waits where its sender says nothing, in milliseconds.
-    pub ttl_default_ms: u64,
+    pub default_ttl_ms: u64,
     /// The bounds of shards and mailboxes.
-    pub limits: Limits,
+    pub shard_config: ShardConfig,
     /// How many replicas a shard has where there are nodes enough; 0 in clusters of old, whose
     /// nodes go by their configuration.
     #[serde(default)]
     pub replicas: u8,
     /// What front doors let clients do.
     #[serde(default)]
-    pub allowed: Allowed,
+    pub client_limits: ClientLimits,
     /// What else operators shape.
-    #[serde(default, skip_serializing_if = "Shape::is_default")]
-    pub shape: Shape,
+    #[serde(default, skip_serializing_if = "RuntimeSettings::is_default")]
+    pub runtime: RuntimeSettings,
 }
 
-impl Default for Settings {
+impl Default for ClusterSettings {
     fn default() -> Self {
         const DAY_MS: u64 = 24 * 60 * 60 * 1000;
         Self {
             routing_key: [0; 32],
             secret_key: [0; 32],
             // The contract's 30 days.
-            ttl_default_ms: 30 * DAY_MS,
-            limits: Limits::default(),
+            default_ttl_ms: 30 * DAY_MS,
+            shard_config: ShardConfig::default(),
             replicas: 0,
-            allowed: Allowed::default(),
-            shape: Shape::default(),
+            client_limits: ClientLimits::default(),
+            runtime: RuntimeSettings::default(),
         }
     }
 }
 
-impl fmt::Debug for Settings {
+impl fmt::Debug for ClusterSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Settings")
-            .field("ttl_default_ms", &self.ttl_default_ms)
-            .field("limits", &self.limits)
+            .field("ttl_default_ms", &self.default_ttl_ms)
+            .field("limits", &self.shard_config)
             .field("replicas", &self.replicas)
-            .field("allowed", &self.allowed)
-            .field("shape", &self.shape)
+            .field("allowed", &self.client_limits)
+            .field("shape", &self.runtime)
             .finish_non_exhaustive()
     }
 }
@@ -81,48 +81,48 @@ pub struct Topology {
     /// The nodes.
     pub members: Vec<Member>,
     /// The replicas of the meta group. Nodes without a vote in it learn from it.
-    pub meta: Placement,
+    pub metadata: Placement,
     /// The replicas of each shard; index = shard.
     pub shards: Vec<Placement>,
-    /// See [`Settings`].
-    pub settings: Settings,
+    /// See [`ClusterSettings`].
+    pub settings: ClusterSettings,
     /// The features that are switched on, a bit each. Written only once there is one: until then
     /// the release before reads it.
-    #[serde(default, skip_serializing_if = "is_none")]
+    #[serde(default, skip_serializing_if = "is_zero")]
     pub features: u64,
 }
 
-fn is_none(features: &u64) -> bool {
+fn is_zero(features: &u64) -> bool {
     *features == 0
 }
 
 impl Topology {
     /// Whether some group's replicas are on their way.
     pub(crate) fn is_moving(&self) -> bool {
-        !self.shards.iter().chain([&self.meta]).all(Placement::is_settled)
+        !self.shards.iter().chain([&self.metadata]).all(Placement::is_settled)
     }
 
     /// Returns every Raft group with its placement, the metadata group first.
     pub(crate) fn placements(&self) -> impl Iterator<Item = (GroupId, &Placement)> {
         let shards = self.shards().map(crate::groups::group_of).zip(&self.shards);
-        std::iter::once((META, &self.meta)).chain(shards)
+        std::iter::once((METADATA_GROUP, &self.metadata)).chain(shards)
     }
 
     /// Whether the cluster has switched a feature on.
-    pub(crate) fn has(&self, feature: Feature) -> bool {
+    pub(crate) fn has_feature(&self, feature: Feature) -> bool {
         self.features & feature.bit() != 0
     }
 
     /// Which shard holds `slot`: slots are spread in contiguous ranges of nearly equal size.
     pub fn shard_of(&self, slot: Slot) -> ShardId {
         let shards = self.shards.len() as u32;
-        let shard = u32::from(slot.0) * shards / u32::from(SLOTS);
+        let shard = u32::from(slot.0) * shards / u32::from(SLOT_COUNT);
         ShardId(u16::try_from(shard).expect("slot < SLOTS, so shard < shards ≤ 256"))
     }
 
     /// The lowest slot that [`Self::shard_of`] gives to a shard.
     pub(crate) fn first_slot(&self, shard: ShardId) -> Slot {
-        let slot = (usize::from(shard.0) * usize::from(SLOTS)).div_ceil(self.shards.len());
+        let slot = (usize::from(shard.0) * usize::from(SLOT_COUNT)).div_ceil(self.shards.len());
         Slot(u16::try_from(slot).expect("shard < shards, so slot < SLOTS"))
     }
 
@@ -134,29 +134,29 @@ impl Topology {
     /// The replicas of a Raft group: meta's or a shard's.
     pub(crate) fn placement_of(&self, group: GroupId) -> Option<&Placement> {
         match group {
-            META => Some(&self.meta),
+            METADATA_GROUP => Some(&self.metadata),
             shard => self.shards.get(usize::from(shard_of(shard)?.0)),
         }
     }
 
     /// The nodes that hold `shard`, the preferred leader first; empty for an unknown shard.
     pub fn replicas(&self, shard: ShardId) -> Vec<NodeId> {
-        self.placement(shard).map(Placement::holders).unwrap_or_default()
+        self.placement(shard).map(Placement::voter_nodes).unwrap_or_default()
     }
 
     /// Who should lead `shard`: the first replica in order whose node may lead.
-    pub fn preferred(&self, shard: ShardId) -> Option<NodeId> {
-        self.first_leader(self.placement(shard)?)
+    pub fn preferred_leader(&self, shard: ShardId) -> Option<NodeId> {
+        self.first_eligible_leader(self.placement(shard)?)
     }
 
     /// Who should lead the meta group.
-    pub fn preferred_of_meta(&self) -> Option<NodeId> {
-        self.first_leader(&self.meta)
+    pub fn preferred_metadata_leader(&self) -> Option<NodeId> {
+        self.first_eligible_leader(&self.metadata)
     }
 
-    fn first_leader(&self, placement: &Placement) -> Option<NodeId> {
+    fn first_eligible_leader(&self, placement: &Placement) -> Option<NodeId> {
         let mut nodes = placement.target.iter().map(|replica| replica.node);
-        nodes.find(|node| self.member(*node).is_some_and(Member::may_lead))
+        nodes.find(|node| self.member(*node).is_some_and(Member::can_lead))
     }
 
     /// The replica of `shard` that `node` is to run, if any.
@@ -180,8 +180,8 @@ impl Topology {
     }
 
     /// Hashes device ids to mailboxes.
-    pub fn key_hasher(&self) -> KeyHasher {
-        KeyHasher::new(self.settings.routing_key)
+    pub fn key_hasher(&self) -> RoutingHasher {
+        RoutingHasher::new(self.settings.routing_key)
     }
 }
 
@@ -207,23 +207,23 @@ impl LeaderTable {
     }
 
     /// Notes that `node` leads `shard` in `term`; older terms are ignored.
-    pub fn learn(&self, shard: ShardId, term: u64, node: NodeId) {
+    pub fn update(&self, shard: ShardId, term: u64, node: NodeId) {
         let mut leaders = self.leaders.write();
-        let known = leaders.entry(shard).or_default();
-        if known.0 > term || *known == (term, Some(node)) {
+        let entry = leaders.entry(shard).or_default();
+        if entry.0 > term || *entry == (term, Some(node)) {
             return;
         }
-        *known = (term, Some(node));
+        *entry = (term, Some(node));
         drop(leaders);
         self.changes.send_modify(|count| *count += 1);
     }
 
     /// Notes that `node` does not lead `shard` (any more).
-    pub fn forget(&self, shard: ShardId, node: NodeId) {
+    pub fn invalidate(&self, shard: ShardId, node: NodeId) {
         let mut leaders = self.leaders.write();
-        let Some(known) = leaders.get_mut(&shard) else { return };
-        if known.1 == Some(node) {
-            known.1 = None;
+        let Some(entry) = leaders.get_mut(&shard) else { return };
+        if entry.1 == Some(node) {
+            entry.1 = None;
             drop(leaders);
             self.changes.send_modify(|count| *count += 1);
         }

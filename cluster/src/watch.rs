@@ -21,16 +21,16 @@ use tokio::{sync::Notify, task::coop};
 pub struct Closed;
 
 #[derive(Debug)]
-struct Watched<T> {
+struct State<T> {
     value: T,
     /// How often it was changed.
-    changes: u64,
+    version: u64,
     senders: usize,
 }
 
 #[derive(Debug)]
 struct Shared<T> {
-    watched: RwLock<Watched<T>>,
+    state: RwLock<State<T>>,
     receivers: AtomicUsize,
     changed: Notify,
 }
@@ -46,7 +46,7 @@ pub struct Sender<T> {
 pub struct Receiver<T> {
     shared: Arc<Shared<T>>,
     /// Up to which change it has seen the value.
-    seen: u64,
+    seen_version: u64,
 }
 
 /// The value, which cannot change while this lives: never keep it across an `.await`.
@@ -64,23 +64,23 @@ impl<T> Shared<T> {
     /// Recursive: who has a look at the value may take another one, though somebody waits to change
     /// it. A fair lock would let that one go first, and both would wait for ever.
     fn value(&self) -> Ref<'_, T> {
-        Ref(RwLockReadGuard::map(self.watched.read_recursive(), |watched| &watched.value))
+        Ref(RwLockReadGuard::map(self.state.read_recursive(), |state| &state.value))
     }
 }
 
 impl<T> Sender<T> {
     /// The first value.
     pub fn new(value: T) -> Self {
-        let watched = RwLock::new(Watched { value, changes: 0, senders: 1 });
+        let state = RwLock::new(State { value, version: 0, senders: 1 });
         let receivers = AtomicUsize::new(0);
-        Self { shared: Arc::new(Shared { watched, receivers, changed: Notify::new() }) }
+        Self { shared: Arc::new(Shared { state, receivers, changed: Notify::new() }) }
     }
 
     /// A watcher that has seen the value as it is.
     pub fn subscribe(&self) -> Receiver<T> {
         self.shared.receivers.fetch_add(1, Ordering::Relaxed);
-        let seen = self.shared.watched.read_recursive().changes;
-        Receiver { shared: Arc::clone(&self.shared), seen }
+        let seen_version = self.shared.state.read_recursive().version;
+        Receiver { shared: Arc::clone(&self.shared), seen_version }
     }
 
     /// The value as it is.
@@ -89,54 +89,54 @@ impl<T> Sender<T> {
     }
 
     /// Whether somebody watches.
-    pub fn is_watched(&self) -> bool {
+    pub fn has_receivers(&self) -> bool {
         self.shared.receivers.load(Ordering::Relaxed) > 0
     }
 
     /// Changes the value where `change` says that it did; then all who wait are woken.
-    pub fn send_if_modified(&self, change: impl FnOnce(&mut T) -> bool) -> bool {
-        let is_changed = {
-            let mut watched = self.shared.watched.write();
-            let is_changed = change(&mut watched.value);
-            watched.changes += u64::from(is_changed);
-            is_changed
+    pub fn send_if_modified(&self, modify: impl FnOnce(&mut T) -> bool) -> bool {
+        let modified = {
+            let mut state = self.shared.state.write();
+            let modified = modify(&mut state.value);
+            state.version += u64::from(modified);
+            modified
         };
-        if is_changed {
+        if modified {
             self.shared.changed.notify_waiters();
         }
-        is_changed
+        modified
     }
 
     /// Changes the value.
-    pub fn send_modify(&self, change: impl FnOnce(&mut T)) {
+    pub fn send_modify(&self, modify: impl FnOnce(&mut T)) {
         self.send_if_modified(|value| {
-            change(value);
+            modify(value);
             true
         });
     }
 
     /// Puts another value in the place of this one, which is handed back.
     pub fn send_replace(&self, mut value: T) -> T {
-        self.send_modify(|known| std::mem::swap(known, &mut value));
+        self.send_modify(|current| std::mem::swap(current, &mut value));
         value
     }
 }
 
 impl<T> Clone for Sender<T> {
     fn clone(&self) -> Self {
-        self.shared.watched.write().senders += 1;
+        self.shared.state.write().senders += 1;
         Self { shared: Arc::clone(&self.shared) }
     }
 }
 
 impl<T> Drop for Sender<T> {
     fn drop(&mut self) {
-        let left = {
-            let mut watched = self.shared.watched.write();
-            watched.senders -= 1;
-            watched.senders
+        let remaining = {
+            let mut state = self.shared.state.write();
+            state.senders -= 1;
+            state.senders
         };
-        if left == 0 {
+        if remaining == 0 {
             self.shared.changed.notify_waiters();
         }
     }
@@ -150,9 +150,9 @@ impl<T> Receiver<T> {
 
     /// The value as it is, which counts as seen.
     pub fn borrow_and_update(&mut self) -> Ref<'_, T> {
-        let watched = self.shared.watched.read_recursive();
-        self.seen = watched.changes;
-        Ref(RwLockReadGuard::map(watched, |watched| &watched.value))
+        let state = self.shared.state.read_recursive();
+        self.seen_version = state.version;
+        Ref(RwLockReadGuard::map(state, |state| &state.value))
     }
 
     /// Waits until the value is another than seen; it counts as seen then. May be dropped at any
@@ -164,12 +164,12 @@ impl<T> Receiver<T> {
             // Counts from here on, so that no change slips between the look and the wait.
             let changed = self.shared.changed.notified();
             {
-                let watched = self.shared.watched.read_recursive();
-                if watched.changes != self.seen {
-                    self.seen = watched.changes;
+                let state = self.shared.state.read_recursive();
+                if state.version != self.seen_version {
+                    self.seen_version = state.version;
                     return Ok(());
                 }
-                if watched.senders == 0 {
+                if state.senders == 0 {
                     return Err(Closed);
                 }
             }
@@ -180,11 +180,11 @@ impl<T> Receiver<T> {
     /// Waits until the value is as `wanted`.
     pub async fn wait_for(
         &mut self,
-        mut wanted: impl FnMut(&T) -> bool,
+        mut predicate: impl FnMut(&T) -> bool,
     ) -> Result<Ref<'_, T>, Closed> {
         loop {
-            let is_wanted = wanted(&self.borrow_and_update());
-            if is_wanted {
+            let is_satisfied = predicate(&self.borrow_and_update());
+            if is_satisfied {
                 return Ok(self.shared.value());
             }
             self.changed().await?;
@@ -195,7 +195,7 @@ impl<T> Receiver<T> {
 impl<T> Clone for Receiver<T> {
     fn clone(&self) -> Self {
         self.shared.receivers.fetch_add(1, Ordering::Relaxed);
-        Self { shared: Arc::clone(&self.shared), seen: self.seen }
+        Self { shared: Arc::clone(&self.shared), seen_version: self.seen_version }
     }
 }
 
@@ -212,7 +212,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_waits_sees_the_newest_value_then_the_end() {
+    async fn receiver_sees_latest_value_then_closed() {
         let sender = Sender::new(0);
         let mut receiver = sender.subscribe();
         let waiting = tokio::spawn(async move {
@@ -233,26 +233,26 @@ mod tests {
     }
 
     #[test]
-    fn who_looks_may_look_again_while_somebody_waits_to_change_the_value() {
+    fn nested_borrow_does_not_deadlock_with_waiting_writer() {
         let sender = Arc::new(Sender::new(1));
-        let (first_look, looked_again) = std::sync::mpsc::channel();
+        let (result_tx, result_rx) = std::sync::mpsc::channel();
         let reader = Arc::clone(&sender);
         std::thread::spawn(move || {
-            let look = reader.borrow();
+            let first_borrow = reader.borrow();
             let writer = Arc::clone(&reader);
             std::thread::spawn(move || writer.send_replace(2));
             // A lock that somebody waits for to write gives no fair look any more.
-            while reader.shared.watched.try_read().is_some() {
+            while reader.shared.state.try_read().is_some() {
                 std::thread::yield_now();
             }
-            first_look.send((*look, *reader.borrow())).unwrap();
+            result_tx.send((*first_borrow, *reader.borrow())).unwrap();
         });
-        let looks = looked_again.recv_timeout(std::time::Duration::from_secs(20));
-        assert_eq!(looks, Ok((1, 1)), "it waits for ever");
+        let values = result_rx.recv_timeout(std::time::Duration::from_secs(20));
+        assert_eq!(values, Ok((1, 1)), "it waits for ever");
     }
 
     #[tokio::test]
-    async fn what_is_wanted_may_be_there_already() {
+    async fn wait_for_accepts_current_or_later_value() {
         let sender = Sender::new(5);
         let mut receiver = sender.subscribe();
         assert_eq!(*receiver.wait_for(|value| *value == 5).await.unwrap(), 5);
@@ -266,19 +266,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn watchers_are_counted() {
+    async fn sender_tracks_receiver_count() {
         let sender = Sender::new(());
-        assert!(!sender.is_watched());
+        assert!(!sender.has_receivers());
         let receiver = sender.subscribe();
         let another = receiver.clone();
         drop(receiver);
-        assert!(sender.is_watched());
+        assert!(sender.has_receivers());
         drop(another);
-        assert!(!sender.is_watched());
+        assert!(!sender.has_receivers());
     }
 
     #[tokio::test]
-    async fn waiters_are_woken_in_the_order_they_came() {
+    async fn waiters_wake_in_fifo_order() {
         let sender = Sender::new(0);
         let woken = Arc::new(Mutex::new(Vec::new()));
         let mut tasks = Vec::new();

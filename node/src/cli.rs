@@ -9,7 +9,7 @@ use crate::{
     dev::DevArgs,
     devices::DevicesArgs,
     doctor::DoctorArgs,
-    manual::{CompletionsArgs, ManualArgs},
+    manual::{CompletionsArgs, ManPagesArgs},
     mesh::MeshArgs,
     mosaic::MosaicArgs,
     pki::InitTlsArgs,
@@ -80,7 +80,7 @@ pub(crate) enum Command {
     Completions(CompletionsArgs),
     /// Write the manual's pages, for packages
     #[command(hide = true)]
-    Manual(ManualArgs),
+    Manual(ManPagesArgs),
     /// Print what a stopped node's replicas hold, one JSON object a line
     #[command(hide = true)]
     StateDigest(StateDigestArgs),
@@ -101,12 +101,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn clap_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn no_command_means_what_dev_means_without_arguments() {
+    fn missing_subcommand_equals_dev_with_default_args() {
         let Some(Command::Dev(dev)) = Cli::parse_from(["heliograph", "dev"]).command else {
             panic!("dev");
         };

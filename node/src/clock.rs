@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Seconds in a day.
-pub(crate) const DAY: u64 = 86_400;
+pub(crate) const SECS_PER_DAY: u64 = 86_400;
 
 /// Time since the Unix epoch; zero on a machine whose clock stands before it.
 #[expect(clippy::disallowed_methods, reason = "the clock comes in from here")]

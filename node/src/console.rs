@@ -6,11 +6,11 @@ use clap::ValueEnum;
 use indicatif::{ProgressBar, ProgressStyle};
 
 /// How often a progress bar moves.
-const TICK: Duration = Duration::from_millis(100);
+const PROGRESS_TICK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How a command prints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Output {
+pub(crate) enum OutputFormat {
     /// Lines for people.
     Text,
     /// One JSON object a line; content as Base64.
@@ -19,34 +19,34 @@ pub(crate) enum Output {
 
 /// Writes a line to standard output. A reader that has gone away must not end a supervisor, so
 /// errors are passed over.
-pub(crate) fn line(text: fmt::Arguments<'_>) {
+pub(crate) fn print_line(text: fmt::Arguments<'_>) {
     let mut out = std::io::stdout().lock();
     let _ = writeln!(out, "{text}").and_then(|()| out.flush());
 }
 
 /// Writes a line to standard error: for a person, and not among what scripts read.
-pub(crate) fn aside(text: fmt::Arguments<'_>) {
+pub(crate) fn print_stderr(text: fmt::Arguments<'_>) {
     let _ = writeln!(std::io::stderr(), "heliograph: {text}");
 }
 
-/// [`line()`] with the arguments of `format!`.
-macro_rules! say {
-    () => { $crate::console::line(format_args!("")) };
-    ($($argument:tt)*) => { $crate::console::line(format_args!($($argument)*)) };
+/// [`print_line()`] with the arguments of `format!`.
+macro_rules! outln {
+    () => { $crate::console::print_line(format_args!("")) };
+    ($($argument:tt)*) => { $crate::console::print_line(format_args!($($argument)*)) };
 }
 
 /// Says that a command has done what it was to do.
-pub(crate) fn done(output: Output, what: &str) {
+pub(crate) fn print_done(output: OutputFormat, message: &str) {
     match output {
-        Output::Text => say!("done: {what}"),
-        Output::Json => say!("{{\"outcome\":\"done\"}}"),
+        OutputFormat::Text => outln!("done: {message}"),
+        OutputFormat::Json => outln!("{{\"outcome\":\"done\"}}"),
     }
 }
 
 /// A time in its two largest units.
-pub(crate) fn in_words(seconds: u64) -> String {
-    let minutes = Duration::from_secs(seconds.div_ceil(60) * 60);
-    let text = humantime::format_duration(minutes).to_string();
+pub(crate) fn format_duration(seconds: u64) -> String {
+    let rounded = Duration::from_secs(seconds.div_ceil(60) * 60);
+    let text = humantime::format_duration(rounded).to_string();
     text.split(' ').take(2).collect::<Vec<_>>().join(" ")
 }
 
@@ -54,23 +54,23 @@ pub(crate) fn in_words(seconds: u64) -> String {
 pub(crate) fn progress_bar(template: &str, length: u64) -> ProgressBar {
     let style = ProgressStyle::with_template(template).expect("templates are constant");
     let bar = ProgressBar::new(length).with_style(style);
-    bar.enable_steady_tick(TICK);
+    bar.enable_steady_tick(PROGRESS_TICK_INTERVAL);
     bar
 }
 
 /// A text that a terminal shows as it is: what strangers send must not move its cursor.
-pub(crate) fn shown(text: &str) -> String {
+pub(crate) fn sanitize(text: &str) -> String {
     text.chars().map(|char| if char.is_control() { ' ' } else { char }).collect()
 }
 
-pub(crate) use say;
+pub(crate) use outln;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn what_strangers_write_does_nothing_to_the_terminal() {
-        assert_eq!(shown("hi\u{1b}[2J\r\nthere\u{9b}"), "hi [2J  there ");
+    fn sanitize_replaces_control_characters() {
+        assert_eq!(sanitize("hi\u{1b}[2J\r\nthere\u{9b}"), "hi [2J  there ");
     }
 }

@@ -1,6 +1,6 @@
 //! How the process ends: a sentence for a person and a code for a script.
 //!
-//! The codes are documented in `docs/operations.md`; a test holds the table against [`Reason`].
+//! The codes are documented in `docs/operations.md`; a test holds the table against [`ExitReason`].
 
 use std::{fmt, process::ExitCode};
 
@@ -9,7 +9,7 @@ use std::{fmt, process::ExitCode};
 /// 2 is left to clap, which uses it for a wrong command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Reason {
+pub(crate) enum ExitReason {
     /// Something unforeseen.
     Unexpected = 1,
     /// The configuration, a certificate or an argument is wrong: restarting does not help.
@@ -21,11 +21,11 @@ pub(crate) enum Reason {
     /// The cluster refused this node, or it did not become ready in time.
     Cluster = 6,
     /// A disk, a shard or the client port failed while serving: a restart is the cure.
-    Failed = 7,
+    RuntimeFailure = 7,
     /// A server refused what `send` or `receive` asked, or could not be reached.
     Remote = 8,
     /// `verify` found damage.
-    Damaged = 9,
+    Corruption = 9,
     /// The cluster serves requests, but is not healthy.
     Degraded = 10,
     /// At least one Raft group has no leader or no quorum.
@@ -36,25 +36,25 @@ pub(crate) enum Reason {
 
 /// A failure that ends the process.
 #[derive(Debug)]
-pub(crate) struct Failure {
-    reason: Reason,
+pub(crate) struct ExitError {
+    reason: ExitReason,
     error: anyhow::Error,
     is_logged: bool,
 }
 
-impl Failure {
+impl ExitError {
     /// Ends the process for `reason`; `error` is the sentence and its causes.
-    pub(crate) fn new(reason: Reason, error: impl Into<anyhow::Error>) -> Self {
+    pub(crate) fn new(reason: ExitReason, error: impl Into<anyhow::Error>) -> Self {
         Self { reason, error: error.into(), is_logged: false }
     }
 
     /// Whether a disk that is full, read-only or failing is the cause: waiting may help.
-    pub(crate) fn is_of_disk(&self) -> bool {
+    pub(crate) fn is_disk_failure(&self) -> bool {
         self.error.chain().any(|cause| {
             let storage = cause.downcast_ref::<heliograph_storage::Error>();
             let io = cause.downcast_ref::<std::io::Error>();
-            storage.is_some_and(heliograph_storage::Error::is_of_disk)
-                || io.is_some_and(heliograph_storage::is_disk_trouble)
+            storage.is_some_and(heliograph_storage::Error::is_disk_failure)
+                || io.is_some_and(heliograph_storage::is_disk_failure)
         })
     }
 
@@ -80,33 +80,33 @@ impl Failure {
 
     /// Why.
     #[cfg(test)]
-    pub(crate) fn reason(&self) -> Reason {
+    pub(crate) fn reason(&self) -> ExitReason {
         self.reason
     }
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for ExitError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The alternate form joins the causes with ": " on one line.
         write!(f, "{:#}", self.error)
     }
 }
 
-impl From<anyhow::Error> for Failure {
+impl From<anyhow::Error> for ExitError {
     fn from(error: anyhow::Error) -> Self {
-        Self::new(Reason::Unexpected, error)
+        Self::new(ExitReason::Unexpected, error)
     }
 }
 
-/// Attaches a [`Reason`] to any error.
+/// Attaches a [`ExitReason`] to any error.
 pub(crate) trait OrExit<T> {
     /// Ends the process for `reason` if this is an error.
-    fn or_exit(self, reason: Reason) -> Result<T, Failure>;
+    fn or_exit(self, reason: ExitReason) -> Result<T, ExitError>;
 }
 
 impl<T, E: Into<anyhow::Error>> OrExit<T> for Result<T, E> {
-    fn or_exit(self, reason: Reason) -> Result<T, Failure> {
-        self.map_err(|error| Failure::new(reason, error))
+    fn or_exit(self, reason: ExitReason) -> Result<T, ExitError> {
+        self.map_err(|error| ExitError::new(reason, error))
     }
 }
 
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_documented_codes_are_these() {
+    fn exit_codes_match_documentation() {
         let documented: Vec<u8> = include_str!("../../docs/operations.md")
             .lines()
             .skip_while(|line| !line.starts_with("| code |"))
@@ -123,17 +123,17 @@ mod tests {
             .map_while(|line| line.strip_prefix("| ")?.split(' ').next()?.parse().ok())
             .collect();
         let reasons = [
-            Reason::Unexpected,
-            Reason::Configuration,
-            Reason::DataDirectory,
-            Reason::AddressInUse,
-            Reason::Cluster,
-            Reason::Failed,
-            Reason::Remote,
-            Reason::Damaged,
-            Reason::Degraded,
-            Reason::Unavailable,
-            Reason::Interrupted,
+            ExitReason::Unexpected,
+            ExitReason::Configuration,
+            ExitReason::DataDirectory,
+            ExitReason::AddressInUse,
+            ExitReason::Cluster,
+            ExitReason::RuntimeFailure,
+            ExitReason::Remote,
+            ExitReason::Corruption,
+            ExitReason::Degraded,
+            ExitReason::Unavailable,
+            ExitReason::Interrupted,
         ];
         // 0 is success, 2 is clap's.
         let mut codes: Vec<u8> = reasons.iter().map(|reason| *reason as u8).chain([0, 2]).collect();

@@ -12,14 +12,14 @@ use anyhow::Context as _;
 
 /// Who may read a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Access {
+pub(crate) enum FileMode {
     /// Everybody (0644).
     Public,
     /// The owner alone (0600).
     Private,
 }
 
-impl Access {
+impl FileMode {
     fn mode(self) -> u32 {
         match self {
             Self::Public => 0o644,
@@ -32,7 +32,7 @@ impl Access {
 ///
 /// # Errors
 /// [`io::ErrorKind::AlreadyExists`] when it does, or what the system says.
-pub(crate) fn create(path: &Path, content: &[u8], access: Access) -> io::Result<()> {
+pub(crate) fn create_new(path: &Path, content: &[u8], access: FileMode) -> io::Result<()> {
     let mut file =
         OpenOptions::new().write(true).create_new(true).mode(access.mode()).open(path)?;
     file.write_all(content)?;
@@ -43,16 +43,16 @@ pub(crate) fn create(path: &Path, content: &[u8], access: Access) -> io::Result<
 ///
 /// # Errors
 /// What the system says; the old content stands then.
-pub(crate) fn replace(path: &Path, content: &[u8], access: Access) -> io::Result<()> {
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(".tmp");
-    let temporary = Path::new(&temporary);
-    match fs::remove_file(temporary) {
+pub(crate) fn write_atomic(path: &Path, content: &[u8], access: FileMode) -> io::Result<()> {
+    let mut temp_path = path.as_os_str().to_owned();
+    temp_path.push(".tmp");
+    let temp_path = Path::new(&temp_path);
+    match fs::remove_file(temp_path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    create(temporary, content, access)?;
-    fs::rename(temporary, path)?;
+    create_new(temp_path, content, access)?;
+    fs::rename(temp_path, path)?;
     match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => File::open(parent)?.sync_all(),
         _ => File::open(".")?.sync_all(),
@@ -63,7 +63,7 @@ pub(crate) fn replace(path: &Path, content: &[u8], access: Access) -> io::Result
 ///
 /// # Errors
 /// What the system says.
-pub(crate) fn private_dir(path: &Path) -> io::Result<()> {
+pub(crate) fn create_private_dir(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
@@ -71,23 +71,23 @@ pub(crate) fn private_dir(path: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// Names what cannot be read.
-pub(crate) fn below(dir: &Path) -> anyhow::Result<BTreeMap<PathBuf, u64>> {
-    let mut found = BTreeMap::new();
+pub(crate) fn list_recursive(dir: &Path) -> anyhow::Result<BTreeMap<PathBuf, u64>> {
+    let mut sizes = BTreeMap::new();
     let mut dirs = vec![dir.to_owned()];
-    while let Some(next) = dirs.pop() {
-        let read = || format!("cannot read {}", next.display());
-        for entry in fs::read_dir(&next).with_context(read)? {
-            let entry = entry.with_context(read)?;
-            let metadata = entry.metadata().with_context(read)?;
+    while let Some(current) = dirs.pop() {
+        let context = || format!("cannot read {}", current.display());
+        for entry in fs::read_dir(&current).with_context(context)? {
+            let entry = entry.with_context(context)?;
+            let metadata = entry.metadata().with_context(context)?;
             if metadata.is_dir() {
                 dirs.push(entry.path());
             } else {
                 let path = entry.path();
-                found.insert(path.strip_prefix(dir).unwrap_or(&path).to_owned(), metadata.len());
+                sizes.insert(path.strip_prefix(dir).unwrap_or(&path).to_owned(), metadata.len());
             }
         }
     }
-    Ok(found)
+    Ok(sizes)
 }
 
 #[cfg(test)]
@@ -97,23 +97,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn create_refuses_to_overwrite() {
+    fn create_new_does_not_overwrite_existing_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a");
-        create(&path, b"1", Access::Private).unwrap();
-        let error = create(&path, b"2", Access::Private).unwrap_err();
+        create_new(&path, b"1", FileMode::Private).unwrap();
+        let error = create_new(&path, b"2", FileMode::Private).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::AlreadyExists);
         assert_eq!(fs::read(&path).unwrap(), b"1");
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     }
 
     #[test]
-    fn replace_survives_a_leftover_of_an_interrupted_one() {
+    fn write_atomic_replaces_stale_temp_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a");
         fs::write(dir.path().join("a.tmp"), "half").unwrap();
-        replace(&path, b"1", Access::Public).unwrap();
-        replace(&path, b"2", Access::Public).unwrap();
+        write_atomic(&path, b"1", FileMode::Public).unwrap();
+        write_atomic(&path, b"2", FileMode::Public).unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"2");
         assert!(!dir.path().join("a.tmp").exists());
     }

@@ -13,7 +13,7 @@
 //! - [`manual`]: what packages bring along for shells and `man`.
 //! - [`config`]: the configuration file of `serve`.
 //!
-//! Every failure ends in an [`exit::Failure`]: a sentence for a person and an exit code for a
+//! Every failure ends in an [`exit::ExitError`]: a sentence for a person and an exit code for a
 //! script.
 
 mod backup;
@@ -50,7 +50,7 @@ use clap::Parser;
 use crate::{
     cli::{Cli, Command},
     dev::DevArgs,
-    exit::Failure,
+    exit::ExitError,
 };
 
 /// A node makes and drops small things in many threads at once: `docs/benchmarks.md` has what the
@@ -69,7 +69,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(command: Command) -> Result<(), Failure> {
+fn run(command: Command) -> Result<(), ExitError> {
     match command {
         Command::Serve(args) => serve::run(&args),
         Command::Dev(args) => dev::run(&args),
@@ -90,8 +90,8 @@ fn run(command: Command) -> Result<(), Failure> {
         Command::Devices(args) => devices::run(&args),
         Command::Mesh(args) => mesh::run(&args),
         Command::Mosaic(args) => mosaic::run(&args),
-        Command::Completions(args) => manual::completions(&args),
-        Command::Manual(args) => manual::write(&args),
+        Command::Completions(args) => manual::print_completions(&args),
+        Command::Manual(args) => manual::write_man_pages(&args),
         Command::StateDigest(args) => state_digest::run(&args),
     }
 }
@@ -100,9 +100,9 @@ fn run(command: Command) -> Result<(), Failure> {
 mod tests {
     /// Else Linux reads the part of a file that fresh memory is written to: `docs/adr/0009-outlines.md`.
     #[test]
-    fn what_is_large_begins_at_a_page() {
-        let large: Vec<Vec<u8>> = (0..64).map(|_| vec![0; 8 << 20]).collect();
-        let at = large.iter().map(|bytes| bytes.as_ptr().addr() % 4096);
-        assert_eq!(at.collect::<Vec<_>>(), [0; 64]);
+    fn large_allocations_are_page_aligned() {
+        let buffers: Vec<Vec<u8>> = (0..64).map(|_| vec![0; 8 << 20]).collect();
+        let page_offsets = buffers.iter().map(|bytes| bytes.as_ptr().addr() % 4096);
+        assert_eq!(page_offsets.collect::<Vec<_>>(), [0; 64]);
     }
 }

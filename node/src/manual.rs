@@ -8,7 +8,7 @@ use clap_complete::Shell;
 
 use crate::{
     cli::Cli,
-    exit::{Failure, OrExit as _, Reason},
+    exit::{ExitError, ExitReason, OrExit as _},
 };
 
 /// Arguments of `completions`.
@@ -20,27 +20,27 @@ pub(crate) struct CompletionsArgs {
 
 /// Arguments of `manual`.
 #[derive(Debug, Args)]
-pub(crate) struct ManualArgs {
+pub(crate) struct ManPagesArgs {
     /// Where to put them: a page for each command
     dir: PathBuf,
 }
 
 /// Runs `completions`.
-pub(crate) fn completions(args: &CompletionsArgs) -> Result<(), Failure> {
+pub(crate) fn print_completions(args: &CompletionsArgs) -> Result<(), ExitError> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut Cli::command(), "heliograph", &mut script);
     match io::Write::write_all(&mut io::stdout(), &script) {
         // Whoever reads has seen enough.
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-            Err(Failure::new(Reason::Unexpected, error))
+            Err(ExitError::new(ExitReason::Unexpected, error))
         }
         _ => Ok(()),
     }
 }
 
 /// Runs `manual`.
-pub(crate) fn write(args: &ManualArgs) -> Result<(), Failure> {
+pub(crate) fn write_man_pages(args: &ManPagesArgs) -> Result<(), ExitError> {
     clap_mangen::generate_to(Cli::command(), &args.dir)
         .with_context(|| format!("cannot write the manual to {}", args.dir.display()))
-        .or_exit(Reason::Configuration)
+        .or_exit(ExitReason::Configuration)
 }

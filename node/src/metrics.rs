@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_server::{self as server, Metrics};
+use heliograph_server::{self as server, MetricSet};
 use metrics_process::Collector;
 
 use crate::doors;
@@ -25,7 +25,7 @@ pub(crate) const KEY_EPOCH: &str = "heliograph_node_key_epoch_seconds";
 pub(crate) const SPANS_DROPPED_TOTAL: &str = "heliograph_node_spans_dropped_total";
 
 /// What this crate measures.
-const METRICS: Metrics = Metrics {
+const METRICS: MetricSet = MetricSet {
     counters: &[(SPANS_DROPPED_TOTAL, "Spans of followed messages that no collector took")],
     gauges: &[
         (BUILD_INFO, "1, labelled with the version of the running binary"),
@@ -37,16 +37,16 @@ const METRICS: Metrics = Metrics {
     histograms: &[],
     labels: &[
         (BUILD_INFO, "version", &[env!("CARGO_PKG_VERSION")]),
-        (CONFIG_DRIFT, "key", crate::config::drift::KEYS),
+        (CONFIG_DRIFT, "key", crate::config::drift::BOOTSTRAP_KEYS),
         // Begun by whoever reads them: none has ended in 1970.
         (CERTIFICATE_EXPIRY_TIME, "certificate", &[]),
     ],
 };
 
 /// A crate's metrics, by its module for them.
-macro_rules! of {
+macro_rules! metric_set {
     ($krate:ident, $labels:expr) => {
-        Metrics {
+        MetricSet {
             counters: $krate::metrics::COUNTERS,
             gauges: $krate::metrics::GAUGES,
             histograms: $krate::metrics::HISTOGRAMS,
@@ -57,21 +57,21 @@ macro_rules! of {
 
 /// Describes all metrics but those of doors, which do it themselves, and begins each. Sets what does not
 /// change while the process runs.
-pub(crate) fn start(start_time_seconds: f64, key_epoch: Duration) {
+pub(crate) fn register(start_time_seconds: f64, key_epoch: Duration) {
     use {
         heliograph_cluster as cluster, heliograph_storage as storage,
         heliograph_transport as transport, heliograph_websocket as websocket,
     };
-    let all = [
-        of!(transport, transport::metrics::LABELS),
-        of!(storage, &[]),
-        of!(cluster, cluster::metrics::LABELS),
-        of!(websocket, websocket::metrics::LABELS),
+    let sets = [
+        metric_set!(transport, transport::metrics::LABELS),
+        metric_set!(storage, &[]),
+        metric_set!(cluster, cluster::metrics::LABELS),
+        metric_set!(websocket, websocket::metrics::LABELS),
         server::metrics::METRICS,
         doors::METRICS,
         METRICS,
     ];
-    all.iter().for_each(Metrics::begin);
+    sets.iter().for_each(MetricSet::register);
     metrics::gauge!(BUILD_INFO, "version" => env!("CARGO_PKG_VERSION")).set(1.0);
     metrics::gauge!(START_TIME).set(start_time_seconds);
     metrics::gauge!(KEY_EPOCH).set(key_epoch.as_secs_f64());

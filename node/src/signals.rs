@@ -6,9 +6,9 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// What a signal asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Asked {
+pub(crate) enum SignalEvent {
     /// End (SIGINT, SIGTERM).
-    Stop,
+    Shutdown,
     /// SIGHUP: the terminal was closed, or, for a service, read certificates and the log's level again.
     Hangup,
 }
@@ -34,12 +34,12 @@ impl Signals {
     }
 
     /// Waits for the next one.
-    pub(crate) async fn next(&mut self) -> Asked {
+    pub(crate) async fn recv(&mut self) -> SignalEvent {
         tokio::select! {
             biased; // an end goes before a reload
-            _ = self.interrupt.recv() => Asked::Stop,
-            _ = self.terminate.recv() => Asked::Stop,
-            _ = self.hangup.recv() => Asked::Hangup,
+            _ = self.interrupt.recv() => SignalEvent::Shutdown,
+            _ = self.terminate.recv() => SignalEvent::Shutdown,
+            _ = self.hangup.recv() => SignalEvent::Hangup,
         }
     }
 }

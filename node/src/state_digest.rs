@@ -5,11 +5,11 @@ use std::{io::Write as _, path::PathBuf, sync::Arc};
 use anyhow::Context as _;
 use clap::Args;
 use heliograph_cluster::replica_digests;
-use heliograph_storage::{FileBlobs, SledConfig, SledStore, StateStore};
+use heliograph_storage::{FileBlobStore, SledConfig, SledStore, StateStore};
 use serde_json::json;
 
 use crate::{
-    exit::{Failure, OrExit as _, Reason},
+    exit::{ExitError, ExitReason, OrExit as _},
     serve,
 };
 
@@ -24,24 +24,24 @@ pub(crate) struct StateDigestArgs {
 }
 
 /// Runs the command.
-pub(crate) fn run(args: &StateDigestArgs) -> Result<(), Failure> {
+pub(crate) fn run(args: &StateDigestArgs) -> Result<(), ExitError> {
     let dir = args.data_dir.join("state");
     // Opening a directory that is not there would make one.
     if !dir.is_dir() {
         let error = anyhow::anyhow!("{} is not a data directory", args.data_dir.display());
-        return Err(Failure::new(Reason::DataDirectory, error));
+        return Err(ExitError::new(ExitReason::DataDirectory, error));
     }
-    let keys = serve::keyring(&args.data_dir.join("keys"))?;
-    let (store, _) = SledStore::open_sealed(&dir, SledConfig::default(), &keys)
+    let keys = serve::open_keyring(&args.data_dir.join("keys"))?;
+    let (store, _) = SledStore::open_encrypted(&dir, SledConfig::default(), &keys)
         .context("cannot open the state database")
-        .or_exit(Reason::DataDirectory)?;
+        .or_exit(ExitReason::DataDirectory)?;
     let store: Arc<dyn StateStore> = store;
-    let pieces = FileBlobs::open_to_read(&args.data_dir.join("blobs"))
+    let blobs = FileBlobStore::open_read_only(&args.data_dir.join("blobs"))
         .context("cannot read the pieces of blobs")
-        .or_exit(Reason::DataDirectory)?;
-    let digests = replica_digests(&store, &pieces)
+        .or_exit(ExitReason::DataDirectory)?;
+    let digests = replica_digests(&store, &blobs)
         .context("cannot read the rows")
-        .or_exit(Reason::DataDirectory)?;
+        .or_exit(ExitReason::DataDirectory)?;
     let mut out = std::io::stdout().lock();
     for replica in digests {
         let line = json!({
@@ -49,7 +49,7 @@ pub(crate) fn run(args: &StateDigestArgs) -> Result<(), Failure> {
             "applied_index": replica.applied_index,
             "digest": hex::encode(replica.digest),
             "blobs": replica.blobs,
-            "lacking": replica.lacking,
+            "lacking": replica.missing_blobs,
         });
         writeln!(out, "{line}").context("cannot write to standard output")?;
     }

@@ -24,7 +24,7 @@ pub enum Error {
     },
     /// Bytes on disk are not what was written: the replica must not vote with them.
     #[error("damage in {path} at byte {offset}: {reason}")]
-    Damage {
+    Corruption {
         /// The file.
         path: PathBuf,
         /// Where in the file.
@@ -44,16 +44,16 @@ pub enum Error {
         purged: u64,
     },
     /// A value or batch exceeds what the store takes.
-    #[error("{bytes} bytes exceed the limit of {bytes_max}")]
+    #[error("{bytes} bytes exceed the limit of {max_bytes}")]
     TooLarge {
         /// The size offered.
         bytes: usize,
         /// The limit.
-        bytes_max: usize,
+        max_bytes: usize,
     },
     /// The file's format version is not known to this build.
     #[error("{path} has format version {version}, which this build does not read")]
-    Version {
+    UnsupportedVersion {
         /// The file.
         path: PathBuf,
         /// The version found.
@@ -64,14 +64,14 @@ pub enum Error {
     State(Arc<sled::Error>),
     /// The snapshot was replaced by a newer one: start again with that.
     #[error("the snapshot was replaced by a newer one")]
-    SnapshotGone,
+    SnapshotSuperseded,
     /// A chunk or end that does not follow what arrived so far.
-    #[error("byte {expected} is next, not {offered}")]
+    #[error("byte {expected} is next, not {actual}")]
     OutOfOrder {
         /// Where the next chunk belongs.
         expected: u64,
         /// Where the offered one begins.
-        offered: u64,
+        actual: u64,
     },
     /// What is here is sealed, and the key directory was empty: rather a directory that is not
     /// mounted than damage.
@@ -90,11 +90,11 @@ pub enum Error {
 impl Error {
     /// Whether the disk is the cause: full, read-only or failing. Nothing is wrong with what is on
     /// it, as far as that tells.
-    pub fn is_of_disk(&self) -> bool {
+    pub fn is_disk_failure(&self) -> bool {
         match self {
-            Self::Io { source, .. } => is_disk_trouble(source),
+            Self::Io { source, .. } => is_disk_failure(source),
             Self::State(error) => {
-                matches!(&**error, sled::Error::Io(error) if is_disk_trouble(error))
+                matches!(&**error, sled::Error::Io(error) if is_disk_failure(error))
             }
             _ => false,
         }
@@ -102,12 +102,12 @@ impl Error {
 }
 
 /// Whether an error tells that a disk is full, read-only or failing.
-pub fn is_disk_trouble(error: &io::Error) -> bool {
+pub fn is_disk_failure(error: &io::Error) -> bool {
     /// `EIO`: the same number on every Linux this runs on.
-    const INPUT_OUTPUT: i32 = 5;
+    const EIO: i32 = 5;
     use io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
     matches!(error.kind(), StorageFull | QuotaExceeded | ReadOnlyFilesystem)
-        || error.raw_os_error() == Some(INPUT_OUTPUT)
+        || error.raw_os_error() == Some(EIO)
 }
 
 /// An [`Error::Io`].
@@ -117,6 +117,6 @@ pub(crate) fn io_error(operation: &'static str, path: &Path, source: io::Error) 
 
 /// Makes durable which names are in a directory.
 pub(crate) fn sync_dir(dir: &Path) -> Result<(), Error> {
-    let synced = File::open(dir).and_then(|dir| dir.sync_all());
-    synced.map_err(|source| io_error("fsync", dir, source))
+    let result = File::open(dir).and_then(|dir| dir.sync_all());
+    result.map_err(|source| io_error("fsync", dir, source))
 }

@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// Puts the header right, and then records as long as the fuzzer's bytes allow.
-fn mended_log(sequence: u64, bytes: &[u8]) -> Vec<u8> {
+fn fix_log_checksums(sequence: u64, bytes: &[u8]) -> Vec<u8> {
     let mut file = bytes.to_vec();
     if file.len() < 64 || file[12] % 8 == 7 {
         return file;
@@ -23,20 +23,20 @@ fn mended_log(sequence: u64, bytes: &[u8]) -> Vec<u8> {
     let crc = crc32c::crc32c(&file[..60]);
     file[60..64].copy_from_slice(&crc.to_le_bytes());
     let seed = crc32c::crc32c(&file[..64]);
-    let (mut at, mut chain) = (64, seed);
-    while file.len() >= at + 40 {
-        let body = usize::from(file[at + 4]).min(file.len() - at - 40);
-        let end = (at + 40 + body).next_multiple_of(8).min(file.len());
-        if file[at + 9] % 8 != 7 {
-            file[at..at + 4].copy_from_slice(&(0x3152_4748 ^ seed).to_le_bytes());
-            file[at + 4..at + 8].copy_from_slice(&(body as u32).to_le_bytes());
-            file[at + 32..at + 36].copy_from_slice(&chain.to_le_bytes());
-            let crc = crc32c::crc32c_append(seed, &file[at..at + 36]);
-            chain = crc32c::crc32c_append(crc, &file[at + 40..at + 40 + body]);
-            file[at + 36..at + 40].copy_from_slice(&chain.to_le_bytes());
-            file[at + 40 + body..end].fill(0);
+    let (mut offset, mut chain) = (64, seed);
+    while file.len() >= offset + 40 {
+        let body_len = usize::from(file[offset + 4]).min(file.len() - offset - 40);
+        let end = (offset + 40 + body_len).next_multiple_of(8).min(file.len());
+        if file[offset + 9] % 8 != 7 {
+            file[offset..offset + 4].copy_from_slice(&(0x3152_4748 ^ seed).to_le_bytes());
+            file[offset + 4..offset + 8].copy_from_slice(&(body_len as u32).to_le_bytes());
+            file[offset + 32..offset + 36].copy_from_slice(&chain.to_le_bytes());
+            let crc = crc32c::crc32c_append(seed, &file[offset..offset + 36]);
+            chain = crc32c::crc32c_append(crc, &file[offset + 40..offset + 40 + body_len]);
+            file[offset + 36..offset + 40].copy_from_slice(&chain.to_le_bytes());
+            file[offset + 40 + body_len..end].fill(0);
         }
-        at = end;
+        offset = end;
     }
     file
 }
@@ -44,10 +44,10 @@ fn mended_log(sequence: u64, bytes: &[u8]) -> Vec<u8> {
 /// Opens a log in the empty directory `dir` whose two segment files are the input's: it must answer,
 /// and open again to the same, by outlines of what was sound.
 pub fn log_reader(dir: &Path, input: &[u8]) {
-    let cut = input.first().map_or(0, |first| usize::from(*first) * input.len() / 256);
-    for (sequence, bytes) in [(1, &input[..cut]), (2, &input[cut..])] {
+    let split_at = input.first().map_or(0, |first| usize::from(*first) * input.len() / 256);
+    for (sequence, bytes) in [(1, &input[..split_at]), (2, &input[split_at..])] {
         let path = dir.join(format!("{sequence:016x}.log"));
-        fs::write(path, mended_log(sequence, bytes)).expect("the directory takes files");
+        fs::write(path, fix_log_checksums(sequence, bytes)).expect("the directory takes files");
     }
     let open = || {
         let mut config = SegmentLogConfig::new(dir, 1);
@@ -57,15 +57,17 @@ pub fn log_reader(dir: &Path, input: &[u8]) {
     let Ok((log, report)) = open() else { return };
     let groups = log.groups();
     // The second time by outlines, as far as there is something sound.
-    while log.outline(4 << 10).expect("the directory takes files") > 0 {}
+    while log.build_indexes(4 << 10).expect("the directory takes files") > 0 {}
     drop(log);
-    let (log, again) = open().expect("what was opened once opens again");
+    let (log, second_report) = open().expect("what was opened once opens again");
     assert_eq!(log.groups(), groups);
-    assert!(report.damaged.keys().all(|group| again.damaged.contains_key(group)));
+    assert!(
+        report.corrupt_groups.keys().all(|group| second_report.corrupt_groups.contains_key(group))
+    );
 }
 
 /// Puts the head and the checksums of the blocks right.
-fn mended_snapshot(input: &[u8]) -> Vec<u8> {
+fn fix_snapshot_checksums(input: &[u8]) -> Vec<u8> {
     const BLOCK_BYTES: usize = 64 * 1024;
     let mut file = input.to_vec();
     if file.last().is_none_or(|last| last % 8 == 7) {
@@ -76,12 +78,12 @@ fn mended_snapshot(input: &[u8]) -> Vec<u8> {
         file[8..12].copy_from_slice(&1u32.to_be_bytes());
         file[12..16].copy_from_slice(&GROUP.0.to_be_bytes());
     }
-    for (number, block) in (0u64..).zip(file.chunks_mut(BLOCK_BYTES)) {
-        let payload = block.len().saturating_sub(4);
-        let crc = crc32c::crc32c(&number.to_be_bytes());
-        let crc = crc32c::crc32c_append(crc, &block[..payload]);
-        let end = block.len() - payload;
-        block[payload..].copy_from_slice(&crc.to_be_bytes()[..end]);
+    for (block_index, block) in (0u64..).zip(file.chunks_mut(BLOCK_BYTES)) {
+        let payload_len = block.len().saturating_sub(4);
+        let crc = crc32c::crc32c(&block_index.to_be_bytes());
+        let crc = crc32c::crc32c_append(crc, &block[..payload_len]);
+        let end = block.len() - payload_len;
+        block[payload_len..].copy_from_slice(&crc.to_be_bytes()[..end]);
     }
     file
 }
@@ -92,11 +94,11 @@ const GROUP: GroupId = GroupId(2);
 /// Installs the input as a snapshot found in the empty directory `dir`: it is taken whole or
 /// refused, and one that verifies gives rows that are written to the same bytes again.
 pub fn snapshot_reader(dir: &Path, input: &[u8]) {
-    let file = mended_snapshot(input);
+    let file = fix_snapshot_checksums(input);
     fs::write(dir.join(format!("{}-1.snapshot", GROUP.0)), &file).expect("a file");
     let snapshots = match FileSnapshots::open(dir) {
         // What is sound and of a later release is not to be taken for damage.
-        Err(crate::Error::Version { .. }) => return,
+        Err(crate::Error::UnsupportedVersion { .. }) => return,
         opened => opened.expect("the directory opens"),
     };
     let Some(info) = snapshots.current(GROUP) else { return };
@@ -112,8 +114,8 @@ pub fn snapshot_reader(dir: &Path, input: &[u8]) {
     assert_eq!(state.applied().as_ref(), Some(&info.applied));
     let frozen = state.write().freeze();
     let Some(frozen) = frozen else { return };
-    let again = snapshots.write(&state, frozen).expect("what was read is written");
-    let bytes = snapshots.read_chunk(&again, 0, file.len()).expect("and read");
+    let rewritten = snapshots.write(&state, frozen).expect("what was read is written");
+    let bytes = snapshots.read_chunk(&rewritten, 0, file.len()).expect("and read");
     assert_eq!(bytes, file[..bytes.len()]);
 }
 
@@ -135,27 +137,27 @@ mod corpus;
 mod tests {
     use super::*;
 
-    fn in_dir(run: impl Fn(&Path, &[u8])) -> impl Fn(&[u8]) {
+    fn with_temp_dir(run: impl Fn(&Path, &[u8])) -> impl Fn(&[u8]) {
         move |input| run(tempfile::tempdir().unwrap().path(), input)
     }
 
     #[test]
-    fn corpus_of_the_log_reader_passes() {
-        corpus::run("log_reader", in_dir(log_reader));
+    fn log_reader_corpus_passes() {
+        corpus::run("log_reader", with_temp_dir(log_reader));
     }
 
     #[test]
-    fn corpus_of_the_snapshot_reader_passes() {
-        corpus::run("snapshot_reader", in_dir(snapshot_reader));
+    fn snapshot_reader_corpus_passes() {
+        corpus::run("snapshot_reader", with_temp_dir(snapshot_reader));
     }
 
     #[test]
-    fn corpus_of_the_journal_passes() {
+    fn journal_corpus_passes() {
         corpus::run("journal", journal);
     }
 
     #[test]
-    fn corpus_of_the_page_passes() {
+    fn page_corpus_passes() {
         corpus::run("page", page);
     }
 }

@@ -3,7 +3,7 @@
 //! `storage` knows groups (one Raft group each), log entries, rows and snapshot files. It does not
 //! know what they mean: no relays, no mailboxes, no Raft library.
 //!
-//! - [`LogStore`]: one segment log for all groups; an entry is durable once its [`Done`] ran with `Ok`.
+//! - [`LogStore`]: one segment log for all groups; an entry is durable once its [`WriteCallback`] ran with `Ok`.
 //! - [`StateStore`] and [`GroupState`]: the rows of each group, an in-memory overlay over sled.
 //! - [`Keyring`]: the storage keys that all of it is sealed with, and their end.
 //! - snapshot files: a group's rows at one applied position, streamed to lagging peers.
@@ -28,27 +28,29 @@ mod snapshot;
 mod state;
 
 pub use blobs::{
-    BLOB_KEY_BYTES, BlobId, BlobKey, BlobStore, Checksum, FileBlobs, MemoryBlobDisk, MemoryBlobs,
-    PIECE_BYTES_MAX, checksum_of, root_of,
+    BLOB_KEY_BYTES, BlobId, BlobKey, BlobStore, Checksum, FileBlobStore, MAX_BLOB_CHUNK_BYTES,
+    MemoryBlobDisk, MemoryBlobStore, checksum_of, compute_root_checksum,
 };
-pub use error::{Error, is_disk_trouble};
-pub use log_store::{Done, Health, LogEntry, LogGroup, LogStore, Position};
-pub use memory_log::{MemoryDisk, MemoryLog, Wake};
+pub use error::{Error, is_disk_failure};
+pub use log_store::{GroupLogState, LogEntry, LogPosition, LogStore, StoreHealth, WriteCallback};
+pub use memory_log::{MemoryLog, MemoryLogDisk, WriteNotifier};
 pub use rows::{MemoryRows, RowsRead, RowsWrite};
 pub use scrub::ScrubStep;
-pub use seal::{Entropy, KeyStatus, Keyring, MemoryKeyDisk, Retirement};
+pub use seal::{KeyEntropy, KeyStatus, Keyring, MemoryKeyDisk, RetirementProgress};
 pub use segment_log::{
-    APPEND_BYTES_MAX, Damage, OpenExpectations, OpenReport, SEGMENT_BYTES, SEGMENT_BYTES_MAX,
-    SEGMENT_BYTES_MIN, SegmentLog, SegmentLogConfig, Tear, VOTE_BYTES_MAX, inspect_log,
+    Corruption, DEFAULT_SEGMENT_BYTES, LogExpectations, MAX_APPEND_BYTES, MAX_SEGMENT_BYTES,
+    MAX_VOTE_BYTES, MIN_SEGMENT_BYTES, RecoveryReport, SegmentLog, SegmentLogConfig, TornWrite,
+    inspect_log,
 };
 pub use snapshot::{
-    CHUNK_BYTES_MAX, FileSnapshots, MemorySnapshotDisk, MemorySnapshots, SnapshotFinding,
-    SnapshotInfo, SnapshotReceiver, SnapshotStore, inspect_snapshots,
+    FileSnapshots, MAX_SNAPSHOT_CHUNK_BYTES, MemorySnapshotDisk, MemorySnapshots, SnapshotInfo,
+    SnapshotReceiver, SnapshotReport, SnapshotStore, inspect_snapshots,
 };
 pub use state::{
-    BATCH_BYTES_MAX, Frozen, GroupRead, GroupState, GroupWrite, KEY_BYTES_MAX, KeyRange, Lookup,
-    MemoryStateDisk, MemoryStore, Outcome, SledConfig, SledStore, StateFinding, StateInspection,
-    StateOpen, StateStore, VALUE_BYTES_MAX, inspect_state, log_expectations,
+    CrashOutcome, GroupReadGuard, GroupState, GroupStateReport, GroupWriteGuard, Lookup,
+    MAX_BATCH_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES, MemoryStateDisk, MemoryStore,
+    PendingCheckpoint, SledConfig, SledStore, StateInspection, StateOpenOutcome, StateStore,
+    StoreKeyRange, inspect_state, log_expectations,
 };
 
 use serde::{Deserialize, Serialize};
@@ -56,8 +58,8 @@ use serde::{Deserialize, Serialize};
 /// How many files a node with so many groups has open at most: the segments and the values that are read
 /// now and again, a snapshot of each group, and what is written, synced, locked or
 /// received, pieces of blobs too.
-pub const fn descriptors_max(groups: usize) -> usize {
-    2 * open_files::OPEN_MAX + groups + 96
+pub const fn max_file_descriptors(groups: usize) -> usize {
+    2 * open_files::MAX_OPEN_FILES + groups + 96
 }
 
 /// A Raft group. Group 0 is `meta`; the shards follow.

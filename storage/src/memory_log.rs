@@ -1,8 +1,8 @@
 //! The log in memory: the twin that simulations run on.
 //!
-//! A write is visible at once, as on the real log, but is durable (and its [`Done`] runs) only when
+//! A write is visible at once, as on the real log, but is durable (and its [`WriteCallback`] runs) only when
 //! the owner says so: a simulation decides when each sync ends, and a crash drops what no sync has
-//! reached. [`MemoryDisk`] holds what is durable and outlives the log on it.
+//! reached. [`MemoryLogDisk`] holds what is durable and outlives the log on it.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -16,77 +16,79 @@ use std::{
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::{Done, Error, GroupId, Health, LogEntry, LogGroup, LogStore, Position};
+use crate::{
+    Error, GroupId, GroupLogState, LogEntry, LogPosition, LogStore, StoreHealth, WriteCallback,
+};
 
 /// What a simulated node has on disk: it survives crashes.
 #[derive(Debug, Default)]
-pub struct MemoryDisk {
+pub struct MemoryLogDisk {
     groups: Mutex<Groups>,
 }
 
-type Groups = BTreeMap<GroupId, Held>;
+type Groups = BTreeMap<GroupId, MemoryGroup>;
 
 /// Called whenever a write is queued, on the caller's thread and without a lock held.
-pub type Wake = Box<dyn Fn() + Send + Sync>;
+pub type WriteNotifier = Box<dyn Fn() + Send + Sync>;
 
 /// The log of a simulated node.
 ///
 /// Unlike the real log its calls never block: what is queued is bounded by what the simulation
 /// proposes between two syncs.
 pub struct MemoryLog {
-    disk: Arc<MemoryDisk>,
+    disk: Arc<MemoryLogDisk>,
     inner: Mutex<Inner>,
-    wake: Wake,
+    notify: WriteNotifier,
 }
 
 struct Inner {
     visible: Groups,
-    pending: VecDeque<(Change, Done)>,
+    pending: VecDeque<(WriteOp, WriteCallback)>,
     failure: Option<Error>,
     closed: bool,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Held {
+struct MemoryGroup {
     vote: Option<Bytes>,
-    purged: Option<Position>,
+    purged: Option<LogPosition>,
     entries: VecDeque<LogEntry>,
     /// Records are gone: it takes nothing until it is dropped.
-    is_damaged: bool,
+    is_corrupt: bool,
 }
 
-enum Change {
+enum WriteOp {
     Append(GroupId, Vec<LogEntry>),
     Vote(GroupId, Bytes),
     Truncate(GroupId, Option<u64>),
-    Purge(GroupId, Position),
+    Purge(GroupId, LogPosition),
     Drop(GroupId),
 }
 
-impl MemoryDisk {
+impl MemoryLogDisk {
     /// An empty disk.
-    pub fn new() -> Arc<MemoryDisk> {
+    pub fn new() -> Arc<MemoryLogDisk> {
         Arc::default()
     }
 
     /// Returns an independent copy of the disk, as a volume snapshot would.
-    pub fn duplicate(&self) -> Arc<MemoryDisk> {
+    pub fn duplicate(&self) -> Arc<MemoryLogDisk> {
         Arc::new(Self { groups: Mutex::new(self.groups.lock().clone()) })
     }
 
     /// The end of the log is gone, and whose records were there cannot be told: every group is damaged,
     /// as the real log finds at its next open.
-    pub fn lose_end(&self) {
-        self.groups.lock().values_mut().for_each(|held| held.is_damaged = true);
+    pub fn corrupt_tail(&self) {
+        self.groups.lock().values_mut().for_each(|state| state.is_corrupt = true);
     }
 }
 
 impl MemoryLog {
     /// Opens the log on `disk`. `wake` tells the owner that there is something to sync.
-    pub fn new(disk: Arc<MemoryDisk>, wake: Wake) -> MemoryLog {
+    pub fn new(disk: Arc<MemoryLogDisk>, notify: WriteNotifier) -> MemoryLog {
         let visible = disk.groups.lock().clone();
         let inner = Inner { visible, pending: VecDeque::new(), failure: None, closed: false };
-        MemoryLog { disk, inner: Mutex::new(inner), wake }
+        MemoryLog { disk, inner: Mutex::new(inner), notify }
     }
 
     /// How many writes wait for a sync.
@@ -108,25 +110,25 @@ impl MemoryLog {
     /// The node dies. What was not durable is lost, except for the first `kept` changes (each entry
     /// of an append counts as one): a disk may have written them, though nobody was told. Callbacks
     /// are dropped; later calls answer [`Error::Closed`]. The disk can be opened again.
-    pub fn crash(&self, kept: usize) {
+    pub fn crash(&self, surviving_writes: usize) {
         let pending = {
             let mut inner = self.inner.lock();
             inner.closed = true;
             std::mem::take(&mut inner.pending)
         };
         let mut groups = self.disk.groups.lock();
-        let mut left = kept;
-        for (change, _) in &pending {
-            match change {
-                _ if left == 0 => break,
-                Change::Append(group, entries) => {
-                    let written = entries.len().min(left);
-                    left -= written;
-                    apply(&mut groups, &Change::Append(*group, entries[..written].to_vec()));
+        let mut remaining = surviving_writes;
+        for (op, _) in &pending {
+            match op {
+                _ if remaining == 0 => break,
+                WriteOp::Append(group, entries) => {
+                    let written = entries.len().min(remaining);
+                    remaining -= written;
+                    apply(&mut groups, &WriteOp::Append(*group, entries[..written].to_vec()));
                 }
-                change => {
-                    left -= 1;
-                    apply(&mut groups, change);
+                op => {
+                    remaining -= 1;
+                    apply(&mut groups, op);
                 }
             }
         }
@@ -134,9 +136,9 @@ impl MemoryLog {
 
     /// Records of every group turn out unreadable while the log is open: they take nothing until they are
     /// dropped, as when the real log's scrub finds damage.
-    pub fn find_damage(&self) {
-        self.inner.lock().visible.values_mut().for_each(|held| held.is_damaged = true);
-        self.disk.lose_end();
+    pub fn inject_corruption(&self) {
+        self.inner.lock().visible.values_mut().for_each(|state| state.is_corrupt = true);
+        self.disk.corrupt_tail();
     }
 
     /// The disk fails for good: what waits fails, and every later write answers
@@ -153,12 +155,12 @@ impl MemoryLog {
     }
 
     fn sync_up_to(&self, count: usize) -> usize {
-        let synced: Vec<Done> = {
+        let synced: Vec<WriteCallback> = {
             let mut inner = self.inner.lock();
             let count = count.min(inner.pending.len());
             let mut groups = self.disk.groups.lock();
-            let synced = inner.pending.drain(..count).map(|(change, done)| {
-                apply(&mut groups, &change);
+            let synced = inner.pending.drain(..count).map(|(op, done)| {
+                apply(&mut groups, &op);
                 done
             });
             synced.collect()
@@ -170,95 +172,102 @@ impl MemoryLog {
         count
     }
 
-    fn write(&self, group: GroupId, change: Change, done: Done) {
-        let damage = self.damage(group).filter(|_| !matches!(change, Change::Drop(_)));
-        let refused = {
+    fn write(&self, group: GroupId, op: WriteOp, done: WriteCallback) {
+        let corruption = self.corruption(group).filter(|_| !matches!(op, WriteOp::Drop(_)));
+        let rejected = {
             let mut inner = self.inner.lock();
-            match (inner.closed, &inner.failure, damage) {
+            match (inner.closed, &inner.failure, corruption) {
                 (true, ..) => Some((Error::Closed, done)),
                 (false, Some(_), _) => Some((Error::FailSafe, done)),
-                (false, None, Some(damage)) => Some((damage, done)),
+                (false, None, Some(corruption)) => Some((corruption, done)),
                 (false, None, None) => {
-                    apply(&mut inner.visible, &change);
-                    inner.pending.push_back((change, done));
+                    apply(&mut inner.visible, &op);
+                    inner.pending.push_back((op, done));
                     None
                 }
             }
         };
-        match refused {
+        match rejected {
             Some((error, done)) => done(Err(error)),
-            None => (self.wake)(),
+            None => (self.notify)(),
         }
     }
 
-    fn plan(
+    fn read_entries(
         &self,
         group: GroupId,
         range: Range<u64>,
-        bytes_max: usize,
+        max_bytes: usize,
     ) -> Result<Vec<LogEntry>, Error> {
         let inner = self.inner.lock();
         if inner.closed {
             return Err(Error::Closed);
         }
-        let Some(held) = inner.visible.get(&group) else { return Ok(Vec::new()) };
-        let end = held.last().map_or(0, |last| last.index.saturating_add(1)).min(range.end);
+        let Some(state) = inner.visible.get(&group) else { return Ok(Vec::new()) };
+        let end = state.last().map_or(0, |last| last.index.saturating_add(1)).min(range.end);
         if range.start >= range.end {
             return Ok(Vec::new());
         }
-        if let Some(purged) = held.purged.filter(|purged| range.start <= purged.index) {
+        if let Some(purged) = state.purged.filter(|purged| range.start <= purged.index) {
             return Err(Error::Purged { purged: purged.index });
         }
         let mut bytes = 0usize;
-        let from = held.entries.partition_point(|entry| entry.position.index < range.start);
-        let wanted = held.entries.range(from..).take_while(|entry| {
-            let fits = bytes == 0 || bytes + entry.payload.len() <= bytes_max;
+        let from = state.entries.partition_point(|entry| entry.position.index < range.start);
+        let selected = state.entries.range(from..).take_while(|entry| {
+            let fits = bytes == 0 || bytes + entry.payload.len() <= max_bytes;
             bytes += entry.payload.len().max(1);
             fits && entry.position.index < end
         });
-        Ok(wanted.cloned().collect())
+        Ok(selected.cloned().collect())
     }
 }
 
-impl Held {
-    fn last(&self) -> Option<Position> {
+impl MemoryGroup {
+    fn last(&self) -> Option<LogPosition> {
         self.entries.back().map(|entry| entry.position).or(self.purged)
     }
 }
 
-fn apply(groups: &mut Groups, change: &Change) {
-    match change {
+fn apply(groups: &mut Groups, op: &WriteOp) {
+    match op {
         // Nothing to write keeps its turn, and makes no group known.
-        Change::Append(_, entries) if entries.is_empty() => (),
-        Change::Append(group, entries) => {
-            let held = groups.entry(*group).or_default();
+        WriteOp::Append(_, entries) if entries.is_empty() => (),
+        WriteOp::Append(group, entries) => {
+            let state = groups.entry(*group).or_default();
             for entry in entries {
-                let follows = match held.last() {
+                let is_contiguous = match state.last() {
                     Some(last) => last.index + 1 == entry.position.index,
                     // Where a group's log begins is the caller's choice.
                     None => true,
                 };
-                assert!(follows, "entry {:?} does not follow {:?}", entry.position, held.last());
-                held.entries.push_back(entry.clone());
+                assert!(
+                    is_contiguous,
+                    "entry {:?} does not follow {:?}",
+                    entry.position,
+                    state.last()
+                );
+                state.entries.push_back(entry.clone());
             }
         }
-        Change::Vote(group, vote) => groups.entry(*group).or_default().vote = Some(vote.clone()),
-        Change::Truncate(group, index) => {
-            if let Some(held) = groups.get_mut(group) {
+        WriteOp::Vote(group, vote) => groups.entry(*group).or_default().vote = Some(vote.clone()),
+        WriteOp::Truncate(group, index) => {
+            if let Some(state) = groups.get_mut(group) {
                 let end = index.map_or(0, |index| index.saturating_add(1));
-                let keep = held.entries.partition_point(|entry| entry.position.index < end);
-                held.entries.truncate(keep);
+                let retained_count =
+                    state.entries.partition_point(|entry| entry.position.index < end);
+                state.entries.truncate(retained_count);
             }
         }
-        Change::Purge(group, upto) => {
-            let held = groups.entry(*group).or_default();
-            if held.purged.is_none_or(|purged| purged.index < upto.index) {
-                let gone = held.entries.partition_point(|e| e.position.index <= upto.index);
-                held.entries.drain(..gone);
-                held.purged = Some(*upto);
+        WriteOp::Purge(group, up_to) => {
+            let state = groups.entry(*group).or_default();
+            if state.purged.is_none_or(|purged| purged.index < up_to.index) {
+                let purged_count =
+                    state.entries.partition_point(|e| e.position.index <= up_to.index);
+                state.entries.drain(..purged_count);
+                state.purged = Some(*up_to);
             }
         }
-        Change::Drop(group) => {
+        WriteOp::Drop(group) => {
             groups.remove(group);
         }
     }
@@ -269,76 +278,76 @@ impl LogStore for MemoryLog {
         self.inner.lock().visible.keys().copied().collect()
     }
 
-    fn group(&self, group: GroupId) -> LogGroup {
+    fn group(&self, group: GroupId) -> GroupLogState {
         let inner = self.inner.lock();
-        let held = inner.visible.get(&group);
-        let told = held.map(|held| LogGroup {
-            vote: held.vote.clone(),
-            purged: held.purged,
-            last: held.last(),
+        let state = inner.visible.get(&group);
+        let summary = state.map(|state| GroupLogState {
+            vote: state.vote.clone(),
+            purged: state.purged,
+            last: state.last(),
         });
-        told.unwrap_or_default()
+        summary.unwrap_or_default()
     }
 
     fn bytes_after(&self, group: GroupId, index: u64) -> u64 {
         let inner = self.inner.lock();
-        let entries = inner.visible.get(&group).into_iter().flat_map(|held| &held.entries);
+        let entries = inner.visible.get(&group).into_iter().flat_map(|state| &state.entries);
         let after = entries.filter(|entry| entry.position.index > index);
         after.map(|entry| entry.payload.len() as u64).sum()
     }
 
-    fn index_before(&self, group: GroupId, bytes: u64) -> u64 {
+    fn index_before_tail(&self, group: GroupId, bytes: u64) -> u64 {
         let inner = self.inner.lock();
         let entries =
-            inner.visible.get(&group).into_iter().flat_map(|held| held.entries.iter().rev());
-        let mut taken = 0;
+            inner.visible.get(&group).into_iter().flat_map(|state| state.entries.iter().rev());
+        let mut total_bytes = 0;
         for entry in entries {
-            taken += entry.payload.len() as u64;
-            if taken > bytes {
+            total_bytes += entry.payload.len() as u64;
+            if total_bytes > bytes {
                 return entry.position.index;
             }
         }
         0
     }
 
-    fn append(&self, group: GroupId, entries: Vec<LogEntry>, done: Done) {
-        self.write(group, Change::Append(group, entries), done);
+    fn append(&self, group: GroupId, entries: Vec<LogEntry>, done: WriteCallback) {
+        self.write(group, WriteOp::Append(group, entries), done);
     }
 
-    fn save_vote(&self, group: GroupId, vote: Bytes, done: Done) {
-        self.write(group, Change::Vote(group, vote), done);
+    fn save_vote(&self, group: GroupId, vote: Bytes, done: WriteCallback) {
+        self.write(group, WriteOp::Vote(group, vote), done);
     }
 
-    fn truncate_after(&self, group: GroupId, index: Option<u64>, done: Done) {
-        self.write(group, Change::Truncate(group, index), done);
+    fn truncate_after(&self, group: GroupId, index: Option<u64>, done: WriteCallback) {
+        self.write(group, WriteOp::Truncate(group, index), done);
     }
 
-    fn purge(&self, group: GroupId, upto: Position, done: Done) {
-        self.write(group, Change::Purge(group, upto), done);
+    fn purge(&self, group: GroupId, up_to: LogPosition, done: WriteCallback) {
+        self.write(group, WriteOp::Purge(group, up_to), done);
     }
 
-    fn drop_group(&self, group: GroupId, done: Done) {
-        self.write(group, Change::Drop(group), done);
+    fn drop_group(&self, group: GroupId, done: WriteCallback) {
+        self.write(group, WriteOp::Drop(group), done);
     }
 
     fn read(
         &self,
         group: GroupId,
         range: Range<u64>,
-        bytes_max: usize,
+        max_bytes: usize,
     ) -> Pin<Box<dyn Future<Output = Result<Vec<LogEntry>, Error>> + Send>> {
-        Box::pin(ready(self.plan(group, range, bytes_max)))
+        Box::pin(ready(self.read_entries(group, range, max_bytes)))
     }
 
-    fn damage(&self, group: GroupId) -> Option<Error> {
+    fn corruption(&self, group: GroupId) -> Option<Error> {
         let inner = self.inner.lock();
-        let is_damaged = inner.visible.get(&group).is_some_and(|held| held.is_damaged);
+        let is_corrupt = inner.visible.get(&group).is_some_and(|state| state.is_corrupt);
         let reason = "records behind this group's last one are unreadable";
-        is_damaged.then(|| Error::Damage { path: PathBuf::new(), offset: 0, reason })
+        is_corrupt.then(|| Error::Corruption { path: PathBuf::new(), offset: 0, reason })
     }
 
-    fn health(&self) -> Health {
-        self.inner.lock().failure.clone().map_or(Health::Sound, Health::FailSafe)
+    fn health(&self) -> StoreHealth {
+        self.inner.lock().failure.clone().map_or(StoreHealth::Healthy, StoreHealth::FailSafe)
     }
 
     fn close(&self) {

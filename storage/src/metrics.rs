@@ -79,7 +79,7 @@ pub(crate) fn state_failed() {
 }
 
 /// A state row or snapshot block did not match its checksum.
-pub(crate) fn state_damaged() {
+pub(crate) fn state_corruption_found() {
     counter!("heliograph_storage_state_damages_total").increment(1);
 }
 
@@ -100,7 +100,7 @@ pub(crate) fn value_files(files: usize, bytes: u64) {
 }
 
 /// So many pages of rows were written anew so that a file can go.
-pub(crate) fn pages_moved(pages: usize) {
+pub(crate) fn pages_relocated(pages: usize) {
     counter!("heliograph_storage_state_pages_moved_total").increment(pages as u64);
 }
 
@@ -138,10 +138,10 @@ static LOG: LazyLock<LogMetrics> = LazyLock::new(|| LogMetrics {
 });
 
 /// One write and sync made `writes` calls durable, with `bytes` bytes.
-pub(crate) fn log_synced(writes: usize, bytes: usize, took: Duration) {
+pub(crate) fn log_synced(writes: usize, bytes: usize, elapsed: Duration) {
     LOG.writes.increment(writes as u64);
     LOG.append_bytes.increment(bytes as u64);
-    LOG.sync_seconds.record(took);
+    LOG.sync_seconds.record(elapsed);
 }
 
 /// What waits to be written.
@@ -157,7 +157,7 @@ pub(crate) fn log_segments(segments: usize, live_bytes: u64) {
 }
 
 /// Entries were rewritten so that their segment can go.
-pub(crate) fn log_moved(bytes: u64) {
+pub(crate) fn log_bytes_relocated(bytes: u64) {
     counter!("heliograph_storage_log_moved_bytes_total").increment(bytes);
 }
 
@@ -167,7 +167,7 @@ pub(crate) fn log_file_read() {
 }
 
 /// Bytes of the log are not what was written.
-pub(crate) fn log_damaged() {
+pub(crate) fn log_corruption_found() {
     counter!("heliograph_storage_log_damages_total").increment(1);
 }
 
@@ -182,8 +182,8 @@ pub(crate) fn storage_keys(keys: usize) {
 }
 
 /// How long ago the key epoch of the oldest storage key began.
-pub(crate) fn oldest_key_age(milliseconds: u64) {
-    gauge!("heliograph_storage_oldest_key_age_seconds").set(milliseconds as f64 / 1000.0);
+pub(crate) fn oldest_key_age(age_ms: u64) {
+    gauge!("heliograph_storage_oldest_key_age_seconds").set(age_ms as f64 / 1000.0);
 }
 
 /// Storage keys were destroyed.
@@ -192,6 +192,6 @@ pub(crate) fn keys_destroyed(keys: usize) {
 }
 
 /// Bytes that live were sealed with a later key.
-pub(crate) fn resealed(bytes: u64) {
+pub(crate) fn bytes_reencrypted(bytes: u64) {
     counter!("heliograph_storage_resealed_bytes_total").increment(bytes);
 }

@@ -6,32 +6,32 @@
 use std::sync::OnceLock;
 
 /// Names the fault.
-const VARIABLE: &str = "HELIOGRAPH_MUTANT";
+const ENV_VAR: &str = "HELIOGRAPH_MUTANT";
 
 /// A fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mutant {
+pub enum InjectedBug {
     /// The log answers before it has synced.
     AckBeforeSync,
     /// A leader acts without knowing that a majority still follows it.
     NoFence,
     /// An acknowledgement is answered and not put into the log.
-    AcknowledgementsNotReplicated,
+    AcksNotReplicated,
 }
 
-impl Mutant {
+impl InjectedBug {
     /// Returns whether this bug is enabled. Always false without the `injected-bugs` feature.
-    pub fn is_on(self) -> bool {
-        cfg!(feature = "injected-bugs") && self.is_asked_for()
+    pub fn is_enabled(self) -> bool {
+        cfg!(feature = "injected-bugs") && self.is_selected()
     }
 
-    fn is_asked_for(self) -> bool {
-        static ON: OnceLock<Option<String>> = OnceLock::new();
+    fn is_selected(self) -> bool {
+        static SELECTED: OnceLock<Option<String>> = OnceLock::new();
         let name = match self {
             Self::AckBeforeSync => "ack-before-sync",
             Self::NoFence => "no-fence",
-            Self::AcknowledgementsNotReplicated => "acknowledgements-not-replicated",
+            Self::AcksNotReplicated => "acknowledgements-not-replicated",
         };
-        ON.get_or_init(|| std::env::var(VARIABLE).ok()).as_deref() == Some(name)
+        SELECTED.get_or_init(|| std::env::var(ENV_VAR).ok()).as_deref() == Some(name)
     }
 }

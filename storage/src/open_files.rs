@@ -12,57 +12,57 @@ use parking_lot::Mutex;
 
 /// Files of one kind that are open at a time: those that are read now and again. Opening one costs
 /// some microseconds.
-pub(crate) const OPEN_MAX: usize = 48;
+pub(crate) const MAX_OPEN_FILES: usize = 48;
 
 /// Where an open file is until its turn to be closed comes.
-type Slot = Mutex<Option<Arc<File>>>;
+type FileSlot = Mutex<Option<Arc<File>>>;
 
 /// Which files are open, the one that was opened first in front.
 #[derive(Debug, Default)]
-pub(crate) struct OpenFiles(Mutex<VecDeque<Weak<Slot>>>);
+pub(crate) struct FileCache(Mutex<VecDeque<Weak<FileSlot>>>);
 
-impl OpenFiles {
+impl FileCache {
     /// Notes that one more is open; closes the first one where they are too many.
-    fn opened(&self, slot: &Arc<Slot>) {
-        let first = {
+    fn insert(&self, slot: &Arc<FileSlot>) {
+        let evicted = {
             let mut open = self.0.lock();
             open.push_back(Arc::downgrade(slot));
-            if open.len() > OPEN_MAX { open.pop_front() } else { None }
+            if open.len() > MAX_OPEN_FILES { open.pop_front() } else { None }
         };
-        if let Some(first) = first.and_then(|first| first.upgrade()) {
+        if let Some(evicted) = evicted.and_then(|evicted| evicted.upgrade()) {
             // Whoever reads it at this moment holds it.
-            *first.lock() = None;
+            *evicted.lock() = None;
         }
     }
 }
 
 /// A file that is opened when it is used.
 #[derive(Debug)]
-pub(crate) struct OnDemand {
+pub(crate) struct LazyFile {
     path: PathBuf,
     options: OpenOptions,
-    slot: Arc<Slot>,
+    slot: Arc<FileSlot>,
     /// Open to the end, since its name is gone.
-    kept: OnceLock<Arc<File>>,
-    all: Arc<OpenFiles>,
+    pinned: OnceLock<Arc<File>>,
+    cache: Arc<FileCache>,
 }
 
-impl OnDemand {
-    /// The file at `path`, one of `all`, which must stay there until [`OnDemand::keep`].
-    pub(crate) fn new(all: &Arc<OpenFiles>, path: &Path, options: &OpenOptions) -> Self {
+impl LazyFile {
+    /// The file at `path`, one of `all`, which must stay there until [`LazyFile::pin`].
+    pub(crate) fn new(cache: &Arc<FileCache>, path: &Path, options: &OpenOptions) -> Self {
         Self {
             path: path.to_owned(),
             options: options.clone(),
             slot: Arc::default(),
-            kept: OnceLock::new(),
-            all: Arc::clone(all),
+            pinned: OnceLock::new(),
+            cache: Arc::clone(cache),
         }
     }
 
     /// The open file.
     pub(crate) fn get(&self) -> io::Result<Arc<File>> {
-        if let Some(kept) = self.kept.get() {
-            return Ok(Arc::clone(kept));
+        if let Some(pinned) = self.pinned.get() {
+            return Ok(Arc::clone(pinned));
         }
         let file = {
             let mut slot = self.slot.lock();
@@ -71,14 +71,14 @@ impl OnDemand {
             }
             Arc::clone(slot.insert(Arc::new(self.options.open(&self.path)?)))
         };
-        self.all.opened(&self.slot);
+        self.cache.insert(&self.slot);
         Ok(file)
     }
 
     /// Keeps it readable for those who hold it, before its name goes.
-    pub(crate) fn keep(&self) -> io::Result<()> {
+    pub(crate) fn pin(&self) -> io::Result<()> {
         let file = self.get()?;
-        self.kept.get_or_init(|| file);
+        self.pinned.get_or_init(|| file);
         Ok(())
     }
 }
@@ -89,40 +89,40 @@ mod tests {
 
     use super::*;
 
-    fn open_in(dir: &Path) -> usize {
+    fn count_open_files(dir: &Path) -> usize {
         let links = fs::read_dir("/proc/self/fd").unwrap();
         let targets = links.filter_map(|link| fs::read_link(link.unwrap().path()).ok());
         targets.filter(|target| target.starts_with(dir)).count()
     }
 
     #[test]
-    fn however_many_are_read_few_are_open() {
+    fn open_file_count_is_bounded_and_pinned_file_stays_readable() {
         let dir = tempfile::tempdir().unwrap();
-        let all = Arc::new(OpenFiles::default());
-        let files: Vec<OnDemand> = (0..3 * OPEN_MAX)
+        let cache = Arc::new(FileCache::default());
+        let files: Vec<LazyFile> = (0..3 * MAX_OPEN_FILES)
             .map(|number| {
                 let path = dir.path().join(number.to_string());
                 fs::write(&path, [number as u8]).unwrap();
-                OnDemand::new(&all, &path, OpenOptions::new().read(true))
+                LazyFile::new(&cache, &path, OpenOptions::new().read(true))
             })
             .collect();
-        assert_eq!(open_in(dir.path()), 0);
+        assert_eq!(count_open_files(dir.path()), 0);
         let mut byte = [0];
         for _ in 0..2 {
             for (number, file) in files.iter().enumerate() {
                 file.get().unwrap().read_exact_at(&mut byte, 0).unwrap();
                 assert_eq!(byte, [number as u8]);
-                assert!(open_in(dir.path()) <= OPEN_MAX);
+                assert!(count_open_files(dir.path()) <= MAX_OPEN_FILES);
             }
         }
-        assert_eq!(open_in(dir.path()), OPEN_MAX);
+        assert_eq!(count_open_files(dir.path()), MAX_OPEN_FILES);
         // Whoever holds one reads on when its name is gone, however many others are opened.
-        files[0].keep().unwrap();
+        files[0].pin().unwrap();
         fs::remove_file(dir.path().join("0")).unwrap();
         files.iter().skip(1).for_each(|file| drop(file.get().unwrap()));
         files[0].get().unwrap().read_exact_at(&mut byte, 0).unwrap();
         assert_eq!(byte, [0]);
         drop(files);
-        assert_eq!(open_in(dir.path()), 0);
+        assert_eq!(count_open_files(dir.path()), 0);
     }
 }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
 
-use crate::{Error, VALUE_BYTES_MAX};
+use crate::{Error, MAX_VALUE_BYTES};
 
 /// Read access to the rows of one group.
 pub trait RowsRead {
@@ -79,7 +79,7 @@ impl RowsRead for MemoryRows {
 
 impl RowsWrite for MemoryRows {
     fn put(&mut self, key: &[u8], value: Bytes) {
-        assert!(value.len() <= VALUE_BYTES_MAX, "a row of {} bytes", value.len());
+        assert!(value.len() <= MAX_VALUE_BYTES, "a row of {} bytes", value.len());
         self.rows.insert(Bytes::copy_from_slice(key), value);
     }
 

@@ -6,7 +6,7 @@ pub struct ScrubStep {
     /// How many bytes it read, about.
     pub bytes: u64,
     /// How many damaged places it found.
-    pub damages: u32,
+    pub corruptions: u32,
     /// Whether all was read: the next step begins anew.
     pub is_last: bool,
 }

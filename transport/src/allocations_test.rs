@@ -4,18 +4,18 @@
 use allocation_counter::measure;
 use bytes::Bytes;
 
-use crate::frame::{FrameDecoder, FrameHead, FrameKind};
+use crate::frame::{FrameDecoder, FrameHeader, FrameKind};
 
 const FRAMES: usize = 128;
 
 #[test]
-fn a_frame_costs_one_allocation_and_its_head_none() {
+fn encoding_never_allocates_and_decoding_allocates_at_most_twice_per_frame() {
     let payload = Bytes::from(vec![7; 256]);
     let mut lane = Vec::with_capacity(FRAMES * 512);
     let writing = measure(|| {
         for id in 0..FRAMES as u64 {
-            let head = FrameHead { kind: FrameKind::Request, id, deadline_ms: 5000 };
-            lane.extend_from_slice(&head.encode(payload.len()));
+            let header = FrameHeader { kind: FrameKind::Request, id, deadline_ms: 5000 };
+            lane.extend_from_slice(&header.encode(payload.len()));
             lane.extend_from_slice(&payload);
         }
     });
@@ -24,7 +24,7 @@ fn a_frame_costs_one_allocation_and_its_head_none() {
     let mut decoder = FrameDecoder::default();
     let mut frames = Vec::with_capacity(FRAMES);
     let reading = measure(|| {
-        while let Some(frame) = decoder.next(&mut input).unwrap() {
+        while let Some(frame) = decoder.decode(&mut input).unwrap() {
             frames.push(frame);
         }
     });

@@ -1,44 +1,45 @@
 //! The bytes of this crate's formats that releases wrote.
 
-#[path = "../../fixtures/kept.rs"]
-mod kept;
+#[path = "../../fixtures/compat.rs"]
+mod compat;
 
 use bytes::Bytes;
 
-use self::kept::Format;
+use self::compat::Format;
 use crate::{
-    frame::{Frame, FrameDecoder, FrameHead, FrameKind},
+    frame::{Frame, FrameDecoder, FrameHeader, FrameKind},
     quic::hello_samples,
 };
 
 #[test]
-fn bytes_of_kept_releases_are_read_and_those_of_this_one_are_written() {
-    kept::check(&formats());
+fn wire_formats_match_release_fixtures() {
+    compat::check(&formats());
 }
 
 fn frames() -> Vec<Frame> {
-    let kinds = [FrameKind::Request, FrameKind::Answer, FrameKind::Refusal, FrameKind::Notice];
+    let kinds =
+        [FrameKind::Request, FrameKind::Response, FrameKind::Rejection, FrameKind::Notification];
     let frame = |(id, kind)| {
-        let head = FrameHead { kind, id, deadline_ms: 5_000 };
-        Frame { head, payload: Bytes::from_static(b"ping") }
+        let header = FrameHeader { kind, id, deadline_ms: 5_000 };
+        Frame { header, payload: Bytes::from_static(b"ping") }
     };
     (7..).zip(kinds).map(frame).collect()
 }
 
 fn formats() -> Vec<Format> {
     let frames = frames();
-    let encode = |frame: &Frame| [&frame.head.encode(4)[..], &frame.payload].concat();
-    let written = frames.iter().map(encode).collect();
-    let reads = Box::new(move |number: usize, bytes: &[u8]| {
+    let encode = |frame: &Frame| [&frame.header.encode(4)[..], &frame.payload].concat();
+    let encoded = frames.iter().map(encode).collect();
+    let can_read = Box::new(move |index: usize, bytes: &[u8]| {
         let mut input = Bytes::copy_from_slice(bytes);
-        FrameDecoder::default().next(&mut input) == Ok(Some(frames[number].clone()))
+        FrameDecoder::default().decode(&mut input) == Ok(Some(frames[index].clone()))
     });
-    let mut formats = vec![Format { name: "frame", written, reads }];
-    for (name, written, reads) in hello_samples() {
+    let mut formats = vec![Format { name: "frame", encoded, can_read }];
+    for (name, encoded, can_read) in hello_samples() {
         formats.push(Format {
             name,
-            written: vec![written],
-            reads: Box::new(move |_, b| reads(b)),
+            encoded: vec![encoded],
+            can_read: Box::new(move |_, b| can_read(b)),
         });
     }
     formats

@@ -7,11 +7,11 @@
 //! ```
 //!
 //! The decoder takes bytes in any portions, allocates at most one payload at a time, and never
-//! more than [`FRAME_BYTES_MAX`] for it.
+//! more than [`MAX_FRAME_BYTES`] for it.
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use crate::network::FRAME_BYTES_MAX;
+use crate::network::MAX_FRAME_BYTES;
 
 /// The version of the frame layout. 1: the first.
 pub(crate) const FRAME_VERSION: u8 = 1;
@@ -23,16 +23,16 @@ const PREFIX_BYTES: usize = 4;
 const FIELDS_BYTES: usize = 1 + 1 + 8 + 4;
 
 /// Bytes of a frame before its payload.
-pub(crate) const HEAD_BYTES: usize = PREFIX_BYTES + FIELDS_BYTES;
+pub(crate) const HEADER_BYTES: usize = PREFIX_BYTES + FIELDS_BYTES;
 
 /// The payload of a refusal by the handler.
-pub(crate) const REFUSAL_DECLINED: u8 = 0;
+pub(crate) const REJECT_DECLINED: u8 = 0;
 
 /// The payload of a refusal because too many calls of this peer are under way.
-pub(crate) const REFUSAL_BUSY: u8 = 1;
+pub(crate) const REJECT_BUSY: u8 = 1;
 
 /// The payload of a refusal after the handler failed: it may have acted, and there is no answer.
-pub(crate) const REFUSAL_FAILED: u8 = 2;
+pub(crate) const REJECT_FAILED: u8 = 2;
 
 /// What a frame is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,29 +40,29 @@ pub(crate) enum FrameKind {
     /// Wants an answer or a refusal with the same request id.
     Request,
     /// Answers a request.
-    Answer,
+    Response,
     /// Tells that a request gets no answer; the payload is one reason byte.
-    Refusal,
+    Rejection,
     /// Wants nothing.
-    Notice,
+    Notification,
 }
 
 impl FrameKind {
     fn to_wire(self) -> u8 {
         match self {
             Self::Request => 0,
-            Self::Answer => 1,
-            Self::Refusal => 2,
-            Self::Notice => 3,
+            Self::Response => 1,
+            Self::Rejection => 2,
+            Self::Notification => 3,
         }
     }
 
     fn from_wire(byte: u8) -> Option<Self> {
         match byte {
             0 => Some(Self::Request),
-            1 => Some(Self::Answer),
-            2 => Some(Self::Refusal),
-            3 => Some(Self::Notice),
+            1 => Some(Self::Response),
+            2 => Some(Self::Rejection),
+            3 => Some(Self::Notification),
             _ => None,
         }
     }
@@ -70,7 +70,7 @@ impl FrameKind {
 
 /// All of a frame but its payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct FrameHead {
+pub(crate) struct FrameHeader {
     /// What it is.
     pub(crate) kind: FrameKind,
     /// Which request it is or answers; 0 in notices.
@@ -79,19 +79,19 @@ pub(crate) struct FrameHead {
     pub(crate) deadline_ms: u32,
 }
 
-impl FrameHead {
+impl FrameHeader {
     /// The bytes before a payload of `payload_bytes`, which the caller has checked against
-    /// [`FRAME_BYTES_MAX`].
-    pub(crate) fn encode(&self, payload_bytes: usize) -> [u8; HEAD_BYTES] {
-        assert!(payload_bytes <= FRAME_BYTES_MAX, "the limit is checked before a frame is queued");
+    /// [`MAX_FRAME_BYTES`].
+    pub(crate) fn encode(&self, payload_bytes: usize) -> [u8; HEADER_BYTES] {
+        assert!(payload_bytes <= MAX_FRAME_BYTES, "the limit is checked before a frame is queued");
         let length = (FIELDS_BYTES + payload_bytes) as u32;
-        let mut head = [0; HEAD_BYTES];
-        head[..4].copy_from_slice(&length.to_be_bytes());
-        head[4] = FRAME_VERSION;
-        head[5] = self.kind.to_wire();
-        head[6..14].copy_from_slice(&self.id.to_be_bytes());
-        head[14..].copy_from_slice(&self.deadline_ms.to_be_bytes());
-        head
+        let mut header = [0; HEADER_BYTES];
+        header[..4].copy_from_slice(&length.to_be_bytes());
+        header[4] = FRAME_VERSION;
+        header[5] = self.kind.to_wire();
+        header[6..14].copy_from_slice(&self.id.to_be_bytes());
+        header[14..].copy_from_slice(&self.deadline_ms.to_be_bytes());
+        header
     }
 }
 
@@ -99,7 +99,7 @@ impl FrameHead {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Frame {
     /// All but the payload.
-    pub(crate) head: FrameHead,
+    pub(crate) header: FrameHeader,
     /// The payload, in an allocation of its own: keeping it does not keep packets alive.
     pub(crate) payload: Bytes,
 }
@@ -109,91 +109,94 @@ pub(crate) struct Frame {
 pub(crate) enum FrameError {
     /// The length field exceeds the limit, or does not cover the fixed fields.
     #[error("a frame of impossible length")]
-    Length,
+    InvalidLength,
     /// The version is not ours.
     #[error("a frame of unknown version")]
-    Version,
+    UnknownVersion,
     /// The kind is none of ours.
     #[error("a frame of unknown kind")]
-    Kind,
+    UnknownKind,
 }
 
 /// Turns bytes into frames.
 #[derive(Debug, Default)]
 pub(crate) struct FrameDecoder {
-    head: [u8; HEAD_BYTES],
-    head_filled: usize,
-    body: Option<Body>,
+    header: [u8; HEADER_BYTES],
+    header_filled: usize,
+    partial: Option<PartialFrame>,
 }
 
 /// A payload under way.
 #[derive(Debug)]
-struct Body {
-    head: FrameHead,
-    missing: usize,
+struct PartialFrame {
+    header: FrameHeader,
+    remaining: usize,
     payload: BytesMut,
 }
 
 impl FrameDecoder {
     /// Takes from `input` and returns the next frame; `None` once `input` is used up. After an
     /// error the decoder is of no further use.
-    pub(crate) fn next(&mut self, input: &mut Bytes) -> Result<Option<Frame>, FrameError> {
+    pub(crate) fn decode(&mut self, input: &mut Bytes) -> Result<Option<Frame>, FrameError> {
         loop {
-            if let Some(body) = &mut self.body {
-                let portion = body.missing.min(input.len());
-                body.payload.extend_from_slice(&input[..portion]);
-                input.advance(portion);
-                body.missing -= portion;
-                if body.missing > 0 {
+            if let Some(partial) = &mut self.partial {
+                let len = partial.remaining.min(input.len());
+                partial.payload.extend_from_slice(&input[..len]);
+                input.advance(len);
+                partial.remaining -= len;
+                if partial.remaining > 0 {
                     return Ok(None);
                 }
-                let body = self.body.take().expect("checked above");
-                return Ok(Some(Frame { head: body.head, payload: body.payload.freeze() }));
+                let partial = self.partial.take().expect("checked above");
+                return Ok(Some(Frame {
+                    header: partial.header,
+                    payload: partial.payload.freeze(),
+                }));
             }
-            let portion = (HEAD_BYTES - self.head_filled).min(input.len());
-            self.head[self.head_filled..self.head_filled + portion]
-                .copy_from_slice(&input[..portion]);
-            input.advance(portion);
-            self.head_filled += portion;
+            let len = (HEADER_BYTES - self.header_filled).min(input.len());
+            self.header[self.header_filled..self.header_filled + len]
+                .copy_from_slice(&input[..len]);
+            input.advance(len);
+            self.header_filled += len;
             self.check_prefix()?;
-            if self.head_filled < HEAD_BYTES {
+            if self.header_filled < HEADER_BYTES {
                 return Ok(None);
             }
-            self.head_filled = 0;
-            self.body = Some(decode_head(&self.head)?);
+            self.header_filled = 0;
+            self.partial = Some(decode_header(&self.header)?);
         }
     }
 
     /// Refuses what is known to be wrong before the head is whole: a sender of garbage must not
     /// hold a lane by sending slowly.
     fn check_prefix(&self) -> Result<(), FrameError> {
-        if self.head_filled >= PREFIX_BYTES {
-            payload_bytes(&self.head)?;
+        if self.header_filled >= PREFIX_BYTES {
+            payload_bytes(&self.header)?;
         }
-        if self.head_filled > PREFIX_BYTES && self.head[4] != FRAME_VERSION {
-            return Err(FrameError::Version);
+        if self.header_filled > PREFIX_BYTES && self.header[4] != FRAME_VERSION {
+            return Err(FrameError::UnknownVersion);
         }
         Ok(())
     }
 }
 
-fn payload_bytes(head: &[u8; HEAD_BYTES]) -> Result<usize, FrameError> {
-    let length = u32::from_be_bytes([head[0], head[1], head[2], head[3]]) as usize;
+fn payload_bytes(header: &[u8; HEADER_BYTES]) -> Result<usize, FrameError> {
+    let length = u32::from_be_bytes([header[0], header[1], header[2], header[3]]) as usize;
     match length.checked_sub(FIELDS_BYTES) {
-        Some(bytes) if bytes <= FRAME_BYTES_MAX => Ok(bytes),
-        _ => Err(FrameError::Length),
+        Some(bytes) if bytes <= MAX_FRAME_BYTES => Ok(bytes),
+        _ => Err(FrameError::InvalidLength),
     }
 }
 
-fn decode_head(head: &[u8; HEAD_BYTES]) -> Result<Body, FrameError> {
-    let missing = payload_bytes(head)?;
-    let mut fields = &head[PREFIX_BYTES..];
+fn decode_header(header: &[u8; HEADER_BYTES]) -> Result<PartialFrame, FrameError> {
+    let remaining = payload_bytes(header)?;
+    let mut fields = &header[PREFIX_BYTES..];
     if fields.get_u8() != FRAME_VERSION {
-        return Err(FrameError::Version);
+        return Err(FrameError::UnknownVersion);
     }
-    let kind = FrameKind::from_wire(fields.get_u8()).ok_or(FrameError::Kind)?;
-    let head = FrameHead { kind, id: fields.get_u64(), deadline_ms: fields.get_u32() };
-    Ok(Body { head, missing, payload: BytesMut::with_capacity(missing) })
+    let kind = FrameKind::from_wire(fields.get_u8()).ok_or(FrameError::UnknownKind)?;
+    let header = FrameHeader { kind, id: fields.get_u64(), deadline_ms: fields.get_u32() };
+    Ok(PartialFrame { header, remaining, payload: BytesMut::with_capacity(remaining) })
 }
 
 #[cfg(test)]
@@ -203,7 +206,7 @@ mod tests {
     use super::*;
 
     fn encode(frame: &Frame) -> Vec<u8> {
-        let mut bytes = frame.head.encode(frame.payload.len()).to_vec();
+        let mut bytes = frame.header.encode(frame.payload.len()).to_vec();
         bytes.extend_from_slice(&frame.payload);
         bytes
     }
@@ -212,17 +215,17 @@ mod tests {
         bytes.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    fn decode_all(bytes: &[u8], cuts: &[usize]) -> Result<Vec<Frame>, FrameError> {
+    fn decode_all(bytes: &[u8], chunk_sizes: &[usize]) -> Result<Vec<Frame>, FrameError> {
         let mut decoder = FrameDecoder::default();
         let mut frames = Vec::new();
         let mut rest = bytes;
-        let mut cuts = cuts.iter().cycle();
+        let mut chunk_sizes = chunk_sizes.iter().cycle();
         while !rest.is_empty() {
-            let cut = cuts.next().map_or(rest.len(), |cut| (cut + 1).min(rest.len()));
-            let (portion, after) = rest.split_at(cut);
+            let size = chunk_sizes.next().map_or(rest.len(), |size| (size + 1).min(rest.len()));
+            let (chunk, after) = rest.split_at(size);
             rest = after;
-            let mut input = Bytes::copy_from_slice(portion);
-            while let Some(frame) = decoder.next(&mut input)? {
+            let mut input = Bytes::copy_from_slice(chunk);
+            while let Some(frame) = decoder.decode(&mut input)? {
                 frames.push(frame);
             }
         }
@@ -232,13 +235,13 @@ mod tests {
     fn frames() -> impl Strategy<Value = Frame> {
         let kinds = prop_oneof![
             Just(FrameKind::Request),
-            Just(FrameKind::Answer),
-            Just(FrameKind::Refusal),
-            Just(FrameKind::Notice),
+            Just(FrameKind::Response),
+            Just(FrameKind::Rejection),
+            Just(FrameKind::Notification),
         ];
         (kinds, any::<u64>(), any::<u32>(), vec(any::<u8>(), 0..600)).prop_map(
             |(kind, id, deadline_ms, payload)| Frame {
-                head: FrameHead { kind, id, deadline_ms },
+                header: FrameHeader { kind, id, deadline_ms },
                 payload: payload.into(),
             },
         )
@@ -246,41 +249,41 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_survive_any_portioning(
+        fn frames_round_trip_under_any_chunking(
             frames in vec(frames(), 0..12),
-            cuts in vec(0usize..200, 1..20),
+            chunk_sizes in vec(0usize..200, 1..20),
         ) {
             let bytes: Vec<u8> = frames.iter().flat_map(encode).collect();
-            prop_assert_eq!(decode_all(&bytes, &cuts).unwrap(), frames);
+            prop_assert_eq!(decode_all(&bytes, &chunk_sizes).unwrap(), frames);
         }
 
         #[test]
-        fn garbage_never_panics_and_agrees_under_any_portioning(
+        fn garbage_decodes_identically_under_any_chunking(
             bytes in vec(any::<u8>(), 0..400),
-            cuts in vec(0usize..50, 1..20),
+            chunk_sizes in vec(0usize..50, 1..20),
         ) {
             let whole = decode_all(&bytes, &[]);
-            let portioned = decode_all(&bytes, &cuts);
-            prop_assert_eq!(whole.is_err(), portioned.is_err());
+            let chunked = decode_all(&bytes, &chunk_sizes);
+            prop_assert_eq!(whole.is_err(), chunked.is_err());
             if let Ok(whole) = whole {
-                prop_assert_eq!(whole, portioned.unwrap());
+                prop_assert_eq!(whole, chunked.unwrap());
             }
         }
     }
 
     #[test]
-    fn layout_is_as_documented() {
+    fn encoding_matches_documented_layout() {
         let cases = [
             (FrameKind::Request, 0x0102_0304_0506_0708, 5_000, "ping"),
-            (FrameKind::Answer, 7, 0, "pong"),
-            (FrameKind::Refusal, 8, 0, "\u{1}"),
-            (FrameKind::Notice, 0, 0, ""),
+            (FrameKind::Response, 7, 0, "pong"),
+            (FrameKind::Rejection, 8, 0, "\u{1}"),
+            (FrameKind::Notification, 0, 0, ""),
         ];
         let encoded: Vec<String> = cases
             .into_iter()
             .map(|(kind, id, deadline_ms, payload)| {
-                let head = FrameHead { kind, id, deadline_ms };
-                hex(&encode(&Frame { head, payload: Bytes::from(payload) }))
+                let header = FrameHeader { kind, id, deadline_ms };
+                hex(&encode(&Frame { header, payload: Bytes::from(payload) }))
             })
             .collect();
         assert_eq!(
@@ -298,28 +301,28 @@ mod tests {
     }
 
     #[test]
-    fn oversized_length_is_refused_before_anything_else_arrives() {
-        let length = (FIELDS_BYTES + FRAME_BYTES_MAX + 1) as u32;
+    fn oversized_length_is_rejected_before_header_completes() {
+        let length = (FIELDS_BYTES + MAX_FRAME_BYTES + 1) as u32;
         let mut input = Bytes::copy_from_slice(&length.to_be_bytes());
-        assert_eq!(FrameDecoder::default().next(&mut input), Err(FrameError::Length));
+        assert_eq!(FrameDecoder::default().decode(&mut input), Err(FrameError::InvalidLength));
     }
 
     #[test]
-    fn length_below_the_fixed_fields_is_refused() {
+    fn length_shorter_than_header_is_rejected() {
         let mut input = Bytes::from_static(&[0, 0, 0, 13]);
-        assert_eq!(FrameDecoder::default().next(&mut input), Err(FrameError::Length));
+        assert_eq!(FrameDecoder::default().decode(&mut input), Err(FrameError::InvalidLength));
     }
 
     #[test]
-    fn unknown_version_and_kind_are_refused() {
-        let head = FrameHead { kind: FrameKind::Notice, id: 0, deadline_ms: 0 };
-        let mut version = head.encode(0);
+    fn unknown_version_and_kind_are_rejected() {
+        let header = FrameHeader { kind: FrameKind::Notification, id: 0, deadline_ms: 0 };
+        let mut version = header.encode(0);
         version[4] = 2;
         let mut input = Bytes::copy_from_slice(&version[..5]);
-        assert_eq!(FrameDecoder::default().next(&mut input), Err(FrameError::Version));
-        let mut kind = head.encode(0);
+        assert_eq!(FrameDecoder::default().decode(&mut input), Err(FrameError::UnknownVersion));
+        let mut kind = header.encode(0);
         kind[5] = 4;
         let mut input = Bytes::copy_from_slice(&kind);
-        assert_eq!(FrameDecoder::default().next(&mut input), Err(FrameError::Kind));
+        assert_eq!(FrameDecoder::default().decode(&mut input), Err(FrameError::UnknownKind));
     }
 }

@@ -7,13 +7,13 @@ use crate::frame::{Frame, FrameDecoder, FrameError};
 
 /// Decodes the input as frames of a lane: however it is cut, the same frames come out.
 pub fn frame(input: &[u8]) {
-    let Some((piece, bytes)) = input.split_first() else { return };
-    let decode = |piece: usize| -> Result<Vec<Frame>, FrameError> {
+    let Some((chunk_size, bytes)) = input.split_first() else { return };
+    let decode = |chunk_size: usize| -> Result<Vec<Frame>, FrameError> {
         let mut decoder = FrameDecoder::default();
         let mut frames = Vec::new();
-        for chunk in bytes.chunks(piece.max(1)) {
+        for chunk in bytes.chunks(chunk_size.max(1)) {
             let mut chunk = Bytes::copy_from_slice(chunk);
-            while let Some(frame) = decoder.next(&mut chunk)? {
+            while let Some(frame) = decoder.decode(&mut chunk)? {
                 frames.push(frame);
             }
             assert!(chunk.is_empty(), "a decoder that wants more has taken all");
@@ -21,11 +21,11 @@ pub fn frame(input: &[u8]) {
         Ok(frames)
     };
     let whole = decode(bytes.len());
-    assert_eq!(decode(usize::from(*piece)), whole);
+    assert_eq!(decode(usize::from(*chunk_size)), whole);
     let Ok(frames) = whole else { return };
     let mut encoded = Vec::new();
     for frame in &frames {
-        encoded.extend_from_slice(&frame.head.encode(frame.payload.len()));
+        encoded.extend_from_slice(&frame.header.encode(frame.payload.len()));
         encoded.extend_from_slice(&frame.payload);
     }
     assert_eq!(encoded, bytes[..encoded.len()], "frames are what their bytes were");
@@ -45,12 +45,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn corpus_of_frames_passes() {
+    fn frame_corpus_passes() {
         corpus::run("frame", frame);
     }
 
     #[test]
-    fn corpus_of_handshakes_passes() {
+    fn hello_corpus_passes() {
         corpus::run("hello", hello);
     }
 }

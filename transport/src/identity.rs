@@ -1,7 +1,7 @@
 //! Who a node is: a certificate, signed by the cluster's CA, with one name of the form
 //! `n<id>.<cluster id in hex>.heliograph.internal` among its subject alternative names.
 //!
-//! rustls' own verifiers check chain, validity and key usage; [`proven_node`] then reads the node
+//! rustls' own verifiers check chain, validity and key usage; [`node_id_from_certificate`] then reads the node
 //! id from a certificate they let pass.
 
 use std::fmt::Write;
@@ -37,22 +37,22 @@ fn name_suffix(cluster_id: [u8; 16]) -> String {
 pub enum IdentityError {
     /// There is no certificate in the chain file.
     #[error("the certificate chain is empty or not PEM")]
-    Chain,
+    InvalidChain,
     /// There is no private key in the key file.
     #[error("the private key is missing or not PEM")]
-    Key,
+    InvalidKey,
     /// There is no CA certificate in the CA file.
     #[error("the CA certificate is missing or not PEM")]
-    Roots,
+    InvalidRoots,
     /// A certificate is not X.509.
     #[error("the certificate cannot be parsed")]
     Malformed,
     /// The certificate names no node of this cluster, or more than one.
     #[error("the certificate does not name exactly one node of this cluster")]
-    NoNode,
+    NoNodeName,
     /// The certificate is another node's.
     #[error("the certificate is that of node {found}, not of node {expected}")]
-    OtherNode {
+    NodeMismatch {
         /// The node it should be.
         expected: NodeId,
         /// The node it is.
@@ -82,18 +82,18 @@ impl Identity {
             }
         };
         Ok(Self {
-            chain: certificates(chain, IdentityError::Chain)?,
-            key: PrivateKeyDer::from_pem_slice(key).map_err(|_| IdentityError::Key)?,
-            roots: certificates(roots, IdentityError::Roots)?,
+            chain: certificates(chain, IdentityError::InvalidChain)?,
+            key: PrivateKeyDer::from_pem_slice(key).map_err(|_| IdentityError::InvalidKey)?,
+            roots: certificates(roots, IdentityError::InvalidRoots)?,
         })
     }
 
     /// Checks that the certificate is that of `node` in the cluster.
-    pub fn check(&self, node: NodeId, cluster_id: [u8; 16]) -> Result<(), IdentityError> {
-        let certificate = self.chain.first().ok_or(IdentityError::Chain)?;
-        let found = proven_node(certificate, cluster_id)?;
+    pub fn verify_node(&self, node: NodeId, cluster_id: [u8; 16]) -> Result<(), IdentityError> {
+        let certificate = self.chain.first().ok_or(IdentityError::InvalidChain)?;
+        let found = node_id_from_certificate(certificate, cluster_id)?;
         if found != node {
-            return Err(IdentityError::OtherNode { expected: node, found });
+            return Err(IdentityError::NodeMismatch { expected: node, found });
         }
         Ok(())
     }
@@ -107,7 +107,7 @@ impl std::fmt::Debug for Identity {
 
 /// The node that `certificate` names. Other names beside it (of hosts, of other clusters) do not
 /// matter; two nodes of this cluster do.
-pub(crate) fn proven_node(
+pub(crate) fn node_id_from_certificate(
     certificate: &CertificateDer<'_>,
     cluster_id: [u8; 16],
 ) -> Result<NodeId, IdentityError> {
@@ -116,7 +116,7 @@ pub(crate) fn proven_node(
     let names = certificate
         .subject_alternative_name()
         .map_err(|_| IdentityError::Malformed)?
-        .ok_or(IdentityError::NoNode)?;
+        .ok_or(IdentityError::NoNodeName)?;
     let suffix = name_suffix(cluster_id);
     let mut nodes = names.value.general_names.iter().filter_map(|name| match name {
         GeneralName::DNSName(name) => parse_name(name, &suffix),
@@ -124,7 +124,7 @@ pub(crate) fn proven_node(
     });
     match (nodes.next(), nodes.next()) {
         (Some(node), None) => Ok(node),
-        _ => Err(IdentityError::NoNode),
+        _ => Err(IdentityError::NoNodeName),
     }
 }
 
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn name_is_as_documented() {
+    fn dns_name_matches_documented_format() {
         assert_eq!(
             node_dns_name(NodeId(7), CLUSTER),
             "n7.abababababababababababababababab.heliograph.internal"
@@ -157,13 +157,13 @@ mod tests {
     }
 
     #[test]
-    fn node_is_read_from_among_other_names() {
+    fn node_id_is_found_among_unrelated_names() {
         let names = ["db.example.org".to_owned(), node_dns_name(NodeId(65_535), CLUSTER)];
-        assert_eq!(proven_node(&certificate(&names), CLUSTER), Ok(NodeId(65_535)));
+        assert_eq!(node_id_from_certificate(&certificate(&names), CLUSTER), Ok(NodeId(65_535)));
     }
 
     #[test]
-    fn other_cluster_other_spelling_and_two_nodes_are_nobody() {
+    fn foreign_noncanonical_or_ambiguous_names_are_rejected() {
         let suffix = name_suffix(CLUSTER);
         let cases = [
             vec![node_dns_name(NodeId(1), [0; 16])],
@@ -177,22 +177,25 @@ mod tests {
         ];
         for names in cases {
             assert_eq!(
-                proven_node(&certificate(&names), CLUSTER),
-                Err(IdentityError::NoNode),
+                node_id_from_certificate(&certificate(&names), CLUSTER),
+                Err(IdentityError::NoNodeName),
                 "{names:?}"
             );
         }
     }
 
     #[test]
-    fn certificate_without_names_or_sense_is_refused() {
-        assert_eq!(proven_node(&certificate(&[]), CLUSTER), Err(IdentityError::NoNode));
+    fn nameless_or_malformed_certificate_is_rejected() {
+        assert_eq!(
+            node_id_from_certificate(&certificate(&[]), CLUSTER),
+            Err(IdentityError::NoNodeName)
+        );
         let garbage = CertificateDer::from(vec![0x30, 0x03, 1, 2, 3]);
-        assert_eq!(proven_node(&garbage, CLUSTER), Err(IdentityError::Malformed));
+        assert_eq!(node_id_from_certificate(&garbage, CLUSTER), Err(IdentityError::Malformed));
     }
 
     #[test]
-    fn pem_without_content_is_refused() {
+    fn empty_pem_is_rejected() {
         let key = KeyPair::generate().unwrap();
         let certificate = CertificateParams::new(vec![node_dns_name(NodeId(1), CLUSTER)])
             .unwrap()
@@ -202,14 +205,14 @@ mod tests {
         let read = |chain: &str, key: &str, roots: &str| {
             Identity::from_pem(chain.as_bytes(), key.as_bytes(), roots.as_bytes())
         };
-        assert_eq!(read("", &key, &chain).unwrap_err(), IdentityError::Chain);
-        assert_eq!(read(&chain, "", &chain).unwrap_err(), IdentityError::Key);
-        assert_eq!(read(&chain, &key, "x").unwrap_err(), IdentityError::Roots);
+        assert_eq!(read("", &key, &chain).unwrap_err(), IdentityError::InvalidChain);
+        assert_eq!(read(&chain, "", &chain).unwrap_err(), IdentityError::InvalidKey);
+        assert_eq!(read(&chain, &key, "x").unwrap_err(), IdentityError::InvalidRoots);
         let identity = read(&chain, &key, &chain).unwrap();
-        assert_eq!(identity.check(NodeId(1), CLUSTER), Ok(()));
+        assert_eq!(identity.verify_node(NodeId(1), CLUSTER), Ok(()));
         assert_eq!(
-            identity.check(NodeId(2), CLUSTER),
-            Err(IdentityError::OtherNode { expected: NodeId(2), found: NodeId(1) })
+            identity.verify_node(NodeId(2), CLUSTER),
+            Err(IdentityError::NodeMismatch { expected: NodeId(2), found: NodeId(1) })
         );
     }
 }

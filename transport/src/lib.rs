@@ -22,9 +22,9 @@ mod tripwire;
 
 pub use identity::{Identity, IdentityError};
 pub use network::{
-    BoxFuture, CallError, FRAME_BYTES_MAX, Handler, Lane, Network, NodeId, NotifyError, PeerEvent,
+    BoxFuture, CallError, Handler, Lane, MAX_FRAME_BYTES, Network, NodeId, NotifyError, PeerEvent,
     SHARED_LANES,
 };
-pub use protocol::{Announcement, PROTOCOL_MAX, PROTOCOL_MIN, PeerInfo, Protocols};
-pub use quic::{BindError, Limits, QuicConfig, QuicNetwork};
+pub use protocol::{Capabilities, MAX_PROTOCOL, MIN_PROTOCOL, PeerInfo, ProtocolRange};
+pub use quic::{BindError, QuicConfig, QuicLimits, QuicNetwork};
 pub use sim::{SimConfig, SimFabric, SimNetwork};

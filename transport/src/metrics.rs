@@ -9,7 +9,7 @@ use crate::{
 
 const CALL_DURATION: &str = "heliograph_transport_call_duration_seconds";
 const CALLS: &str = "heliograph_transport_calls_total";
-const NOTICES_DROPPED: &str = "heliograph_transport_notices_dropped_total";
+const NOTIFICATIONS_DROPPED: &str = "heliograph_transport_notices_dropped_total";
 const SERVED_CALLS: &str = "heliograph_transport_served_calls";
 const HANDLER_PANICS: &str = "heliograph_transport_handler_panics_total";
 const LANE_QUEUE_FRAMES: &str = "heliograph_transport_lane_queue_frames";
@@ -18,20 +18,20 @@ const RECEIVED_BYTES: &str = "heliograph_transport_received_bytes_total";
 const CONNECTED_PEERS: &str = "heliograph_transport_connected_peers";
 const CONNECTS: &str = "heliograph_transport_connects_total";
 const DIALS_FAILED: &str = "heliograph_transport_dials_failed_total";
-const REFUSED_HANDSHAKES: &str = "heliograph_transport_refused_handshakes_total";
+const REJECTED_HANDSHAKES: &str = "heliograph_transport_refused_handshakes_total";
 const VIOLATIONS: &str = "heliograph_transport_violations_total";
 const TRIPWIRES_BROKEN: &str = "heliograph_transport_tripwires_broken_total";
 
 /// Counters and what they mean.
 pub const COUNTERS: &[(&str, &str)] = &[
     (CALLS, "Calls made, by outcome"),
-    (NOTICES_DROPPED, "Notices not taken by a lane"),
+    (NOTIFICATIONS_DROPPED, "Notices not taken by a lane"),
     (HANDLER_PANICS, "Calls and notices of peers at which this node panicked; each is a defect"),
     (SENT_BYTES, "Bytes of frames handed to QUIC, by lane"),
     (RECEIVED_BYTES, "Bytes of frames taken from QUIC, by lane"),
     (CONNECTS, "Connections made, by connection (control, bulk)"),
     (DIALS_FAILED, "Attempts to reach a peer that failed"),
-    (REFUSED_HANDSHAKES, "Handshakes refused here, by reason"),
+    (REJECTED_HANDSHAKES, "Handshakes refused here, by reason"),
     (VIOLATIONS, "Connections closed for breaking the protocol"),
     (TRIPWIRES_BROKEN, "Peer processes seen to end by their tripwire"),
 ];
@@ -48,15 +48,15 @@ pub const HISTOGRAMS: &[(&str, &str)] =
 const OUTCOMES: [&str; 7] =
     ["ok", "not_connected", "overloaded", "too_large", "lost", "deadline", "refused"];
 /// Why a handshake is refused here, as labels: what its close code says.
-const REFUSALS: [&str; 8] = [
+const REJECTION_REASONS: [&str; 8] = [
     CloseCode::NotAPeer.reason(),
-    CloseCode::Version.reason(),
-    CloseCode::Cluster.reason(),
-    CloseCode::Identity.reason(),
-    CloseCode::Incarnation.reason(),
-    CloseCode::Direction.reason(),
-    CloseCode::Protocol.reason(),
-    CloseCode::Twin.reason(),
+    CloseCode::UnknownHandshakeVersion.reason(),
+    CloseCode::ClusterMismatch.reason(),
+    CloseCode::IdentityMismatch.reason(),
+    CloseCode::StaleIncarnation.reason(),
+    CloseCode::WrongDirection.reason(),
+    CloseCode::NoCommonProtocol.reason(),
+    CloseCode::DuplicateIdentity.reason(),
 ];
 /// The lane kinds, as labels. Keys are not labels: their number is not bounded.
 const LANES: [&str; 3] = ["urgent", "shared", "bulk"];
@@ -69,7 +69,7 @@ pub const LABELS: &[(&str, &str, &[&str])] = &[
     (RECEIVED_BYTES, "lane", &LANES),
     (CALLS, "outcome", &OUTCOMES),
     (CONNECTS, "connection", &["control", "bulk"]),
-    (REFUSED_HANDSHAKES, "reason", &REFUSALS),
+    (REJECTED_HANDSHAKES, "reason", &REJECTION_REASONS),
 ];
 
 /// Handles of the process-wide recorder, resolved once per network: a look-up on the path of each
@@ -85,8 +85,8 @@ pub(crate) struct Metrics {
     too_large: Counter,
     lost: Counter,
     deadline: Counter,
-    refused: Counter,
-    pub(crate) notices_dropped: Counter,
+    rejected: Counter,
+    pub(crate) notifications_dropped: Counter,
     pub(crate) served_calls: Gauge,
     pub(crate) handler_panics: Counter,
     pub(crate) connected_peers: Gauge,
@@ -113,8 +113,8 @@ impl Metrics {
             too_large: outcome("too_large"),
             lost: outcome("lost"),
             deadline: outcome("deadline"),
-            refused: outcome("refused"),
-            notices_dropped: metrics::counter!(NOTICES_DROPPED),
+            rejected: outcome("refused"),
+            notifications_dropped: metrics::counter!(NOTIFICATIONS_DROPPED),
             served_calls: metrics::gauge!(SERVED_CALLS),
             handler_panics: metrics::counter!(HANDLER_PANICS),
             connected_peers: metrics::gauge!(CONNECTED_PEERS),
@@ -127,43 +127,43 @@ impl Metrics {
     }
 
     /// Counts a refused handshake; `reason` is one of a fixed set.
-    pub(crate) fn refused_handshake(&self, reason: &'static str) {
-        metrics::counter!(REFUSED_HANDSHAKES, "reason" => reason).increment(1);
+    pub(crate) fn record_rejected_handshake(&self, reason: &'static str) {
+        metrics::counter!(REJECTED_HANDSHAKES, "reason" => reason).increment(1);
     }
 
     /// Counts how a call ended, and how long an answered one took.
-    pub(crate) fn call_ended<T>(&self, lane: Lane, seconds: f64, result: &Result<T, CallError>) {
+    pub(crate) fn record_call<T>(&self, lane: Lane, seconds: f64, result: &Result<T, CallError>) {
         match result {
             Ok(_) => {
                 self.ok.increment(1);
-                self.call_duration[label(lane)].record(seconds);
+                self.call_duration[lane_index(lane)].record(seconds);
             }
             Err(CallError::NotConnected(_)) => self.not_connected.increment(1),
             Err(CallError::Overloaded(_)) => self.overloaded.increment(1),
             Err(CallError::TooLarge { .. }) => self.too_large.increment(1),
-            Err(CallError::Lost(_)) => self.lost.increment(1),
-            Err(CallError::Deadline(_)) => self.deadline.increment(1),
-            Err(CallError::Refused(_)) => self.refused.increment(1),
+            Err(CallError::ConnectionLost(_)) => self.lost.increment(1),
+            Err(CallError::DeadlineExceeded(_)) => self.deadline.increment(1),
+            Err(CallError::Rejected(_)) => self.rejected.increment(1),
         }
     }
 
     /// Frames queued on `lane`.
     pub(crate) fn lane_queue_frames(&self, lane: Lane) -> &Gauge {
-        &self.lane_queue_frames[label(lane)]
+        &self.lane_queue_frames[lane_index(lane)]
     }
 
     /// Bytes sent on `lane`.
     pub(crate) fn sent_bytes(&self, lane: Lane) -> &Counter {
-        &self.sent_bytes[label(lane)]
+        &self.sent_bytes[lane_index(lane)]
     }
 
     /// Bytes received on `lane`.
     pub(crate) fn received_bytes(&self, lane: Lane) -> &Counter {
-        &self.received_bytes[label(lane)]
+        &self.received_bytes[lane_index(lane)]
     }
 }
 
-fn label(lane: Lane) -> usize {
+fn lane_index(lane: Lane) -> usize {
     match lane {
         Lane::Urgent => 0,
         Lane::Shared(_) => 1,
@@ -181,15 +181,15 @@ mod tests {
 
     /// Writes down what is registered.
     #[derive(Default)]
-    struct Names(Mutex<BTreeSet<String>>);
+    struct NameRecorder(Mutex<BTreeSet<String>>);
 
-    impl Names {
+    impl NameRecorder {
         fn register(&self, key: &Key) {
             self.0.lock().unwrap().insert(key.name().to_owned());
         }
     }
 
-    impl Recorder for Names {
+    impl Recorder for NameRecorder {
         fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
 
         fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
@@ -214,8 +214,8 @@ mod tests {
 
     #[test]
     fn every_metric_is_listed() {
-        let names = Names::default();
-        metrics::with_local_recorder(&names, || Metrics::new().refused_handshake("reason"));
+        let names = NameRecorder::default();
+        metrics::with_local_recorder(&names, || Metrics::new().record_rejected_handshake("reason"));
         let listed = [COUNTERS, GAUGES, HISTOGRAMS].into_iter().flatten();
         let listed: BTreeSet<String> = listed.map(|(name, _)| (*name).to_owned()).collect();
         assert_eq!(names.0.into_inner().unwrap(), listed);

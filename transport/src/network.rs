@@ -12,7 +12,7 @@ use crate::protocol::PeerInfo;
 ///
 /// 4 MiB: one Raft append of a full batch, or one snapshot chunk with room to spare; small enough
 /// that a peer cannot make a node allocate without bound.
-pub const FRAME_BYTES_MAX: usize = 4 * 1024 * 1024;
+pub const MAX_FRAME_BYTES: usize = 4 * 1024 * 1024;
 
 /// A boxed future that can move between threads.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -56,22 +56,22 @@ pub enum Lane {
 
 impl Lane {
     /// How many lane numbers there are: urgent, the shared ones, bulk.
-    pub(crate) const NUMBERS: u8 = SHARED_LANES as u8 + 2;
+    pub(crate) const COUNT: u8 = SHARED_LANES as u8 + 2;
 
     /// The lane's number: 0 is urgent, the shared ones follow, the last is bulk.
     pub(crate) fn number(self) -> u8 {
         match self {
             Self::Urgent => 0,
             Self::Shared(key) => 1 + (key % SHARED_LANES) as u8,
-            Self::Bulk => Self::NUMBERS - 1,
+            Self::Bulk => Self::COUNT - 1,
         }
     }
 
-    /// The lane with this number, which is below [`Self::NUMBERS`].
+    /// The lane with this number, which is below [`Self::COUNT`].
     pub(crate) fn from_number(number: u8) -> Self {
         match number {
             0 => Self::Urgent,
-            shared if shared < Self::NUMBERS - 1 => Self::Shared(u32::from(shared) - 1),
+            shared if shared < Self::COUNT - 1 => Self::Shared(u32::from(shared) - 1),
             _ => Self::Bulk,
         }
     }
@@ -89,8 +89,8 @@ pub enum CallError {
     /// calls of this node under way as it takes and did not begin this one. Retry after a pause.
     #[error("the lane to node {0} is full")]
     Overloaded(NodeId),
-    /// The payload exceeds [`FRAME_BYTES_MAX`]: it never left this node.
-    #[error("payload of {bytes} bytes exceeds the limit of {FRAME_BYTES_MAX}")]
+    /// The payload exceeds [`MAX_FRAME_BYTES`]: it never left this node.
+    #[error("payload of {bytes} bytes exceeds the limit of {MAX_FRAME_BYTES}")]
     TooLarge {
         /// The size of the refused payload.
         bytes: usize,
@@ -98,21 +98,21 @@ pub enum CallError {
     /// The connection broke after the payload may have left, or the peer's handler failed: the peer
     /// may or may not have acted.
     #[error("the connection to node {0} broke while waiting")]
-    Lost(NodeId),
+    ConnectionLost(NodeId),
     /// The deadline passed: the peer may or may not have acted.
     #[error("node {0} did not answer in time")]
-    Deadline(NodeId),
+    DeadlineExceeded(NodeId),
     /// The peer refused the request without acting on it (unknown version, shutting down).
     #[error("node {0} refused the request")]
-    Refused(NodeId),
+    Rejected(NodeId),
 }
 
 impl CallError {
     /// Whether the peer certainly did not act on the request.
-    pub fn is_unsent(&self) -> bool {
+    pub fn is_unprocessed(&self) -> bool {
         matches!(
             self,
-            Self::NotConnected(_) | Self::Overloaded(_) | Self::TooLarge { .. } | Self::Refused(_)
+            Self::NotConnected(_) | Self::Overloaded(_) | Self::TooLarge { .. } | Self::Rejected(_)
         )
     }
 }
@@ -127,7 +127,7 @@ pub enum NotifyError {
     /// The lane's queue is full.
     #[error("the lane to node {0} is full")]
     Overloaded(NodeId),
-    /// The payload exceeds [`FRAME_BYTES_MAX`].
+    /// The payload exceeds [`MAX_FRAME_BYTES`].
     #[error("the payload is too large")]
     TooLarge,
 }
@@ -138,7 +138,7 @@ pub enum NotifyError {
 pub enum PeerEvent {
     /// The control connection to the peer stands.
     Connected(NodeId),
-    /// The control connection is gone; calls under way ended with [`CallError::Lost`].
+    /// The control connection is gone; calls under way ended with [`CallError::ConnectionLost`].
     Disconnected(NodeId),
     /// The peer's process has ended: its kernel closed the tripwire. Comes within milliseconds of
     /// a `kill -9`, long before QUIC notices.
@@ -148,7 +148,7 @@ pub enum PeerEvent {
 /// What a node does with what its peers send. Called on the network's tasks: a handler hands work
 /// on and returns soon.
 pub trait Handler: Send + Sync + 'static {
-    /// Answers a call. `None` refuses it ([`CallError::Refused`] at the caller).
+    /// Answers a call. `None` refuses it ([`CallError::Rejected`] at the caller).
     /// `from` is the TLS-proven identity of the peer. Calls of one peer on one lane are begun
     /// (first polled) in order, among its notices; they end in any order. The future is dropped at
     /// the deadline.
@@ -164,13 +164,13 @@ pub trait Handler: Send + Sync + 'static {
     fn notify(&self, from: NodeId, lane: Lane, payload: Bytes);
 
     /// Takes a change of a peer's state.
-    fn peer(&self, event: PeerEvent);
+    fn on_peer_event(&self, event: PeerEvent);
 }
 
 /// The network as one node sees it.
 pub trait Network: Send + Sync + 'static {
     /// This node.
-    fn local(&self) -> NodeId;
+    fn local_id(&self) -> NodeId;
 
     /// Starts to reach peers and to answer them with `handler`. Called once; before it, peers are
     /// neither dialled nor taken in. The handler is let go at [`Network::shutdown`].
@@ -200,6 +200,6 @@ pub trait Network: Send + Sync + 'static {
     /// Sends `payload` without waiting. It may be lost; in order if it arrives.
     fn notify(&self, to: NodeId, lane: Lane, payload: Bytes) -> Result<(), NotifyError>;
 
-    /// Closes all connections; calls under way end with [`CallError::Lost`].
+    /// Closes all connections; calls under way end with [`CallError::ConnectionLost`].
     fn shutdown(&self) -> BoxFuture<'static, ()>;
 }

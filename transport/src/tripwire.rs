@@ -5,7 +5,7 @@
 //! carries nothing else. It is bound to its QUIC control connection by a random token that was
 //! exchanged inside it; strangers are dropped.
 //!
-//! A side that ends the wire for any other reason than its own end says so first ([`bye`]): what
+//! A side that ends the wire for any other reason than its own end says so first ([`send_bye`]): what
 //! ends without a word has died.
 
 use std::{fmt, io, net::SocketAddr, sync::Arc, time::Duration};
@@ -32,17 +32,17 @@ const BYE: u8 = b'B';
 
 /// How long a stranger may take to say its token, and we to connect. 2 s: two round trips on any
 /// network a cluster runs on.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Strangers that may be at the door at once; more are dropped. 64: several times the nodes that
 /// reconnect at the same time.
-pub(crate) const STRANGERS_MAX: usize = 64;
+pub(crate) const MAX_PENDING_HANDSHAKES: usize = 64;
 
 /// When the kernel first probes an idle wire. 30 s: below the time after which firewalls forget.
-const KEEPALIVE: Duration = Duration::from_secs(30);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The pause after a failed accept (out of file descriptors): it would fail again at once.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// What proves that a TCP connection belongs to a QUIC connection. Never logged.
 #[derive(Clone)]
@@ -85,7 +85,7 @@ impl fmt::Debug for Token {
 
 /// How a wire ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ended {
+pub(crate) enum TripwireEnd {
     /// The peer's kernel closed it without a word from the process: the process has ended.
     Broken,
     /// The peer said it would, or the way was lost: nothing is known of the process.
@@ -96,14 +96,14 @@ pub(crate) enum Ended {
 pub(crate) struct Listener {
     listener: TcpListener,
     expected: Mutex<Vec<(Token, mpsc::Sender<TcpStream>)>>,
-    strangers: Arc<Semaphore>,
+    handshake_permits: Arc<Semaphore>,
 }
 
 /// A token that is expected, for as long as this lives.
-pub(crate) struct Expectation {
+pub(crate) struct TokenRegistration {
     listener: Arc<Listener>,
     token: Token,
-    wires: mpsc::Receiver<TcpStream>,
+    streams: mpsc::Receiver<TcpStream>,
 }
 
 impl Listener {
@@ -114,34 +114,35 @@ impl Listener {
         Ok(Self {
             listener: TcpListener::from_std(listener)?,
             expected: Mutex::default(),
-            strangers: Arc::new(Semaphore::new(STRANGERS_MAX)),
+            handshake_permits: Arc::new(Semaphore::new(MAX_PENDING_HANDSHAKES)),
         })
     }
 
     /// Lets the peer that knows `token` in, one wire at a time.
-    pub(crate) fn expect(self: &Arc<Self>, token: Token) -> Expectation {
-        let (sender, wires) = mpsc::channel(1);
+    pub(crate) fn register(self: &Arc<Self>, token: Token) -> TokenRegistration {
+        let (sender, streams) = mpsc::channel(1);
         self.expected.lock().push((token.clone(), sender));
-        Expectation { listener: Arc::clone(self), token, wires }
+        TokenRegistration { listener: Arc::clone(self), token, streams }
     }
 
     /// Greets who connects, until `stop`.
-    pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn run(self: Arc<Self>, shutdown: CancellationToken) {
         loop {
             let accepted = tokio::select! {
                 biased;
-                () = stop.cancelled() => return,
+                () = shutdown.cancelled() => return,
                 accepted = self.listener.accept() => accepted,
             };
             match accepted {
                 Ok((stream, _)) => {
-                    let Ok(permit) = Arc::clone(&self.strangers).try_acquire_owned() else {
+                    let Ok(permit) = Arc::clone(&self.handshake_permits).try_acquire_owned() else {
                         continue;
                     };
                     let listener = Arc::clone(&self);
                     tokio::spawn(async move {
-                        let greeted = timeout(GREETING_TIMEOUT, listener.greet(stream)).await;
-                        if !matches!(greeted, Ok(Ok(()))) {
+                        let result =
+                            timeout(HANDSHAKE_TIMEOUT, listener.authenticate(stream)).await;
+                        if !matches!(result, Ok(Ok(()))) {
                             tracing::debug!("dropped a stranger at the tripwire");
                         }
                         drop(permit);
@@ -149,41 +150,44 @@ impl Listener {
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept tripwires");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
             }
         }
     }
 
-    async fn greet(&self, mut stream: TcpStream) -> io::Result<()> {
-        let mut greeting = [0; PREFACE.len() + Token::BYTES];
-        stream.read_exact(&mut greeting).await?;
-        let (preface, token) = greeting.split_at(PREFACE.len());
+    async fn authenticate(&self, mut stream: TcpStream) -> io::Result<()> {
+        let mut hello = [0; PREFACE.len() + Token::BYTES];
+        stream.read_exact(&mut hello).await?;
+        let (preface, token) = hello.split_at(PREFACE.len());
         let token = Token(token.try_into().expect("the array's length"));
-        let wires = {
+        let streams = {
             let expected = self.expected.lock();
-            expected.iter().find(|(known, _)| *known == token).map(|(_, wires)| wires.clone())
+            expected
+                .iter()
+                .find(|(registered, _)| *registered == token)
+                .map(|(_, streams)| streams.clone())
         };
         // A second wire for a token that has one finds the channel full.
-        let slot = wires.as_ref().and_then(|wires| wires.try_reserve().ok());
+        let slot = streams.as_ref().and_then(|streams| streams.try_reserve().ok());
         let (true, Some(slot)) = (preface == PREFACE, slot) else {
             return Err(io::ErrorKind::PermissionDenied.into());
         };
-        prepare(&stream)?;
+        configure_socket(&stream)?;
         stream.write_all(&[ACCEPTED]).await?;
         slot.send(stream);
         Ok(())
     }
 }
 
-impl Expectation {
+impl TokenRegistration {
     /// The next wire that presents the token.
-    pub(crate) async fn wire(&mut self) -> Option<TcpStream> {
-        self.wires.recv().await
+    pub(crate) async fn accept(&mut self) -> Option<TcpStream> {
+        self.streams.recv().await
     }
 }
 
-impl Drop for Expectation {
+impl Drop for TokenRegistration {
     fn drop(&mut self) {
         self.listener.expected.lock().retain(|(token, _)| *token != self.token);
     }
@@ -196,18 +200,18 @@ pub(crate) async fn dial(
     local: SocketAddr,
     token: &Token,
 ) -> io::Result<TcpStream> {
-    let laid = timeout(GREETING_TIMEOUT, async {
+    let connecting = timeout(HANDSHAKE_TIMEOUT, async {
         let mut stream = connect(address, local).await?;
-        prepare(&stream)?;
-        let mut greeting = PREFACE.to_vec();
-        greeting.extend_from_slice(token.expose());
-        stream.write_all(&greeting).await?;
+        configure_socket(&stream)?;
+        let mut hello = PREFACE.to_vec();
+        hello.extend_from_slice(token.expose());
+        stream.write_all(&hello).await?;
         match stream.read_u8().await? {
             ACCEPTED => Ok(stream),
             _ => Err(io::ErrorKind::InvalidData.into()),
         }
     });
-    laid.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    connecting.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
 async fn connect(address: SocketAddr, local: SocketAddr) -> io::Result<TcpStream> {
@@ -220,29 +224,30 @@ async fn connect(address: SocketAddr, local: SocketAddr) -> io::Result<TcpStream
 }
 
 /// Waits for the wire's end.
-pub(crate) async fn watch(stream: &mut TcpStream) -> Ended {
+pub(crate) async fn wait_for_close(stream: &mut TcpStream) -> TripwireEnd {
     match stream.read_u8().await {
         // Its last word, or nonsense.
-        Ok(_) => Ended::Lost,
+        Ok(_) => TripwireEnd::Lost,
         Err(error) => match error.kind() {
             io::ErrorKind::UnexpectedEof
             | io::ErrorKind::ConnectionReset
-            | io::ErrorKind::BrokenPipe => Ended::Broken,
+            | io::ErrorKind::BrokenPipe => TripwireEnd::Broken,
             // Timeouts and unreachable hosts tell of the way, not of the process.
-            _ => Ended::Lost,
+            _ => TripwireEnd::Lost,
         },
     }
 }
 
 /// Tells the peer that the wire's end is not the process's.
-pub(crate) async fn bye(stream: &mut TcpStream) {
+pub(crate) async fn send_bye(stream: &mut TcpStream) {
     // The send buffer is empty, so this does not wait; if the wire is gone, nobody listens.
     let _ = stream.write_all(&[BYE]).await;
 }
 
-fn prepare(stream: &TcpStream) -> io::Result<()> {
+fn configure_socket(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE);
+    let keepalive =
+        TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL).with_interval(KEEPALIVE_INTERVAL);
     SockRef::from(stream).set_tcp_keepalive(&keepalive)
 }
 
@@ -250,61 +255,62 @@ fn prepare(stream: &TcpStream) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    const ANYWHERE: SocketAddr =
+    const UNSPECIFIED_ADDR: SocketAddr =
         SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED), 0);
 
     /// A listener, and the wire of a token at both ends.
-    async fn wire() -> (Arc<Listener>, SocketAddr, Expectation, TcpStream, TcpStream) {
+    async fn connected_pair() -> (Arc<Listener>, SocketAddr, TokenRegistration, TcpStream, TcpStream)
+    {
         let listener = Arc::new(Listener::bind(([127, 0, 0, 1], 0).into()).unwrap());
         let address = listener.listener.local_addr().unwrap();
         tokio::spawn(Arc::clone(&listener).run(CancellationToken::new()));
         let token = Token::random().unwrap();
-        let mut expectation = listener.expect(token.clone());
-        let ours = dial(address, ANYWHERE, &token).await.unwrap();
-        let theirs = expectation.wire().await.unwrap();
-        (listener, address, expectation, ours, theirs)
+        let mut registration = listener.register(token.clone());
+        let client = dial(address, UNSPECIFIED_ADDR, &token).await.unwrap();
+        let server = registration.accept().await.unwrap();
+        (listener, address, registration, client, server)
     }
 
     #[tokio::test]
-    async fn wire_is_laid_from_the_address_that_the_peer_knows() {
+    async fn tripwire_connects_from_configured_local_address() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         for (local, from) in [("127.0.0.7:9", "127.0.0.7"), ("0.0.0.0:9", "127.0.0.1")] {
-            let (ours, theirs) =
+            let (client, server) =
                 tokio::join!(connect(address, local.parse().unwrap()), listener.accept());
-            assert_eq!(theirs.unwrap().1.ip(), from.parse::<std::net::IpAddr>().unwrap());
-            drop(ours.unwrap());
+            assert_eq!(server.unwrap().1.ip(), from.parse::<std::net::IpAddr>().unwrap());
+            drop(client.unwrap());
         }
     }
 
     #[tokio::test]
-    async fn wire_closed_without_a_word_is_broken() {
-        let (_listener, _, _expectation, mut ours, theirs) = wire().await;
-        drop(theirs);
-        assert_eq!(watch(&mut ours).await, Ended::Broken);
+    async fn close_without_bye_reports_broken() {
+        let (_listener, _, _registration, mut client, server) = connected_pair().await;
+        drop(server);
+        assert_eq!(wait_for_close(&mut client).await, TripwireEnd::Broken);
     }
 
     #[tokio::test]
-    async fn wire_ended_with_a_word_is_lost() {
-        let (_listener, _, _expectation, mut ours, mut theirs) = wire().await;
-        bye(&mut ours).await;
-        drop(ours);
-        assert_eq!(watch(&mut theirs).await, Ended::Lost);
+    async fn close_after_bye_reports_lost() {
+        let (_listener, _, _registration, mut client, mut server) = connected_pair().await;
+        send_bye(&mut client).await;
+        drop(client);
+        assert_eq!(wait_for_close(&mut server).await, TripwireEnd::Lost);
     }
 
     #[tokio::test]
-    async fn token_that_is_not_expected_is_refused() {
-        let (listener, address, expectation, _ours, _theirs) = wire().await;
-        let stranger = dial(address, ANYWHERE, &Token::random().unwrap()).await;
-        assert!(stranger.is_err());
-        let known = expectation.token.clone();
-        drop(expectation);
-        assert!(dial(address, ANYWHERE, &known).await.is_err());
+    async fn unregistered_token_is_rejected() {
+        let (listener, address, registration, _client, _server) = connected_pair().await;
+        let unknown_token = dial(address, UNSPECIFIED_ADDR, &Token::random().unwrap()).await;
+        assert!(unknown_token.is_err());
+        let registered = registration.token.clone();
+        drop(registration);
+        assert!(dial(address, UNSPECIFIED_ADDR, &registered).await.is_err());
         assert!(listener.expected.lock().is_empty());
     }
 
     #[test]
-    fn token_is_never_printed() {
+    fn debug_output_hides_token() {
         assert_eq!(format!("{:?}", Token::new([7; Token::BYTES])), "Token(…)");
     }
 }

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use heliograph_server::VALIDATION;
+use heliograph_server::ALPN_ACME_TLS;
 use parking_lot::RwLock;
 use rcgen::{CertificateParams, CustomExtension, KeyPair};
 use rustls::{
@@ -14,71 +14,71 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, pem::PemObject as _};
 
 use crate::{
-    Error,
-    rules::{Issued, Proof},
+    AcmeError,
+    rules::{CertificateRow, ChallengeResponse},
 };
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct Shown(RwLock<Keys>);
+pub(crate) struct CertResolver(RwLock<ResolverState>);
 
 #[derive(Debug, Default)]
-struct Keys {
+struct ResolverState {
     certificate: Option<Arc<CertifiedKey>>,
     /// By name.
-    proofs: BTreeMap<String, Arc<CertifiedKey>>,
+    tls_alpn_certs: BTreeMap<String, Arc<CertifiedKey>>,
     /// By token.
-    answers: BTreeMap<String, String>,
+    http_responses: BTreeMap<String, String>,
 }
 
-impl Shown {
+impl CertResolver {
     /// Shows these from now on.
-    pub(crate) fn show(
+    pub(crate) fn update(
         &self,
-        issued: Option<&Issued>,
-        proofs: Vec<(String, Proof)>,
-    ) -> Result<(), Error> {
-        let certificate = issued.map(read).transpose()?.map(Arc::new);
-        let mut keys = Keys { certificate, ..Keys::default() };
-        for (under, proof) in proofs {
-            match proof {
-                Proof::Tls(digest) => {
-                    let key = Arc::new(prove(&under, &digest)?);
-                    keys.proofs.insert(under, key);
+        row: Option<&CertificateRow>,
+        challenges: Vec<(String, ChallengeResponse)>,
+    ) -> Result<(), AcmeError> {
+        let certificate = row.map(load_certified_key).transpose()?.map(Arc::new);
+        let mut state = ResolverState { certificate, ..ResolverState::default() };
+        for (name, challenge) in challenges {
+            match challenge {
+                ChallengeResponse::Tls(digest) => {
+                    let key = Arc::new(challenge_certificate(&name, &digest)?);
+                    state.tls_alpn_certs.insert(name, key);
                 }
-                Proof::Http(text) => _ = keys.answers.insert(under, text),
+                ChallengeResponse::Http(text) => _ = state.http_responses.insert(name, text),
             }
         }
-        *self.0.write() = keys;
+        *self.0.write() = state;
         Ok(())
     }
 
     /// What the authority gets that asks for this token.
-    pub(crate) fn answer(&self, token: &str) -> Option<String> {
-        self.0.read().answers.get(token).cloned()
+    pub(crate) fn http_response(&self, token: &str) -> Option<String> {
+        self.0.read().http_responses.get(token).cloned()
     }
 }
 
-impl ResolvesServerCert for Shown {
+impl ResolvesServerCert for CertResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let keys = self.0.read();
+        let state = self.0.read();
         // Whoever names other protocols as well is a client.
-        match hello.alpn().is_some_and(|mut names| names.all(|name| name == VALIDATION)) {
-            true => keys.proofs.get(&hello.server_name()?.to_ascii_lowercase()).cloned(),
-            false => keys.certificate.clone(),
+        match hello.alpn().is_some_and(|mut names| names.all(|name| name == ALPN_ACME_TLS)) {
+            true => state.tls_alpn_certs.get(&hello.server_name()?.to_ascii_lowercase()).cloned(),
+            false => state.certificate.clone(),
         }
     }
 }
 
-fn read(issued: &Issued) -> Result<CertifiedKey, Error> {
-    let chain = CertificateDer::pem_slice_iter(issued.chain.as_bytes()).collect::<Result<_, _>>();
-    let key = PrivateKeyDer::from_pem_slice(issued.key.as_bytes());
-    let (Ok(chain), Ok(key)) = (chain, key) else { return Err(Error::Unreadable) };
+fn load_certified_key(row: &CertificateRow) -> Result<CertifiedKey, AcmeError> {
+    let chain = CertificateDer::pem_slice_iter(row.chain.as_bytes()).collect::<Result<_, _>>();
+    let key = PrivateKeyDer::from_pem_slice(row.key.as_bytes());
+    let (Ok(chain), Ok(key)) = (chain, key) else { return Err(AcmeError::Malformed) };
     Ok(CertifiedKey::from_der(chain, key, &default_provider())?)
 }
 
 /// A certificate of our own making that says what the authority wants to see.
-fn prove(name: &str, digest: &[u8; 32]) -> Result<CertifiedKey, Error> {
+fn challenge_certificate(name: &str, digest: &[u8; 32]) -> Result<CertifiedKey, AcmeError> {
     let mut params = CertificateParams::new([name.to_owned()])?;
     params.custom_extensions = vec![CustomExtension::new_acme_identifier(digest)];
     let key = KeyPair::generate()?;
@@ -93,16 +93,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_proves_a_name_says_so_as_the_standard_has_it() {
-        let key = prove("relay.example.org", &[7; 32]).unwrap();
+    fn challenge_certificate_has_critical_acme_identifier_extension() {
+        let key = challenge_certificate("relay.example.org", &[7; 32]).unwrap();
         let (_, certificate) = x509_parser::parse_x509_certificate(&key.cert[0]).unwrap();
         // id-pe-acmeIdentifier, critical, an octet string of 32 bytes.
-        let found = certificate
+        let extension = certificate
             .extensions()
             .iter()
-            .find(|one| one.oid.to_id_string() == "1.3.6.1.5.5.7.1.31");
-        let found = found.unwrap();
-        assert!(found.critical);
-        assert_eq!(found.value, [&[4, 32][..], &[7; 32]].concat());
+            .find(|extension| extension.oid.to_id_string() == "1.3.6.1.5.5.7.1.31");
+        let extension = extension.unwrap();
+        assert!(extension.critical);
+        assert_eq!(extension.value, [&[4, 32][..], &[7; 32]].concat());
     }
 }

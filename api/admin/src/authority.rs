@@ -3,76 +3,78 @@
 
 use std::fmt;
 
-use heliograph_contracts::entities::{Entities, EntityId, EntityKind, Row, Rows, Stop};
-use heliograph_server::{Answer, Call, Problem, answer_json};
+use heliograph_contracts::entities::{Entities, EntityId, EntityKind, Row, Transaction, TxnError};
+use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::deadline::deadline;
 
-pub(crate) const AUTHORITY: EntityKind = EntityKind(40);
+pub(crate) const CLUSTER_CA: EntityKind = EntityKind(40);
 
 /// Signs nodes. Kept sealed, as all rows are.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Authority {
+pub struct ClusterCa {
     /// Its certificate, PEM.
     pub certificate: String,
     /// The certificate's key, PEM.
     pub key: String,
 }
-impl Row for Authority {}
+impl Row for ClusterCa {}
 
-impl fmt::Debug for Authority {
+impl fmt::Debug for ClusterCa {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Authority")
     }
 }
 
-impl Authority {
+impl ClusterCa {
     /// The entity that has it.
-    pub fn place() -> EntityId {
-        EntityId::new(AUTHORITY, "nodes").expect("a word is a key")
+    pub fn entity_id() -> EntityId {
+        EntityId::new(CLUSTER_CA, "nodes").expect("a word is a key")
     }
 
     /// What the cluster has in its care, in the rows of that entity.
     ///
     /// # Errors
     /// As all reading of rows.
-    pub fn kept(rows: &mut Rows<'_>) -> Result<Option<Self>, Stop> {
-        rows.get("")
+    pub fn load(txn: &mut Transaction<'_>) -> Result<Option<Self>, TxnError> {
+        txn.get("")
     }
 }
 
 /// Takes it into the cluster's care, and out of it.
-pub(crate) struct Care(pub(crate) Entities);
+pub(crate) struct CaStore(pub(crate) Entities);
 
-impl Care {
-    pub(crate) async fn tell(&self, _: &mut Call) -> Result<Answer, Problem> {
-        let kept = self.0.read(&Authority::place(), deadline(), Authority::kept).await?;
-        Ok(answer_json(StatusCode::OK, &json!({ "is_kept": kept.is_some() })))
+impl CaStore {
+    pub(crate) async fn status(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        let stored = self.0.read(&ClusterCa::entity_id(), deadline(), ClusterCa::load).await?;
+        Ok(json_response(StatusCode::OK, &json!({ "is_kept": stored.is_some() })))
     }
 
-    pub(crate) async fn keep(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let advice = "Send {\"certificate\": PEM, \"key\": PEM}: `heliograph cluster certificates --keep` does.";
-        let authority: Authority = call.json(advice).await?;
-        self.put(Some(&authority)).await
+    pub(crate) async fn store(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        let hint = "Send {\"certificate\": PEM, \"key\": PEM}: `heliograph cluster certificates --keep` does.";
+        let ca: ClusterCa = ctx.json(hint).await?;
+        self.put(Some(&ca)).await
     }
 
-    pub(crate) async fn forget(&self, _: &mut Call) -> Result<Answer, Problem> {
+    pub(crate) async fn delete(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
         self.put(None).await
     }
 
-    async fn put(&self, authority: Option<&Authority>) -> Result<Answer, Problem> {
-        let put = |rows: &mut Rows<'_>| -> Result<(), Stop> {
-            match authority {
-                Some(authority) => rows.put("", authority),
-                None => rows.delete(""),
+    async fn put(&self, ca: Option<&ClusterCa>) -> Result<HttpResponse, Problem> {
+        let put = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+            match ca {
+                Some(ca) => txn.put("", ca),
+                None => txn.delete(""),
             }
             Ok(())
         };
-        self.0.change(&Authority::place(), self.0.once(), deadline(), put).await?;
-        Ok(answer_json(StatusCode::OK, &json!({ "outcome": "done" })))
+        self.0
+            .transact(&ClusterCa::entity_id(), self.0.new_idempotency_key(), deadline(), put)
+            .await?;
+        Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
     }
 }

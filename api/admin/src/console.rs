@@ -2,10 +2,10 @@
 //! Static files in the binary. It asks as `heliograph cluster` does, with the token that its reader gives it.
 
 use bytes::Bytes;
-use heliograph_server::{Answer, Call, Problem, answer_page, codes};
+use heliograph_server::{HttpResponse, Problem, RequestContext, codes, page_response};
 
 /// The browser loads, runs and asks this port alone.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 macro_rules! files {
@@ -22,24 +22,24 @@ const FILES: &[(&str, &[u8])] = files! {
 pub(crate) struct Console;
 
 impl Console {
-    pub(crate) async fn index(&self, _: &mut Call) -> Result<Answer, Problem> {
+    pub(crate) async fn index(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
         file("index.html")
     }
 
-    pub(crate) async fn file(&self, call: &mut Call) -> Result<Answer, Problem> {
-        file(call.parameter("file").unwrap_or_default())
+    pub(crate) async fn file(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        file(ctx.path_param("file").unwrap_or_default())
     }
 }
 
-fn file(wanted: &str) -> Result<Answer, Problem> {
-    let (name, content) = FILES.iter().find(|(name, _)| *name == wanted).ok_or(codes::NOT_FOUND)?;
-    let kind = match name.rsplit('.').next() {
+fn file(path: &str) -> Result<HttpResponse, Problem> {
+    let (name, content) = FILES.iter().find(|(name, _)| *name == path).ok_or(codes::NOT_FOUND)?;
+    let content_type = match name.rsplit('.').next() {
         Some("js") => "text/javascript; charset=utf-8",
         Some("css") => "text/css; charset=utf-8",
         Some("svg") => "image/svg+xml",
         _ => "text/html; charset=utf-8",
     };
-    Ok(answer_page(kind, POLICY, Bytes::from_static(content)))
+    Ok(page_response(content_type, CONTENT_SECURITY_POLICY, Bytes::from_static(content)))
 }
 
 #[cfg(test)]
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_file_of_the_page_is_served() {
+    fn every_console_file_is_embedded() {
         let files = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/files")).unwrap();
         let files = files.map(|file| file.unwrap().file_name().into_string().unwrap());
         let served = FILES.iter().map(|(name, _)| (*name).to_owned());

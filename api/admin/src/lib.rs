@@ -2,7 +2,7 @@
 //!
 //! - `door`: routes, and what all answers have in common.
 //! - `console`: a page for people, on the same port.
-//! - [`Authority`]: signs nodes that renew their certificates.
+//! - [`ClusterCa`]: signs nodes that renew their certificates.
 //! - `audit`: what was asked.
 //! - [`AdminToken`]: who may enter.
 //!
@@ -19,7 +19,7 @@ mod metrics;
 mod refusal;
 mod token;
 
-pub use authority::Authority;
-pub use door::{Admin, domains};
+pub use authority::ClusterCa;
+pub use door::{AdminFrontend, entity_handlers};
 pub use metrics::METRICS;
-pub use token::{AdminToken, TokenError};
+pub use token::{AdminToken, AdminTokenError};

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use heliograph_contracts::{
     ApiKey, Quota, Setting,
     admin::{
-        BlobPiece, ClockAction, ClusterStatus, DrainEnd, GroupCopy, GroupCut, MessageNumber,
-        NodeNumber, Resolution, SalvageAction, SalvageReport, Stuck,
+        BackupSnapshot, BlobChunkRef, ClockAction, ClusterStatus, DeadLetterAction, DeadLetterId,
+        DrainUntil, NodeNumber, PendingIssues, PendingSnapshot, SalvageAction, SalvageReport,
     },
 };
 use http::Method;
@@ -18,9 +18,9 @@ use serde_json::{Value, json};
 use crate::{Client, ClientConfig, ClientError, Endpoint, rest::parse};
 
 /// How long a banned device's messages may take to be dropped.
-const BAN_TIME: Duration = Duration::from_secs(60);
+const BAN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a group's leader may take to write a copy: the port gives up a little earlier.
-const COPY_WAIT: Duration = Duration::from_secs(600);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A client of one node's admin port.
 #[derive(Clone, Debug)]
@@ -30,14 +30,14 @@ pub struct AdminClient {
 
 /// What came of a change.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
-pub struct Changed {
+pub struct NodeChangeOutcome {
     /// `"done"`, or `"begun"` where status tells how far it is.
     pub outcome: String,
     /// The one-use token that the node must bring; shown once.
     pub token: Option<String>,
 }
 
-impl std::fmt::Debug for Changed {
+impl std::fmt::Debug for NodeChangeOutcome {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Changed").field("outcome", &self.outcome).finish_non_exhaustive()
     }
@@ -62,20 +62,20 @@ pub struct Invitation {
 }
 
 #[derive(Deserialize)]
-struct Invited {
+struct InviteResponse {
     token: String,
     #[serde(flatten)]
     invitation: Invitation,
 }
 
 #[derive(Deserialize)]
-struct Invitations {
+struct InvitationList {
     invitations: Vec<Invitation>,
 }
 
 /// A phone whose device id belongs to another key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WaitingPhone {
+pub struct TakeoverRequest {
     /// What it shows.
     pub code: String,
     /// The id that it wants.
@@ -86,7 +86,7 @@ pub struct WaitingPhone {
 
 /// What a cluster knows of a device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DeviceInfo {
+pub struct AdminDeviceInfo {
     /// Its id, where that was asked for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub device: Option<String>,
@@ -127,7 +127,7 @@ pub struct DeviceInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct DeviceList {
     /// They.
-    pub devices: Vec<DeviceInfo>,
+    pub devices: Vec<AdminDeviceInfo>,
     /// Where to go on; `None` at the end.
     pub next: Option<String>,
 }
@@ -135,7 +135,7 @@ pub struct DeviceList {
 /// What was dropped of a device that was banned.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[non_exhaustive]
-pub struct Dropped {
+pub struct BanOutcome {
     /// Messages that waited for others.
     #[serde(rename = "dropped")]
     pub messages: u64,
@@ -147,19 +147,21 @@ pub struct Dropped {
 /// What came of ids and keys of an older gateway.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
-pub struct Imported {
+pub struct ImportOutcome {
     /// How many have their ids now.
     pub imported: u64,
     /// How many had them before.
-    pub known: u64,
+    #[serde(rename = "known")]
+    pub existing: u64,
     /// Those that do not get them.
-    pub refused: Vec<RefusedImport>,
+    #[serde(rename = "refused")]
+    pub rejected: Vec<RejectedImport>,
 }
 
 /// A device that does not get its id.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
-pub struct RefusedImport {
+pub struct RejectedImport {
     /// Which one of those that were sent, from 0.
     pub index: usize,
     /// Why: `device_taken`, `device_banned` or `validation_failed`.
@@ -169,8 +171,9 @@ pub struct RefusedImport {
 }
 
 #[derive(Deserialize)]
-struct Waiting {
-    waiting: Vec<WaitingPhone>,
+struct TakeoverRequestList {
+    #[serde(rename = "waiting")]
+    takeover_requests: Vec<TakeoverRequest>,
 }
 
 /// What is to become of a node.
@@ -189,7 +192,7 @@ pub enum NodeChange {
     /// It leads nothing and keeps its replicas.
     Drain {
         /// What ends that.
-        until: DrainEnd,
+        until: DrainUntil,
     },
     /// It takes its full part again.
     Undrain,
@@ -219,39 +222,40 @@ impl AdminClient {
     /// As all calls: see [`ClientError`].
     pub async fn status(&self) -> Result<ClusterStatus, ClientError> {
         let path = "/admin/v1/status";
-        parse(&self.client.keyed(Method::GET, path, None, Duration::ZERO).await?)
+        parse(&self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?)
     }
 
     /// What waits for a person.
     ///
     /// # Errors
     /// As all calls: see [`ClientError`].
-    pub async fn stuck(&self) -> Result<Stuck, ClientError> {
+    pub async fn pending_issues(&self) -> Result<PendingIssues, ClientError> {
         let path = "/admin/v1/stuck";
-        parse(&self.client.keyed(Method::GET, path, None, Duration::ZERO).await?)
+        parse(&self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?)
     }
 
     /// Decides about a message that was set aside, or about all for `None`; answers how many those were.
     ///
     /// # Errors
     /// As all calls; it may be asked again after any of them.
-    pub async fn resolve(
+    pub async fn resolve_dead_letters(
         &self,
-        message: Option<MessageNumber>,
-        how: Resolution,
+        message: Option<DeadLetterId>,
+        resolution: DeadLetterAction,
     ) -> Result<u64, ClientError> {
         #[derive(Deserialize)]
-        struct Resolved {
+        struct CountResponse {
             count: u64,
         }
-        let which = message.map_or("all".to_owned(), |message| message.to_string());
-        let what = match how {
-            Resolution::Repeat => "repeat",
-            Resolution::Drop => "drop",
+        let target = message.map_or("all".to_owned(), |message| message.to_string());
+        let action = match resolution {
+            DeadLetterAction::Retry => "repeat",
+            DeadLetterAction::Drop => "drop",
         };
-        let path = format!("/admin/v1/stuck/{which}/{what}");
-        let answer = self.client.keyed(Method::POST, &path, None, Duration::ZERO).await?;
-        parse(&answer).map(|Resolved { count }| count)
+        let path = format!("/admin/v1/stuck/{target}/{action}");
+        let response =
+            self.client.call_authenticated(Method::POST, &path, None, Duration::ZERO).await?;
+        parse(&response).map(|CountResponse { count }| count)
     }
 
     /// Accepts the loss of a batch of blobs of which no replica has a copy. Returns their number.
@@ -260,12 +264,13 @@ impl AdminClient {
     /// Returns a [`ClientError`] if the node or a replica is unreachable. A retry is safe.
     pub async fn accept_blob_loss(&self) -> Result<u64, ClientError> {
         #[derive(Deserialize)]
-        struct Accepted {
+        struct CountResponse {
             count: u64,
         }
         let path = "/admin/v1/blobs/accept-loss";
-        let answer = self.client.keyed(Method::POST, path, None, Duration::ZERO).await?;
-        parse(&answer).map(|Accepted { count }| count)
+        let response =
+            self.client.call_authenticated(Method::POST, path, None, Duration::ZERO).await?;
+        parse(&response).map(|CountResponse { count }| count)
     }
 
     /// Replays or discards the copies that a node has saved of its diverged replicas.
@@ -279,72 +284,93 @@ impl AdminClient {
         action: SalvageAction,
     ) -> Result<SalvageReport, ClientError> {
         let (path, body) = (format!("/admin/v1/nodes/{node}/salvage"), json!({ "action": action }));
-        parse(&self.client.keyed(Method::POST, &path, Some(&body), COPY_WAIT).await?)
+        parse(
+            &self
+                .client
+                .call_authenticated(Method::POST, &path, Some(&body), SNAPSHOT_TIMEOUT)
+                .await?,
+        )
     }
 
     /// Has the leaders of all groups begin copies, the registry's first, which are one cut.
     ///
     /// # Errors
     /// As all calls; it may be asked again after any of them.
-    pub async fn cut(&self) -> Result<Vec<GroupCut>, ClientError> {
+    pub async fn start_backup(&self) -> Result<Vec<PendingSnapshot>, ClientError> {
         let path = "/admin/v1/backup/cut";
-        parse(&self.client.keyed(Method::POST, path, None, COPY_WAIT).await?)
+        parse(&self.client.call_authenticated(Method::POST, path, None, SNAPSHOT_TIMEOUT).await?)
     }
 
     /// Waits until a copy that was begun is written.
     ///
     /// # Errors
     /// As all calls; refused with `conflict` where the copy is not kept any more.
-    pub async fn copy(&self, cut: &GroupCut) -> Result<GroupCopy, ClientError> {
+    pub async fn wait_for_snapshot(
+        &self,
+        pending: &PendingSnapshot,
+    ) -> Result<BackupSnapshot, ClientError> {
         let path = "/admin/v1/backup/copies";
-        let body = serde_json::to_value(cut).expect("plain data is JSON");
-        parse(&self.client.keyed(Method::POST, path, Some(&body), COPY_WAIT).await?)
+        let body = serde_json::to_value(pending).expect("plain data is JSON");
+        parse(
+            &self
+                .client
+                .call_authenticated(Method::POST, path, Some(&body), SNAPSHOT_TIMEOUT)
+                .await?,
+        )
     }
 
     /// Reads a piece of a copy, from `offset` on; empty at its end.
     ///
     /// # Errors
     /// As all calls; refused with `conflict` where the copy is not kept any more.
-    pub async fn piece(&self, copy: &GroupCopy, offset: u64) -> Result<Bytes, ClientError> {
-        let body = json!({ "copy": copy, "offset": offset });
+    pub async fn read_snapshot_chunk(
+        &self,
+        snapshot: &BackupSnapshot,
+        offset: u64,
+    ) -> Result<Bytes, ClientError> {
+        let body = json!({ "copy": snapshot, "offset": offset });
         let path = "/admin/v1/backup/pieces";
-        self.client.keyed(Method::POST, path, Some(&body), Duration::ZERO).await
+        self.client.call_authenticated(Method::POST, path, Some(&body), Duration::ZERO).await
     }
 
     /// Reads a piece of a blob, sealed; empty where nobody holds the blob any more.
     ///
     /// # Errors
     /// As all calls; refused with `unavailable` while nobody who has it answers.
-    pub async fn blob(&self, piece: &BlobPiece) -> Result<Bytes, ClientError> {
-        let body = serde_json::to_value(piece).expect("plain data is JSON");
+    pub async fn read_blob_chunk(&self, chunk: &BlobChunkRef) -> Result<Bytes, ClientError> {
+        let body = serde_json::to_value(chunk).expect("plain data is JSON");
         let path = "/admin/v1/backup/blobs";
-        self.client.keyed(Method::POST, path, Some(&body), Duration::ZERO).await
+        self.client.call_authenticated(Method::POST, path, Some(&body), Duration::ZERO).await
     }
 
     /// Lets clients do more, or less, from now on.
     ///
     /// # Errors
     /// As all calls; it may be asked again after any of them.
-    pub async fn set(&self, setting: Setting) -> Result<(), ClientError> {
+    pub async fn update_setting(&self, setting: Setting) -> Result<(), ClientError> {
         let path = "/admin/v1/settings";
         let body = serde_json::to_value(setting).expect("plain data is JSON");
-        self.client.keyed(Method::POST, path, Some(&body), Duration::ZERO).await.map(drop)
+        self.client
+            .call_authenticated(Method::POST, path, Some(&body), Duration::ZERO)
+            .await
+            .map(drop)
     }
 
     /// Lets so many devices register within `time`; answers the invitation's token, which is told once.
     ///
     /// # Errors
-    /// As all calls; asked again after [`ClientError::Lost`] there may be two.
-    pub async fn invite(
+    /// As all calls; asked again after [`ClientError::ConnectionLost`] there may be two.
+    pub async fn create_invitation(
         &self,
         devices: u32,
-        time: Duration,
+        ttl: Duration,
         note: &str,
     ) -> Result<(String, Invitation), ClientError> {
-        let body = json!({ "devices": devices, "seconds": time.as_secs(), "note": note });
+        let body = json!({ "devices": devices, "seconds": ttl.as_secs(), "note": note });
         let (method, path) = (Method::POST, "/admin/v1/invitations");
-        let answer = self.client.keyed(method, path, Some(&body), Duration::ZERO).await?;
-        parse::<Invited>(&answer).map(|invited| (invited.token, invited.invitation))
+        let response =
+            self.client.call_authenticated(method, path, Some(&body), Duration::ZERO).await?;
+        parse::<InviteResponse>(&response).map(|response| (response.token, response.invitation))
     }
 
     /// Lists invitations.
@@ -353,27 +379,31 @@ impl AdminClient {
     /// As all calls.
     pub async fn invitations(&self) -> Result<Vec<Invitation>, ClientError> {
         let path = "/admin/v1/invitations";
-        let answer = self.client.keyed(Method::GET, path, None, Duration::ZERO).await?;
-        parse::<Invitations>(&answer).map(|answer| answer.invitations)
+        let response =
+            self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?;
+        parse::<InvitationList>(&response).map(|response| response.invitations)
     }
 
     /// Withdraws an invitation; who came in by it stays.
     ///
     /// # Errors
     /// As all calls; refused with `not_found` where there is none (any more).
-    pub async fn withdraw(&self, id: &str) -> Result<(), ClientError> {
+    pub async fn revoke_invitation(&self, id: &str) -> Result<(), ClientError> {
         let path = format!("/admin/v1/invitations/{}", utf8_percent_encode(id, NON_ALPHANUMERIC));
-        self.client.keyed(Method::DELETE, &path, None, Duration::ZERO).await.map(drop)
+        self.client.call_authenticated(Method::DELETE, &path, None, Duration::ZERO).await.map(drop)
     }
 
     /// Lets the phone that shows this code have the id of a device, though that belongs to another key.
     ///
     /// # Errors
     /// As all calls; refused with `not_found` where none waits with the code, with `conflict` where it wants another id.
-    pub async fn release(&self, code: &str, device: &str) -> Result<(), ClientError> {
+    pub async fn approve_takeover(&self, code: &str, device: &str) -> Result<(), ClientError> {
         let path = "/admin/v1/devices/release";
         let body = json!({ "code": code, "device": device });
-        self.client.keyed(Method::POST, path, Some(&body), Duration::ZERO).await.map(drop)
+        self.client
+            .call_authenticated(Method::POST, path, Some(&body), Duration::ZERO)
+            .await
+            .map(drop)
     }
 
     /// Lists registered devices, by pseudonyms unless `has_names`; `after` is where the last answer ended.
@@ -382,33 +412,38 @@ impl AdminClient {
     /// As all calls.
     pub async fn devices(
         &self,
-        has_names: bool,
+        include_ids: bool,
         after: Option<&str>,
     ) -> Result<DeviceList, ClientError> {
         let after = after.map(|after| format!("&after={after}")).unwrap_or_default();
-        let path = format!("/admin/v1/devices?names={has_names}{after}");
-        parse(&self.client.keyed(Method::GET, &path, None, Duration::ZERO).await?)
+        let path = format!("/admin/v1/devices?names={include_ids}{after}");
+        parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
     }
 
     /// Tells of a device.
     ///
     /// # Errors
     /// As all calls; refused with `not_found` where it is not registered.
-    pub async fn device(&self, device: &str) -> Result<DeviceInfo, ClientError> {
+    pub async fn device(&self, device: &str) -> Result<AdminDeviceInfo, ClientError> {
         let id = utf8_percent_encode(device, NON_ALPHANUMERIC);
         let path = format!("/admin/v1/devices/by-id/{id}");
-        parse(&self.client.keyed(Method::GET, &path, None, Duration::ZERO).await?)
+        parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
     }
 
     /// Bans a device, or no longer; answers how many messages of it were dropped.
     ///
     /// # Errors
     /// As all calls; it may be asked again after any of them.
-    pub async fn ban(&self, device: &str, is_banned: bool) -> Result<Dropped, ClientError> {
+    pub async fn set_banned(
+        &self,
+        device: &str,
+        is_banned: bool,
+    ) -> Result<BanOutcome, ClientError> {
         let body = json!({ "device": device, "banned": is_banned });
         let (method, path) = (Method::POST, "/admin/v1/devices/ban");
-        let answer = self.client.keyed(method, path, Some(&body), BAN_TIME).await?;
-        parse(&answer)
+        let response =
+            self.client.call_authenticated(method, path, Some(&body), BAN_TIMEOUT).await?;
+        parse(&response)
     }
 
     /// Grants a device something else than all have.
@@ -418,7 +453,10 @@ impl AdminClient {
     pub async fn set_quota(&self, device: &str, quota: Quota) -> Result<(), ClientError> {
         let body = json!({ "device": device, "quota": quota });
         let path = "/admin/v1/devices/quota";
-        self.client.keyed(Method::POST, path, Some(&body), Duration::ZERO).await.map(drop)
+        self.client
+            .call_authenticated(Method::POST, path, Some(&body), Duration::ZERO)
+            .await
+            .map(drop)
     }
 
     /// Keeps ids for who has these keys: pairs of a device's id and its public key, in Base64, hex or PEM, 200 and 12 KiB
@@ -426,22 +464,27 @@ impl AdminClient {
     ///
     /// # Errors
     /// As all calls; it may be asked again after any of them.
-    pub async fn import(&self, devices: &[(String, String)]) -> Result<Imported, ClientError> {
+    pub async fn import_devices(
+        &self,
+        devices: &[(String, String)],
+    ) -> Result<ImportOutcome, ClientError> {
         let device = |(id, key): &(String, String)| json!({ "device": id, "public_key": key });
         let body = json!({ "devices": devices.iter().map(device).collect::<Vec<_>>() });
         let (method, path) = (Method::POST, "/admin/v1/devices/import");
-        let answer = self.client.keyed(method, path, Some(&body), BAN_TIME).await?;
-        parse(&answer)
+        let response =
+            self.client.call_authenticated(method, path, Some(&body), BAN_TIMEOUT).await?;
+        parse(&response)
     }
 
     /// Lists phones that wait for that.
     ///
     /// # Errors
     /// As all calls.
-    pub async fn waiting(&self) -> Result<Vec<WaitingPhone>, ClientError> {
+    pub async fn takeover_requests(&self) -> Result<Vec<TakeoverRequest>, ClientError> {
         let path = "/admin/v1/devices/waiting";
-        let answer = self.client.keyed(Method::GET, path, None, Duration::ZERO).await?;
-        parse::<Waiting>(&answer).map(|answer| answer.waiting)
+        let response =
+            self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?;
+        parse::<TakeoverRequestList>(&response).map(|response| response.takeover_requests)
     }
 
     /// Has the load evened out now; status tells how far it is.
@@ -450,7 +493,7 @@ impl AdminClient {
     /// As all calls; it may be asked again after any of them.
     pub async fn rebalance(&self) -> Result<(), ClientError> {
         let path = "/admin/v1/rebalance";
-        self.client.keyed(Method::POST, path, None, Duration::ZERO).await.map(drop)
+        self.client.call_authenticated(Method::POST, path, None, Duration::ZERO).await.map(drop)
     }
 
     /// Confirms or resets the cluster's date after a jump of the wall clock. Returns the number of
@@ -461,12 +504,13 @@ impl AdminClient {
     /// call is safe to retry.
     pub async fn adjust_clock(&self, action: ClockAction) -> Result<u64, ClientError> {
         #[derive(Deserialize)]
-        struct Adjusted {
+        struct CountResponse {
             count: u64,
         }
         let path = format!("/admin/v1/clock/{}", action.name());
-        let answer = self.client.keyed(Method::POST, &path, None, Duration::ZERO).await?;
-        parse(&answer).map(|Adjusted { count }| count)
+        let response =
+            self.client.call_authenticated(Method::POST, &path, None, Duration::ZERO).await?;
+        parse(&response).map(|CountResponse { count }| count)
     }
 
     /// Declares an upgrade finished: no node can go back to the release before.
@@ -475,19 +519,19 @@ impl AdminClient {
     /// While a member is older or does not answer.
     pub async fn finish_upgrade(&self) -> Result<(), ClientError> {
         let path = "/admin/v1/finish-upgrade";
-        self.client.keyed(Method::POST, path, None, Duration::ZERO).await.map(drop)
+        self.client.call_authenticated(Method::POST, path, None, Duration::ZERO).await.map(drop)
     }
 
     /// Changes what becomes of a node.
     ///
     /// # Errors
-    /// As all calls; after [`ClientError::Lost`] and [`ClientError::Deadline`] it is unknown
+    /// As all calls; after [`ClientError::ConnectionLost`] and [`ClientError::Timeout`] it is unknown
     /// whether it was done.
-    pub async fn change(
+    pub async fn change_node(
         &self,
         node: NodeNumber,
         change: &NodeChange,
-    ) -> Result<Changed, ClientError> {
+    ) -> Result<NodeChangeOutcome, ClientError> {
         let (name, body): (_, Option<Value>) = match change {
             NodeChange::Invite { address, zone } => {
                 ("invite", Some(json!({ "address": address, "zone": zone })))
@@ -498,6 +542,11 @@ impl AdminClient {
             NodeChange::Remove => ("remove", None),
         };
         let path = format!("/admin/v1/nodes/{node}/{name}");
-        parse(&self.client.keyed(Method::POST, &path, body.as_ref(), Duration::ZERO).await?)
+        parse(
+            &self
+                .client
+                .call_authenticated(Method::POST, &path, body.as_ref(), Duration::ZERO)
+                .await?,
+        )
     }
 }

@@ -20,11 +20,11 @@ use tokio_rustls::TlsConnector;
 use crate::{ClientError, endpoint::dial_address, stream::Stream};
 
 /// TLS with these certificate authorities alone.
-pub(crate) fn tls(roots_pem: &[u8]) -> Result<TlsConnector, ClientError> {
+pub(crate) fn tls_connector(roots_pem: &[u8]) -> Result<TlsConnector, ClientError> {
     let mut roots = rustls::RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(roots_pem) {
-        let certificate = certificate.map_err(|_| ClientError::Roots)?;
-        roots.add(certificate).map_err(|_| ClientError::Roots)?;
+        let certificate = certificate.map_err(|_| ClientError::InvalidRoots)?;
+        roots.add(certificate).map_err(|_| ClientError::InvalidRoots)?;
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = rustls::ClientConfig::builder_with_provider(provider)

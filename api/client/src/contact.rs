@@ -24,7 +24,7 @@ pub struct Contact {
 #[error(
     "a contact is a link such as heliograph:contact/bob/…, as `heliograph contact show` prints it"
 )]
-pub struct NotAContact;
+pub struct ParseContactError;
 
 impl fmt::Display for Contact {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -34,16 +34,16 @@ impl fmt::Display for Contact {
 }
 
 impl FromStr for Contact {
-    type Err = NotAContact;
+    type Err = ParseContactError;
 
-    fn from_str(text: &str) -> Result<Self, NotAContact> {
+    fn from_str(text: &str) -> Result<Self, ParseContactError> {
         let parts = text.trim().strip_prefix(SCHEME).and_then(|parts| parts.split_once('/'));
-        let (id, key) = parts.ok_or(NotAContact)?;
-        let id = percent_decode_str(id).decode_utf8().map_err(|_| NotAContact)?;
-        let key = URL_SAFE_NO_PAD.decode(key).map_err(|_| NotAContact)?;
+        let (id, key) = parts.ok_or(ParseContactError)?;
+        let id = percent_decode_str(id).decode_utf8().map_err(|_| ParseContactError)?;
+        let key = URL_SAFE_NO_PAD.decode(key).map_err(|_| ParseContactError)?;
         Ok(Self {
-            device: DeviceId::new(&id).map_err(|_| NotAContact)?,
-            key: key.try_into().map_err(|_| NotAContact)?,
+            device: DeviceId::new(&id).map_err(|_| ParseContactError)?,
+            key: key.try_into().map_err(|_| ParseContactError)?,
         })
     }
 }
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_contact_survives_its_link() {
+    fn contact_round_trips_through_link() {
         for name in ["bob", "+49 30/1&key=2", "Алиса"] {
             let contact = Contact { device: DeviceId::new(name).unwrap(), key: [0xfb; 32] };
             let link = contact.to_string();
@@ -63,12 +63,12 @@ mod tests {
     }
 
     #[test]
-    fn other_texts_are_none() {
-        let good = Contact { device: DeviceId::new("bob").unwrap(), key: [1; 32] }.to_string();
+    fn rejects_malformed_links() {
+        let valid = Contact { device: DeviceId::new("bob").unwrap(), key: [1; 32] }.to_string();
         for text in
-            ["", "bob", SCHEME, &good[1..], &good[..good.len() - 1], &good.replace("/bob", "")]
+            ["", "bob", SCHEME, &valid[1..], &valid[..valid.len() - 1], &valid.replace("/bob", "")]
         {
-            assert_eq!(text.parse::<Contact>(), Err(NotAContact), "{text}");
+            assert_eq!(text.parse::<Contact>(), Err(ParseContactError), "{text}");
         }
     }
 }

@@ -8,13 +8,13 @@ use http::{Uri, uri::Scheme};
 pub enum EndpointError {
     /// Not a URL.
     #[error("a gateway is named by a URL such as https://gateway.example or http://127.0.0.1:8080")]
-    NotAUrl,
+    InvalidUrl,
     /// Neither http nor https.
     #[error("a gateway's URL begins with http:// or https://")]
-    Scheme,
+    UnsupportedScheme,
     /// A query.
     #[error("a gateway's URL has no query")]
-    Query,
+    HasQuery,
 }
 
 /// A gateway's address: scheme, host, port, and what all paths begin with: `/relay` behind a proxy, or an
@@ -30,23 +30,23 @@ impl Endpoint {
     /// # Errors
     /// When it is none, or has another scheme or a query.
     pub fn parse(url: &str) -> Result<Self, EndpointError> {
-        let uri: Uri = url.parse().map_err(|_| EndpointError::NotAUrl)?;
+        let uri: Uri = url.parse().map_err(|_| EndpointError::InvalidUrl)?;
         match uri.scheme() {
             Some(scheme) if *scheme == Scheme::HTTPS || *scheme == Scheme::HTTP => {}
-            Some(_) => return Err(EndpointError::Scheme),
-            None => return Err(EndpointError::NotAUrl),
+            Some(_) => return Err(EndpointError::UnsupportedScheme),
+            None => return Err(EndpointError::InvalidUrl),
         }
         if uri.host().is_none_or(str::is_empty) {
-            return Err(EndpointError::NotAUrl);
+            return Err(EndpointError::InvalidUrl);
         }
         if uri.query().is_some() {
-            return Err(EndpointError::Query);
+            return Err(EndpointError::HasQuery);
         }
         Ok(Self { uri })
     }
 
     /// The URL of a path at this gateway.
-    pub(crate) fn at(&self, path: &str) -> Uri {
+    pub(crate) fn join(&self, path: &str) -> Uri {
         let mut parts = self.uri.clone().into_parts();
         let path = format!("{}{path}", self.uri.path().trim_end_matches('/'));
         parts.path_and_query = Some(path.parse().expect("paths are percent-encoded"));
@@ -72,24 +72,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_of_gateways_parse() {
+    fn parses_valid_gateway_urls() {
         let plain = Endpoint::parse("http://127.0.0.1:8080").unwrap();
         assert_eq!(dial_address(&plain.uri), ("127.0.0.1".into(), 8080));
-        assert_eq!(plain.at("/ws").to_string(), "http://127.0.0.1:8080/ws");
+        assert_eq!(plain.join("/ws").to_string(), "http://127.0.0.1:8080/ws");
         assert_eq!(plain.to_string(), "http://127.0.0.1:8080");
         let tls = Endpoint::parse("https://gateway.example/").unwrap();
         assert_eq!(dial_address(&tls.uri), ("gateway.example".into(), 443));
-        let below = Endpoint::parse("https://gateway.example/invited/1f/").unwrap();
-        assert_eq!(below.at("/ws").to_string(), "https://gateway.example/invited/1f/ws");
+        let prefixed = Endpoint::parse("https://gateway.example/invited/1f/").unwrap();
+        assert_eq!(prefixed.join("/ws").to_string(), "https://gateway.example/invited/1f/ws");
         let v6 = Endpoint::parse("http://[::1]:80").unwrap();
         assert_eq!(dial_address(&v6.uri).0, "::1");
     }
 
     #[test]
-    fn others_do_not() {
-        assert_eq!(Endpoint::parse("gateway"), Err(EndpointError::NotAUrl));
-        assert_eq!(Endpoint::parse(""), Err(EndpointError::NotAUrl));
-        assert_eq!(Endpoint::parse("ftp://gateway"), Err(EndpointError::Scheme));
-        assert_eq!(Endpoint::parse("http://gateway/?a=b"), Err(EndpointError::Query));
+    fn rejects_invalid_gateway_urls() {
+        assert_eq!(Endpoint::parse("gateway"), Err(EndpointError::InvalidUrl));
+        assert_eq!(Endpoint::parse(""), Err(EndpointError::InvalidUrl));
+        assert_eq!(Endpoint::parse("ftp://gateway"), Err(EndpointError::UnsupportedScheme));
+        assert_eq!(Endpoint::parse("http://gateway/?a=b"), Err(EndpointError::HasQuery));
     }
 }

@@ -8,7 +8,7 @@ use serde::Deserialize;
 /// A gateway's problem document, or the error frame of a WebSocket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Refusal {
+pub struct ApiError {
     /// The HTTP status; 0 for an error frame.
     pub status: u16,
     /// The stable code; the gateway's reference lists them. Empty when the answer came from something in between.
@@ -23,7 +23,7 @@ pub struct Refusal {
     pub server_time: Option<u64>,
 }
 
-impl std::fmt::Display for Refusal {
+impl std::fmt::Display for ApiError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} ({})", self.detail, self.code)?;
         for (field, detail) in &self.fields {
@@ -35,24 +35,24 @@ impl std::fmt::Display for Refusal {
 
 #[derive(Deserialize, Default)]
 #[serde(default)]
-struct Document {
+struct ProblemDocument {
     code: String,
     detail: String,
-    errors: Vec<DocumentField>,
+    errors: Vec<ProblemField>,
     server_time: Option<u64>,
     retry_after: Option<u64>,
 }
 
 #[derive(Deserialize, Default)]
 #[serde(default)]
-struct DocumentField {
+struct ProblemField {
     field: String,
     detail: String,
 }
 
-impl Refusal {
+impl ApiError {
     /// Reads what a gateway said no with.
-    pub(crate) fn read(status: StatusCode, headers: &HeaderMap, body: &[u8]) -> Self {
+    pub(crate) fn from_response(status: StatusCode, headers: &HeaderMap, body: &[u8]) -> Self {
         let retry_after = headers
             .get(header::RETRY_AFTER)
             .and_then(|value| value.to_str().ok())
@@ -62,7 +62,7 @@ impl Refusal {
 
     /// Reads a problem document or an error frame; a body that is neither leaves the status.
     pub(crate) fn parse(status: u16, body: &[u8], retry_after: Option<u64>) -> Self {
-        let document: Document = serde_json::from_slice(body).unwrap_or_default();
+        let document: ProblemDocument = serde_json::from_slice(body).unwrap_or_default();
         let detail = if document.detail.is_empty() {
             format!("the gateway answered with status {status}")
         } else {
@@ -107,13 +107,13 @@ pub enum ClientError {
     Connect(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// The connection broke: it is unknown what the gateway did.
     #[error("the connection to the gateway broke")]
-    Lost,
+    ConnectionLost,
     /// The time was up: it is unknown what the gateway did.
     #[error("the gateway did not answer in time")]
-    Deadline,
+    Timeout,
     /// The gateway said no.
     #[error("the gateway refused: {0}")]
-    Refused(Refusal),
+    Rejected(ApiError),
     /// The gateway closed the WebSocket, with this code.
     #[error("the gateway closed the connection with code {0}")]
     Closed(u16),
@@ -121,16 +121,16 @@ pub enum ClientError {
     #[error(
         "the gateway calls itself {0}, and may be passing for another one: use its public address, or name it as the gateway you want if you trust this one"
     )]
-    OtherGateway(String),
+    GatewayMismatch(String),
     /// The gateway's answer is not what the protocol says.
     #[error("the gateway's answer was not understood")]
-    Answer,
+    InvalidResponse,
     /// The certificate authorities given for TLS are no PEM certificates.
     #[error("the root certificates are not valid PEM")]
-    Roots,
+    InvalidRoots,
     /// A call that needs a key, without one.
     #[error("register first: this call needs an API key")]
-    NoKey,
+    MissingApiKey,
     /// The gateway's address.
     #[error(transparent)]
     Endpoint(#[from] super::EndpointError),
@@ -140,14 +140,14 @@ impl ClientError {
     /// Whether the same request, with the same message id, may succeed later or elsewhere.
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::Connect(_) | Self::Lost | Self::Deadline => true,
-            Self::Refused(refusal) => refusal.is_retryable(),
+            Self::Connect(_) | Self::ConnectionLost | Self::Timeout => true,
+            Self::Rejected(rejection) => rejection.is_retryable(),
             // Where reconnecting helps; see docs/reference/mosa-http.md.
             Self::Closed(code) => matches!(code, 1006 | 1011 | 1012 | 1013 | 4408),
-            Self::Answer
-            | Self::Roots
-            | Self::NoKey
-            | Self::OtherGateway(_)
+            Self::InvalidResponse
+            | Self::InvalidRoots
+            | Self::MissingApiKey
+            | Self::GatewayMismatch(_)
             | Self::Endpoint(_) => false,
         }
     }
@@ -155,7 +155,7 @@ impl ClientError {
     /// How long the gateway wants to be left alone.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
-            Self::Refused(refusal) => refusal.retry_after,
+            Self::Rejected(rejection) => rejection.retry_after,
             _ => None,
         }
     }

@@ -3,16 +3,16 @@
 use heliograph_contracts::model::{DeviceId, Priority};
 use serde_json::Value;
 
-use crate::{error::Refusal, types::Received};
+use crate::{error::ApiError, types::ReceivedMessage};
 
 /// What comes from a gateway.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
-pub enum Event {
+pub enum ClientEvent {
     /// A message.
-    Message(Received),
+    Message(ReceivedMessage),
     /// An `audio_stream` or `video_signal` frame, whole.
-    Live(Value),
+    Ephemeral(Value),
     /// Numbers that will never come.
     Skipped {
         /// The priority.
@@ -27,19 +27,19 @@ pub enum Event {
     /// Nobody listens to live frames for this device.
     Unavailable(DeviceId),
     /// An error that belongs to no letter on its way.
-    Refused(Refusal),
+    Rejected(ApiError),
     /// The node went away and the connection goes on at another one. Nothing was lost, and nothing
     /// comes again that came before.
-    Resumed(Entry),
+    Resumed(AuthMethod),
     /// The connection ended, with the gateway's code if it gave one. Nothing comes after.
     Closed(Option<u16>),
 }
 
 /// How a connection that goes on was let in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Entry {
+pub enum AuthMethod {
     /// By the ticket that the former node gave it.
     Ticket,
     /// By the API key.
-    Key,
+    ApiKey,
 }

@@ -18,7 +18,7 @@ pub enum KeyFileError {
     Io(#[from] std::io::Error),
     /// It holds something else.
     #[error("the key file must hold 64 hex digits")]
-    Content,
+    Malformed,
 }
 
 /// An Ed25519 key pair. Its secret is wiped from memory when it is dropped.
@@ -54,19 +54,19 @@ impl DeviceKey {
             Ok(text) => {
                 let mut secret = Zeroizing::new([0; 32]);
                 hex::decode_to_slice(text.trim(), secret.as_mut())
-                    .map_err(|_| KeyFileError::Content)?;
+                    .map_err(|_| KeyFileError::Malformed)?;
                 Ok(Self::from_secret(&secret))
             }
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 let key = Self::generate();
-                key.create(path)?;
+                key.save_new(path)?;
                 Ok(key)
             }
             Err(error) => Err(error.into()),
         }
     }
 
-    fn create(&self, path: &Path) -> Result<(), KeyFileError> {
+    fn save_new(&self, path: &Path) -> Result<(), KeyFileError> {
         let mut options = OpenOptions::new();
         options.write(true).create_new(true);
         #[cfg(unix)]
@@ -79,18 +79,18 @@ impl DeviceKey {
     }
 
     /// The public key.
-    pub fn public(&self) -> [u8; 32] {
+    pub fn public_key(&self) -> [u8; 32] {
         self.0.verifying_key().to_bytes()
     }
 
     /// From which the device's key for sealing follows.
-    pub(crate) fn sealing_secret(&self) -> Zeroizing<[u8; 32]> {
+    pub(crate) fn encryption_secret(&self) -> Zeroizing<[u8; 32]> {
         Zeroizing::new(self.0.to_bytes())
     }
 
     /// Signs.
-    pub fn sign(&self, text: &[u8]) -> [u8; 64] {
-        self.0.sign(text).to_bytes()
+    pub fn sign(&self, message: &[u8]) -> [u8; 64] {
+        self.0.sign(message).to_bytes()
     }
 }
 
@@ -99,18 +99,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn key_file_is_made_once_and_kept_private() {
+    fn key_file_is_created_once_with_owner_only_permissions() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("device.key");
-        let made = DeviceKey::load_or_generate(&path).unwrap();
-        let read = DeviceKey::load_or_generate(&path).unwrap();
-        assert_eq!(made.public(), read.public());
+        let generated = DeviceKey::load_or_generate(&path).unwrap();
+        let loaded = DeviceKey::load_or_generate(&path).unwrap();
+        assert_eq!(generated.public_key(), loaded.public_key());
         #[cfg(unix)]
         {
             use std::os::unix::fs::PermissionsExt as _;
             assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         }
         std::fs::write(&path, "no key").unwrap();
-        assert!(matches!(DeviceKey::load_or_generate(&path), Err(KeyFileError::Content)));
+        assert!(matches!(DeviceKey::load_or_generate(&path), Err(KeyFileError::Malformed)));
     }
 }

@@ -46,28 +46,33 @@ mod types;
 mod upkeep;
 
 pub use admin::{
-    AdminClient, Changed, DeviceInfo, DeviceList, Dropped, Imported, Invitation, NodeChange,
-    RefusedImport, WaitingPhone,
+    AdminClient, AdminDeviceInfo, BanOutcome, DeviceList, ImportOutcome, Invitation, NodeChange,
+    NodeChangeOutcome, RejectedImport, TakeoverRequest,
 };
-pub use contact::{Contact, NotAContact};
+pub use contact::{Contact, ParseContactError};
 pub use endpoint::{Endpoint, EndpointError};
-pub use error::{ClientError, Refusal};
-pub use event::{Entry, Event};
-pub use files::{FileNotice, Upload, Uploaded};
+pub use error::{ApiError, ClientError};
+pub use event::{AuthMethod, ClientEvent};
+pub use files::{FileNotification, FileUpload, UploadStatus};
 pub use identity::{DeviceKey, KeyFileError};
-pub use link::{LinkCode, NotALink};
-pub use mesh::{GatewayAccess, GatewayInfo, MeshMessage, MeshState, OrderInfo, WebhookInfo};
+pub use link::{LinkCode, ParseLinkCodeError};
+pub use mesh::{
+    GatewayCredentials, GatewayInfo, MeshMessageInfo, MeshStateChange, OrderInfo, WebhookInfo,
+};
 pub use mesh_user::{MeshUser, RadioMessage};
 pub use mosaic::{
-    HiddenInfo, Moderation, MosaicSelector, MosaicUsage, MosaicUsagePage, MosaicUser, MosaicUsers,
-    Unapproved,
+    BlocklistEntry, ModerationLogEntry, MosaicSelector, MosaicUsage, MosaicUsagePage, MosaicUser,
+    MosaicUserPage, UnapprovedRecord,
 };
 pub use rest::{Client, ClientConfig};
-pub use retry::{send_until_accepted, until_answered};
-pub use seal::{FILE_MAGIC, MAGIC, NotSealed, OpenedFile, SealedFile, SealingKey};
-pub use socket::{Events, LiveKind, Sender};
+pub use retry::{retry_with_failover, send_until_accepted};
+pub use seal::{
+    CryptoError, DeviceEncryptionKey, EncryptingReader, FILE_MAGIC, FileMetadata, MESSAGE_MAGIC,
+};
+pub use socket::{EphemeralKind, EventStream, MessageSender};
 pub use types::{
-    Acknowledgement, Capabilities, Fetch, GatewayStatus, Letter, Receipt, Received, Report,
+    AckMode, Capabilities, DeliveryReport, GatewayStatus, OutgoingMessage, ReceiveOptions,
+    ReceivedMessage, SendReceipt,
 };
 
 pub use heliograph_contracts::{AckItem, ApiKey, RecoveryCode, RevokeScope};

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use heliograph_contracts::model::{DeviceId, Priority};
 use heliograph_websocket::{
-    Entropy, accept_key,
-    codec::{self, Decoder, Flow, Opcode, Role, write_masked_frame},
+    FastRng, accept_key,
+    codec::{self, Decoder, EndpointRole, Flow, Opcode, write_masked_frame},
 };
 use http::{Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt as _, Full, Limited};
@@ -25,50 +25,50 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    Client, ClientError, Entry, Event, Receipt, Received, Refusal, shared::Shared, stream::Stream,
-    types::priority,
+    ApiError, AuthMethod, Client, ClientError, ClientEvent, ReceivedMessage, SendReceipt,
+    shared::Shared, stream::Stream, types::priority,
 };
 
 /// What a gateway speaks with its clients.
 const SUBPROTOCOL: &str = "mosa.v1.json";
 /// The largest frame or body taken: a message of 1 MiB is 1.34 MiB, an answer has up to 2 MiB of them.
-const FRAME_BYTES_MAX: usize = 4 * 1024 * 1024;
+const MAX_FRAME_BYTES: usize = 4 * 1024 * 1024;
 /// How long the last frame may take: nobody waits for it.
-const GOODBYE_TIMEOUT: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Bytes read at once.
-const READ_BYTES: usize = 64 * 1024;
+const READ_BUFFER_BYTES: usize = 64 * 1024;
 
 /// That the gateway let the client in, or why not.
-pub(crate) type Answered = oneshot::Sender<Result<(), ClientError>>;
+pub(crate) type AuthResponder = oneshot::Sender<Result<(), ClientError>>;
 
 /// A connection after its upgrade.
-pub(crate) struct Leg {
+pub(crate) struct Connection {
     pub(crate) stream: Stream,
     /// What was read beyond the upgrade.
-    pub(crate) read: Bytes,
+    pub(crate) read_buf: Bytes,
     /// Frames to be sent before anything else.
-    pub(crate) opening: Vec<Vec<u8>>,
+    pub(crate) initial_frames: Vec<Vec<u8>>,
     /// What it shows.
-    pub(crate) credential: Entry,
+    pub(crate) auth_method: AuthMethod,
     /// Who waits for the gateway's answer to that; nobody does where a connection goes on.
-    pub(crate) first: Option<Answered>,
+    pub(crate) auth_responder: Option<AuthResponder>,
 }
 
 /// Where to go on.
 #[derive(Debug, Deserialize)]
-pub(crate) struct Hint {
+pub(crate) struct ResumeHint {
     pub(crate) url: String,
     pub(crate) ticket: String,
 }
 
 /// How a connection ended.
-pub(crate) struct Ended {
+pub(crate) struct ConnectionOutcome {
     pub(crate) code: Option<u16>,
-    pub(crate) hint: Option<Hint>,
+    pub(crate) hint: Option<ResumeHint>,
     /// Whether the gateway let the client in.
-    pub(crate) was_let_in: bool,
+    pub(crate) was_authenticated: bool,
     /// Whether the application has dropped its last sender.
-    pub(crate) is_done: bool,
+    pub(crate) closed_by_app: bool,
 }
 
 /// Dials and upgrades.
@@ -79,15 +79,15 @@ pub(crate) async fn dial(client: &Client, uri: &Uri) -> Result<(Stream, Bytes), 
 }
 
 async fn upgrade(uri: &Uri, stream: Stream) -> Result<(Stream, Bytes), ClientError> {
-    let lost = |_: hyper::Error| ClientError::Lost;
-    let (mut requests, connection) =
+    let lost = |_: hyper::Error| ClientError::ConnectionLost;
+    let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(lost)?;
     // Ends with the upgrade, or with the request that was refused.
     tokio::spawn(connection.with_upgrades().map(drop));
     let mut nonce = [0; 16];
     getrandom::fill(&mut nonce).expect("the operating system has randomness");
     let key = STANDARD.encode(nonce);
-    let authority = uri.authority().ok_or(ClientError::Answer)?;
+    let authority = uri.authority().ok_or(ClientError::InvalidResponse)?;
     let request = Request::get(uri.path())
         .header(header::HOST, authority.as_str())
         .header(header::CONNECTION, "Upgrade")
@@ -96,82 +96,92 @@ async fn upgrade(uri: &Uri, stream: Stream) -> Result<(Stream, Bytes), ClientErr
         .header(header::SEC_WEBSOCKET_KEY, &key)
         .header(header::SEC_WEBSOCKET_PROTOCOL, SUBPROTOCOL)
         .body(Full::<Bytes>::default())
-        .map_err(|_| ClientError::Answer)?;
-    let response = requests.send_request(request).await.map_err(lost)?;
+        .map_err(|_| ClientError::InvalidResponse)?;
+    let response = sender.send_request(request).await.map_err(lost)?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         let (head, body) = response.into_parts();
-        let body = Limited::new(body, FRAME_BYTES_MAX).collect().await;
-        let body = body.map_err(|_| ClientError::Lost)?.to_bytes();
-        return Err(ClientError::Refused(Refusal::read(head.status, &head.headers, &body)));
+        let body = Limited::new(body, MAX_FRAME_BYTES).collect().await;
+        let body = body.map_err(|_| ClientError::ConnectionLost)?.to_bytes();
+        return Err(ClientError::Rejected(ApiError::from_response(
+            head.status,
+            &head.headers,
+            &body,
+        )));
     }
     let accept = response.headers().get(header::SEC_WEBSOCKET_ACCEPT);
     if accept.is_none_or(|accept| accept != accept_key(key.as_bytes()).as_str()) {
-        return Err(ClientError::Answer);
+        return Err(ClientError::InvalidResponse);
     }
     let upgraded = hyper::upgrade::on(response).await.map_err(lost)?;
-    let parts = upgraded.downcast::<TokioIo<Stream>>().map_err(|_| ClientError::Answer)?;
+    let parts = upgraded.downcast::<TokioIo<Stream>>().map_err(|_| ClientError::InvalidResponse)?;
     Ok((parts.io.into_inner(), parts.read_buf))
 }
 
 #[derive(Default)]
-struct Pings {
+struct PingState {
     /// The newest Ping not answered yet: one Pong answers all before it.
-    newest: Mutex<Option<Vec<u8>>>,
-    came: Notify,
+    latest: Mutex<Option<Vec<u8>>>,
+    received: Notify,
     /// The reader has ended: the writer says goodbye.
-    ended: CancellationToken,
+    reader_done: CancellationToken,
 }
 
 /// Runs a connection to its end.
 pub(crate) async fn run(
-    leg: Leg,
+    connection: Connection,
     shared: &Shared,
     commands: &mut mpsc::Receiver<Vec<u8>>,
-    events: &mpsc::Sender<Event>,
-) -> Ended {
-    let (reader, writer) = split(leg.stream);
-    let pings = Pings::default();
+    events: &mpsc::Sender<ClientEvent>,
+) -> ConnectionOutcome {
+    let (reader, writer) = split(connection.stream);
+    let pings = PingState::default();
     let mut reader = Reader {
         reader,
-        decoder: Decoder::new(Role::Client, FRAME_BYTES_MAX),
+        decoder: Decoder::new(EndpointRole::Client, MAX_FRAME_BYTES),
         shared,
         pings: &pings,
         events,
-        gate: Gate { first: leg.first, was_passed: false, hint: None },
+        auth: AuthState {
+            auth_responder: connection.auth_responder,
+            is_authenticated: false,
+            hint: None,
+        },
     };
-    let (code, is_done) =
-        tokio::join!(reader.run(&leg.read), write(writer, leg.opening, commands, &pings));
-    let Gate { hint, was_passed: was_let_in, .. } = reader.gate;
-    Ended { code, hint, was_let_in, is_done }
+    let (code, closed_by_app) = tokio::join!(
+        reader.run(&connection.read_buf),
+        write_loop(writer, connection.initial_frames, commands, &pings)
+    );
+    let AuthState { hint, is_authenticated: was_authenticated, .. } = reader.auth;
+    ConnectionOutcome { code, hint, was_authenticated, closed_by_app }
 }
 
 /// Writes commands and Pongs until the last sender is gone or the socket breaks; answers whether
 /// it was the former.
-async fn write(
+async fn write_loop(
     mut writer: WriteHalf<Stream>,
-    opening: Vec<Vec<u8>>,
+    initial_frames: Vec<Vec<u8>>,
     commands: &mut mpsc::Receiver<Vec<u8>>,
-    pings: &Pings,
+    pings: &PingState,
 ) -> bool {
-    let mut entropy = Entropy::from_system();
+    let mut entropy = FastRng::from_os_rng();
     let mut out = Vec::new();
-    for frame in opening {
-        let mask = (entropy.next() as u32).to_be_bytes();
+    for frame in initial_frames {
+        let mask = (entropy.next_u64() as u32).to_be_bytes();
         write_masked_frame(&mut out, Opcode::Text, &frame, mask);
     }
-    let is_done = loop {
+    let closed_by_app = loop {
         if writer.write_all(&out).await.is_err() || writer.flush().await.is_err() {
             // The reader sees how it ends.
             return false;
         }
         out.clear();
-        let mask = (entropy.next() as u32).to_be_bytes();
+        let mask = (entropy.next_u64() as u32).to_be_bytes();
         tokio::select! {
             // A late Pong costs the connection; a letter can wait for it.
             biased;
-            () = pings.ended.cancelled() => break false,
-            () = pings.came.notified() => {
-                let ping = pings.newest.lock().take();
+            () = pings.reader_done.cancelled() => break false,
+            () = pings.received.notified() => {
+                let ping = pings.latest.lock().take();
                 if let Some(payload) = ping {
                     write_masked_frame(&mut out, Opcode::Pong, &payload, mask);
                 }
@@ -182,32 +192,32 @@ async fn write(
             },
         }
     };
-    let mask = (entropy.next() as u32).to_be_bytes();
+    let mask = (entropy.next_u64() as u32).to_be_bytes();
     codec::write_close(&mut out, 1000, "", Some(mask));
     // Going away either way; the reader sees how it ends.
-    let _ = timeout(GOODBYE_TIMEOUT, writer.write_all(&out)).await;
-    let _ = timeout(GOODBYE_TIMEOUT, writer.shutdown()).await;
-    is_done
+    let _ = timeout(CLOSE_TIMEOUT, writer.write_all(&out)).await;
+    let _ = timeout(CLOSE_TIMEOUT, writer.shutdown()).await;
+    closed_by_app
 }
 
 struct Reader<'a> {
     reader: ReadHalf<Stream>,
     decoder: Decoder,
     shared: &'a Shared,
-    pings: &'a Pings,
-    events: &'a mpsc::Sender<Event>,
-    gate: Gate,
+    pings: &'a PingState,
+    events: &'a mpsc::Sender<ClientEvent>,
+    auth: AuthState,
 }
 
 /// How the client comes in and goes.
-struct Gate {
-    first: Option<Answered>,
-    was_passed: bool,
-    hint: Option<Hint>,
+struct AuthState {
+    auth_responder: Option<AuthResponder>,
+    is_authenticated: bool,
+    hint: Option<ResumeHint>,
 }
 
 #[derive(Deserialize)]
-struct Skipped {
+struct SkippedFrame {
     #[serde(deserialize_with = "priority")]
     priority: Priority,
     from: u64,
@@ -217,10 +227,10 @@ struct Skipped {
 
 impl Reader<'_> {
     /// Reads to the end; answers the gateway's close code.
-    async fn run(&mut self, first: &[u8]) -> Option<u16> {
-        let mut buffer = first.to_vec();
+    async fn run(&mut self, buffered: &[u8]) -> Option<u16> {
+        let mut buffer = buffered.to_vec();
         let mut bytes = buffer.len();
-        buffer.resize(READ_BYTES.max(bytes), 0);
+        buffer.resize(READ_BUFFER_BYTES.max(bytes), 0);
         let code = loop {
             let (events, closed) = self.decode(&mut buffer[..bytes]);
             for event in events {
@@ -235,27 +245,27 @@ impl Reader<'_> {
                 Ok(read) => bytes = read,
             }
         };
-        self.pings.ended.cancel();
-        self.gate.first = None;
+        self.pings.reader_done.cancel();
+        self.auth.auth_responder = None;
         code
     }
 
     /// The events in `input`, and the close code if the connection is to end.
-    fn decode(&mut self, input: &mut [u8]) -> (Vec<Event>, Option<Option<u16>>) {
-        let Self { decoder, shared, pings, gate, .. } = self;
+    fn decode(&mut self, input: &mut [u8]) -> (Vec<ClientEvent>, Option<Option<u16>>) {
+        let Self { decoder, shared, pings, auth, .. } = self;
         let mut events = Vec::new();
         let mut closed = None;
         let result = decoder.feed(input, |event| {
             match event {
-                codec::Event::Text(text) => {
-                    events.extend(take_frame(text, shared, gate));
+                codec::DecodeEvent::Text(text) => {
+                    events.extend(handle_frame(text, shared, auth));
                 }
-                codec::Event::Ping(payload) => {
-                    *pings.newest.lock() = Some(payload.to_vec());
-                    pings.came.notify_one();
+                codec::DecodeEvent::Ping(payload) => {
+                    *pings.latest.lock() = Some(payload.to_vec());
+                    pings.received.notify_one();
                 }
-                codec::Event::Close(code) => closed = Some(code),
-                codec::Event::Pong(_) | codec::Event::Binary(_) => {}
+                codec::DecodeEvent::Close(code) => closed = Some(code),
+                codec::DecodeEvent::Pong(_) | codec::DecodeEvent::Binary(_) => {}
             }
             Flow::Continue
         });
@@ -266,59 +276,65 @@ impl Reader<'_> {
     }
 }
 
-fn take_frame(text: &str, shared: &Shared, gate: &mut Gate) -> Option<Event> {
+fn handle_frame(text: &str, shared: &Shared, auth: &mut AuthState) -> Option<ClientEvent> {
     let frame: Value = serde_json::from_str(text).ok()?;
-    let answer = |result: Result<Receipt, ClientError>| {
+    let complete = |result: Result<SendReceipt, ClientError>| {
         let id = frame["message_id"].as_str().unwrap_or_default();
-        let waiting = shared.waiting.lock().as_mut().and_then(|waiting| waiting.remove(id));
-        match waiting {
+        let pending = shared.pending.lock().as_mut().and_then(|pending| pending.remove(id));
+        match pending {
             // Who asked may have given up meanwhile.
-            Some(waiting) => waiting.answer.send(result).map_or((), drop),
+            Some(pending) => pending.responder.send(result).map_or((), drop),
             None => return Some(result),
         }
         None
     };
     match frame["type"].as_str()? {
         "message" | "file" | "receipt" => {
-            let message = Received::deserialize(&frame).ok()?;
-            shared.memory.lock().is_new(&message).then_some(Event::Message(message))
+            let message = ReceivedMessage::deserialize(&frame).ok()?;
+            shared.resume_state.lock().insert(&message).then_some(ClientEvent::Message(message))
         }
         "accepted" => {
-            answer(Receipt::deserialize(&frame).map_err(|_| ClientError::Answer));
+            complete(SendReceipt::deserialize(&frame).map_err(|_| ClientError::InvalidResponse));
             None
         }
         "error" => {
-            match answer(Err(ClientError::Refused(Refusal::parse(0, text.as_bytes(), None)))) {
-                Some(Err(ClientError::Refused(refusal))) => Some(Event::Refused(refusal)),
+            match complete(Err(ClientError::Rejected(ApiError::parse(0, text.as_bytes(), None)))) {
+                Some(Err(ClientError::Rejected(rejection))) => {
+                    Some(ClientEvent::Rejected(rejection))
+                }
                 _ => None,
             }
         }
         "auth_success" => {
-            let entry = if frame["resumed"] == true { Entry::Ticket } else { Entry::Key };
-            gate.was_passed = true;
-            match gate.first.take() {
+            let auth_method =
+                if frame["resumed"] == true { AuthMethod::Ticket } else { AuthMethod::ApiKey };
+            auth.is_authenticated = true;
+            match auth.auth_responder.take() {
                 // Who asked may have given up meanwhile.
-                Some(first) => first.send(Ok(())).map_or(None, |()| None),
-                None => Some(Event::Resumed(entry)),
+                Some(responder) => responder.send(Ok(())).map_or(None, |()| None),
+                None => Some(ClientEvent::Resumed(auth_method)),
             }
         }
         "auth_error" => {
-            let refusal = Refusal::parse(0, text.as_bytes(), None);
-            gate.first.take().map(|first| first.send(Err(ClientError::Refused(refusal))));
+            let rejection = ApiError::parse(0, text.as_bytes(), None);
+            auth.auth_responder
+                .take()
+                .map(|responder| responder.send(Err(ClientError::Rejected(rejection))));
             None
         }
         "resume" => {
-            gate.hint = Hint::deserialize(&frame).ok();
+            auth.hint = ResumeHint::deserialize(&frame).ok();
             None
         }
         "skipped" => {
-            let Skipped { priority, from, to, reason } = Skipped::deserialize(&frame).ok()?;
-            Some(Event::Skipped { priority, from, to, reason })
+            let SkippedFrame { priority, from, to, reason } =
+                SkippedFrame::deserialize(&frame).ok()?;
+            Some(ClientEvent::Skipped { priority, from, to, reason })
         }
         "unavailable" => {
-            DeviceId::new(frame["recipient_id"].as_str()?).ok().map(Event::Unavailable)
+            DeviceId::new(frame["recipient_id"].as_str()?).ok().map(ClientEvent::Unavailable)
         }
-        "audio_stream" | "video_signal" => Some(Event::Live(frame)),
+        "audio_stream" | "video_signal" => Some(ClientEvent::Ephemeral(frame)),
         // Frames of later versions.
         _ => None,
     }

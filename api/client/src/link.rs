@@ -12,7 +12,7 @@ use http::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 
-use crate::{Client, ClientError, DeviceKey, NotSealed, SealingKey, rest::parse};
+use crate::{Client, ClientError, CryptoError, DeviceEncryptionKey, DeviceKey, rest::parse};
 
 const PATH: &str = "/api/v1/devices/link";
 /// What every link begins with.
@@ -31,7 +31,7 @@ pub struct LinkCode {
 /// Text that is no [`LinkCode`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a code is a line such as heliograph:link/1a2b-…, as the other device shows it")]
-pub struct NotALink;
+pub struct ParseLinkCodeError;
 
 impl fmt::Debug for LinkCode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -46,72 +46,78 @@ impl fmt::Display for LinkCode {
 }
 
 impl FromStr for LinkCode {
-    type Err = NotALink;
+    type Err = ParseLinkCodeError;
 
-    fn from_str(text: &str) -> Result<Self, NotALink> {
+    fn from_str(text: &str) -> Result<Self, ParseLinkCodeError> {
         let parts = text.trim().strip_prefix(SCHEME).and_then(|parts| parts.split_once('/'));
-        let (code, secret) = parts.ok_or(NotALink)?;
+        let (code, secret) = parts.ok_or(ParseLinkCodeError)?;
         let secret = URL_SAFE_NO_PAD.decode(secret).ok().and_then(|bytes| bytes.try_into().ok());
-        Ok(Self { code: code.to_owned(), secret: secret.ok_or(NotALink)? })
+        Ok(Self { code: code.to_owned(), secret: secret.ok_or(ParseLinkCodeError)? })
     }
 }
 
 /// Who passes a key on.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Turn {
-    Shows,
-    Reads,
+enum LinkRole {
+    Initiator,
+    Responder,
 }
 
 impl LinkCode {
     /// Both devices have this key, and nobody else: what it seals for itself is between them.
-    fn shared(&self) -> SealingKey {
+    fn shared_key(&self) -> DeviceEncryptionKey {
         let name = DeviceId::new("link").expect("it is an id");
-        SealingKey::new(name, &DeviceKey::from_secret(&self.secret))
+        DeviceEncryptionKey::new(name, &DeviceKey::from_secret(&self.secret))
     }
 
-    fn seal(&self, turn: Turn, own: &SealingKey) -> String {
-        let (shared, contact) = (self.shared(), own.contact());
-        let plain = [&own.private()[..], contact.device.as_str().as_bytes()].concat();
-        let sealed = shared.seal(&shared.contact(), turn.name(), &plain);
-        STANDARD.encode(sealed.expect("its own key is one"))
+    fn wrap_key(&self, role: LinkRole, own_key: &DeviceEncryptionKey) -> String {
+        let (shared_key, contact) = (self.shared_key(), own_key.contact());
+        let plaintext = [&own_key.private()[..], contact.device.as_str().as_bytes()].concat();
+        let ciphertext = shared_key.encrypt(&shared_key.contact(), role.name(), &plaintext);
+        STANDARD.encode(ciphertext.expect("its own key is one"))
     }
 
-    fn open(&self, turn: Turn, device: &DeviceId, told: &str) -> Result<SealingKey, NotSealed> {
-        let (shared, sealed) = (self.shared(), STANDARD.decode(told).map_err(|_| NotSealed)?);
-        let plain = shared.open(&shared.contact(), turn.name(), &sealed)?;
-        let (private, name) = plain.split_first_chunk().ok_or(NotSealed)?;
+    fn unwrap_key(
+        &self,
+        role: LinkRole,
+        device: &DeviceId,
+        wrapped: &str,
+    ) -> Result<DeviceEncryptionKey, CryptoError> {
+        let (shared_key, ciphertext) =
+            (self.shared_key(), STANDARD.decode(wrapped).map_err(|_| CryptoError)?);
+        let plaintext = shared_key.decrypt(&shared_key.contact(), role.name(), &ciphertext)?;
+        let (private, name) = plaintext.split_first_chunk().ok_or(CryptoError)?;
         // The relay said who it is.
         match name == device.as_str().as_bytes() {
-            true => SealingKey::from_private(device.clone(), private),
-            false => Err(NotSealed),
+            true => DeviceEncryptionKey::from_private(device.clone(), private),
+            false => Err(CryptoError),
         }
     }
 }
 
-impl Turn {
+impl LinkRole {
     fn name(self) -> &'static str {
         match self {
-            Self::Shows => "shows",
-            Self::Reads => "reads",
+            Self::Initiator => "shows",
+            Self::Responder => "reads",
         }
     }
 }
 
 #[derive(Deserialize)]
-struct Offered {
+struct OfferResponse {
     code: String,
 }
 
 #[derive(Deserialize)]
-struct Linked {
+struct LinkedDevice {
     device_id: DeviceId,
     keys: String,
 }
 
 #[derive(Deserialize)]
-struct Links {
-    links: Vec<Linked>,
+struct LinkList {
+    links: Vec<LinkedDevice>,
 }
 
 impl Client {
@@ -125,14 +131,15 @@ impl Client {
     pub async fn offer_link(
         &self,
         key: &DeviceKey,
-        own: &SealingKey,
+        own_key: &DeviceEncryptionKey,
     ) -> Result<LinkCode, ClientError> {
         let mut offer = LinkCode { code: String::new(), secret: [0; SECRET_BYTES] };
         getrandom::fill(&mut offer.secret).expect("the operating system has randomness");
-        let mut body = self.proof(&own.contact().device, key).await?;
-        body["keys"] = offer.seal(Turn::Shows, own).into();
-        let answer = self.keyed(Method::POST, PATH, Some(&body), Duration::ZERO).await?;
-        offer.code = parse::<Offered>(&answer)?.code;
+        let mut body = self.ownership_proof(&own_key.contact().device, key).await?;
+        body["keys"] = offer.wrap_key(LinkRole::Initiator, own_key).into();
+        let response =
+            self.call_authenticated(Method::POST, PATH, Some(&body), Duration::ZERO).await?;
+        offer.code = parse::<OfferResponse>(&response)?.code;
         Ok(offer)
     }
 
@@ -140,37 +147,43 @@ impl Client {
     ///
     /// # Errors
     /// As all calls; `link_invalid` where the code does not count any more.
-    pub async fn take_link(
+    pub async fn accept_link(
         &self,
         key: &DeviceKey,
-        own: &SealingKey,
+        own_key: &DeviceEncryptionKey,
         code: &LinkCode,
-    ) -> Result<Result<SealingKey, NotSealed>, ClientError> {
-        let mut body = self.proof(&own.contact().device, key).await?;
+    ) -> Result<Result<DeviceEncryptionKey, CryptoError>, ClientError> {
+        let mut body = self.ownership_proof(&own_key.contact().device, key).await?;
         body["code"] = code.code.as_str().into();
-        body["keys"] = code.seal(Turn::Reads, own).into();
-        let answer = self.keyed(Method::POST, PATH, Some(&body), Duration::ZERO).await?;
-        let Linked { device_id, keys } = parse(&answer)?;
-        Ok(code.open(Turn::Shows, &device_id, &keys))
+        body["keys"] = code.wrap_key(LinkRole::Responder, own_key).into();
+        let response =
+            self.call_authenticated(Method::POST, PATH, Some(&body), Duration::ZERO).await?;
+        let LinkedDevice { device_id, keys } = parse(&response)?;
+        Ok(code.unwrap_key(LinkRole::Initiator, &device_id, &keys))
     }
 
     /// The devices that are linked with this one.
     ///
     /// # Errors
     /// As all calls.
-    pub async fn links(&self) -> Result<Vec<DeviceId>, ClientError> {
-        let answer = self.keyed(Method::GET, PATH, None, Duration::ZERO).await?;
-        Ok(parse::<Links>(&answer)?.links.into_iter().map(|link| link.device_id).collect())
+    pub async fn linked_devices(&self) -> Result<Vec<DeviceId>, ClientError> {
+        let response = self.call_authenticated(Method::GET, PATH, None, Duration::ZERO).await?;
+        Ok(parse::<LinkList>(&response)?.links.into_iter().map(|link| link.device_id).collect())
     }
 
     /// The key of the device that has read the code; `None` as long as none has.
     ///
     /// # Errors
     /// As all calls.
-    pub async fn link_taken(&self, code: &LinkCode) -> Result<Option<SealingKey>, ClientError> {
-        let answer = self.keyed(Method::GET, PATH, None, Duration::ZERO).await?;
-        let links = parse::<Links>(&answer)?.links;
-        let mut keys = links.iter().map(|link| code.open(Turn::Reads, &link.device_id, &link.keys));
+    pub async fn poll_link(
+        &self,
+        code: &LinkCode,
+    ) -> Result<Option<DeviceEncryptionKey>, ClientError> {
+        let response = self.call_authenticated(Method::GET, PATH, None, Duration::ZERO).await?;
+        let links = parse::<LinkList>(&response)?.links;
+        let mut keys = links
+            .iter()
+            .map(|link| code.unwrap_key(LinkRole::Responder, &link.device_id, &link.keys));
         Ok(keys.find_map(Result::ok))
     }
 
@@ -181,7 +194,7 @@ impl Client {
     pub async fn unlink(&self, device: &DeviceId) -> Result<(), ClientError> {
         let device = utf8_percent_encode(device.as_str(), NON_ALPHANUMERIC);
         let path = format!("{PATH}/{device}");
-        self.keyed(Method::DELETE, &path, None, Duration::ZERO).await?;
+        self.call_authenticated(Method::DELETE, &path, None, Duration::ZERO).await?;
         Ok(())
     }
 }
@@ -191,22 +204,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_who_read_the_code_gets_the_key() {
+    fn key_unwraps_only_with_matching_code_role_and_device() {
         let device = |name| DeviceId::new(name).unwrap();
-        let own = SealingKey::new(device("phone"), &DeviceKey::generate());
+        let own_key = DeviceEncryptionKey::new(device("phone"), &DeviceKey::generate());
         let code = LinkCode { code: "1a2b-3c4d".into(), secret: [7; SECRET_BYTES] };
-        let read: LinkCode = format!(" {code}\n").parse().unwrap();
-        assert_eq!(read, code);
-        let told = code.seal(Turn::Shows, &own);
-        let got = read.open(Turn::Shows, &device("phone"), &told).unwrap();
-        assert_eq!(got.contact(), own.contact());
+        let parsed: LinkCode = format!(" {code}\n").parse().unwrap();
+        assert_eq!(parsed, code);
+        let wrapped = code.wrap_key(LinkRole::Initiator, &own_key);
+        let unwrapped = parsed.unwrap_key(LinkRole::Initiator, &device("phone"), &wrapped).unwrap();
+        assert_eq!(unwrapped.contact(), own_key.contact());
         // The relay neither names another device, nor tells somebody their own, nor reads it.
-        assert!(read.open(Turn::Shows, &device("mallory"), &told).is_err());
-        assert!(read.open(Turn::Reads, &device("phone"), &told).is_err());
+        assert!(parsed.unwrap_key(LinkRole::Initiator, &device("mallory"), &wrapped).is_err());
+        assert!(parsed.unwrap_key(LinkRole::Responder, &device("phone"), &wrapped).is_err());
         let guessed = LinkCode { secret: [8; SECRET_BYTES], ..code };
-        assert!(guessed.open(Turn::Shows, &device("phone"), &told).is_err());
+        assert!(guessed.unwrap_key(LinkRole::Initiator, &device("phone"), &wrapped).is_err());
         for text in ["", "1a2b-3c4d", "heliograph:link/1a2b", "heliograph:link/1a2b/AAAA"] {
-            assert_eq!(text.parse::<LinkCode>(), Err(NotALink), "{text}");
+            assert_eq!(text.parse::<LinkCode>(), Err(ParseLinkCodeError), "{text}");
         }
     }
 }

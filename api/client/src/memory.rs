@@ -12,71 +12,71 @@ use heliograph_contracts::{
 };
 use serde_json::{Value, json};
 
-use crate::Received;
+use crate::ReceivedMessage;
 
 /// Messages remembered: as many as a gateway takes in one list. What is older was acknowledged
 /// long ago, or is more than an application should have open.
-const REMEMBERED_MAX: usize = 1_000;
+const MAX_ENTRIES: usize = 1_000;
 
-type Place = (Priority, u64);
+type Position = (Priority, u64);
 
-struct Known {
+struct Entry {
     message_id: MessageId,
     is_acknowledged: bool,
 }
 
 /// See the module.
 #[derive(Default)]
-pub(crate) struct Memory {
-    known: BTreeMap<Place, Known>,
-    order: VecDeque<Place>,
+pub(crate) struct ResumeState {
+    received: BTreeMap<Position, Entry>,
+    order: VecDeque<Position>,
 }
 
-impl Memory {
+impl ResumeState {
     /// Takes note of a message; answers whether it is new.
-    pub(crate) fn is_new(&mut self, message: &Received) -> bool {
-        let place = (message.priority, message.seq);
-        if self.known.contains_key(&place) {
+    pub(crate) fn insert(&mut self, message: &ReceivedMessage) -> bool {
+        let position = (message.priority, message.seq);
+        if self.received.contains_key(&position) {
             return false;
         }
-        let known = Known { message_id: message.message_id.clone(), is_acknowledged: false };
-        self.known.insert(place, known);
-        self.order.push_back(place);
-        if self.order.len() > REMEMBERED_MAX
+        let entry = Entry { message_id: message.message_id.clone(), is_acknowledged: false };
+        self.received.insert(position, entry);
+        self.order.push_back(position);
+        if self.order.len() > MAX_ENTRIES
             && let Some(oldest) = self.order.pop_front()
         {
-            self.known.remove(&oldest);
+            self.received.remove(&oldest);
         }
         true
     }
 
     /// Takes note of an acknowledgement. An id means its first copy that is not acknowledged.
-    pub(crate) fn acknowledged(&mut self, items: &[AckItem]) {
+    pub(crate) fn mark_acknowledged(&mut self, items: &[AckItem]) {
         for item in items {
-            let known = match item {
-                AckItem::Seq(priority, seq) => self.known.get_mut(&(*priority, *seq)),
+            let entry = match item {
+                AckItem::Seq(priority, seq) => self.received.get_mut(&(*priority, *seq)),
                 AckItem::Id(id) => self
-                    .known
+                    .received
                     .values_mut()
-                    .find(|known| known.message_id == *id && !known.is_acknowledged),
+                    .find(|entry| entry.message_id == *id && !entry.is_acknowledged),
             };
-            if let Some(known) = known {
-                known.is_acknowledged = true;
+            if let Some(entry) = entry {
+                entry.is_acknowledged = true;
             }
         }
     }
 
     /// What was received, for the `auth` frame of the next connection.
-    pub(crate) fn presented(&self) -> Vec<Value> {
-        self.known
+    pub(crate) fn received_positions(&self) -> Vec<Value> {
+        self.received
             .keys()
             .map(|(priority, seq)| json!({ "priority": priority.name(), "seq": seq }))
             .collect()
     }
 
     /// What was acknowledged, to be said once more.
-    pub(crate) fn to_acknowledge(&self) -> Vec<AckItem> {
-        let acknowledged = self.known.iter().filter(|(_, known)| known.is_acknowledged);
+    pub(crate) fn acks_to_resend(&self) -> Vec<AckItem> {
+        let acknowledged = self.received.iter().filter(|(_, entry)| entry.is_acknowledged);
         acknowledged.map(|((priority, seq), _)| AckItem::Seq(*priority, *seq)).collect()
     }
 }
@@ -85,7 +85,7 @@ impl Memory {
 mod tests {
     use super::*;
 
-    fn message(seq: u64, id: &str) -> Received {
+    fn message(seq: u64, id: &str) -> ReceivedMessage {
         let text = json!({
             "message_id": id, "sender_id": "a", "recipient_id": "b", "content": "",
             "priority": "normal", "timestamp": 1, "seq": seq,
@@ -98,35 +98,35 @@ mod tests {
     }
 
     #[test]
-    fn what_came_does_not_come_again() {
-        let mut memory = Memory::default();
-        assert!(memory.is_new(&message(1, "m1")));
-        assert!(!memory.is_new(&message(1, "m1")));
+    fn duplicate_position_is_detected() {
+        let mut state = ResumeState::default();
+        assert!(state.insert(&message(1, "m1")));
+        assert!(!state.insert(&message(1, "m1")));
         // Another message may have the same id.
-        assert!(memory.is_new(&message(2, "m1")));
-        assert_eq!(memory.presented().len(), 2);
+        assert!(state.insert(&message(2, "m1")));
+        assert_eq!(state.received_positions().len(), 2);
     }
 
     #[test]
-    fn what_was_acknowledged_is_said_once_more() {
-        let mut memory = Memory::default();
+    fn acknowledged_messages_are_listed_for_resend() {
+        let mut state = ResumeState::default();
         for number in 1..=3 {
-            assert!(memory.is_new(&message(number, "same")));
+            assert!(state.insert(&message(number, "same")));
         }
         let id = AckItem::Id(MessageId::new("same").unwrap());
-        memory.acknowledged(&[id.clone(), seq(3), seq(9)]);
-        assert_eq!(memory.to_acknowledge(), [seq(1), seq(3)]);
-        memory.acknowledged(&[id]);
-        assert_eq!(memory.to_acknowledge(), [seq(1), seq(2), seq(3)]);
+        state.mark_acknowledged(&[id.clone(), seq(3), seq(9)]);
+        assert_eq!(state.acks_to_resend(), [seq(1), seq(3)]);
+        state.mark_acknowledged(&[id]);
+        assert_eq!(state.acks_to_resend(), [seq(1), seq(2), seq(3)]);
     }
 
     #[test]
-    fn it_is_bounded() {
-        let mut memory = Memory::default();
-        for number in 0..REMEMBERED_MAX as u64 + 5 {
-            assert!(memory.is_new(&message(number, "m")));
+    fn oldest_entry_is_evicted_at_capacity() {
+        let mut state = ResumeState::default();
+        for number in 0..MAX_ENTRIES as u64 + 5 {
+            assert!(state.insert(&message(number, "m")));
         }
-        assert_eq!(memory.presented().len(), REMEMBERED_MAX);
-        assert!(memory.is_new(&message(0, "m")), "the oldest is forgotten");
+        assert_eq!(state.received_positions().len(), MAX_ENTRIES);
+        assert!(state.insert(&message(0, "m")), "the oldest is forgotten");
     }
 }

@@ -11,7 +11,7 @@ use crate::{AdminClient, ClientError, rest::parse};
 
 /// A radio that an operator lets in as a gateway.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GatewayAccess {
+pub struct GatewayCredentials {
     /// Its id, which is its user name.
     pub node_id: String,
     /// Its password; shown once.
@@ -26,7 +26,7 @@ pub struct GatewayAccess {
     pub channel: String,
 }
 
-impl std::fmt::Debug for GatewayAccess {
+impl std::fmt::Debug for GatewayCredentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("GatewayAccess(…)")
     }
@@ -44,7 +44,8 @@ pub struct GatewayInfo {
     /// Since when the first of them waits, in Unix seconds.
     pub waiting_since: Option<u64>,
     /// Radios that it hears.
-    pub neighbours: u64,
+    #[serde(rename = "neighbours")]
+    pub neighbors: u64,
     /// How many seconds it was in the air within the last hour, with what we gave it.
     #[serde(default)]
     pub airtime_seconds: u64,
@@ -72,7 +73,8 @@ pub struct OrderInfo {
     /// Whether more was paid than asked.
     pub is_overpaid: bool,
     /// When it was made, in Unix seconds.
-    pub made: u64,
+    #[serde(rename = "made")]
+    pub created: u64,
 }
 
 /// A customer's program that does not take what it is told.
@@ -91,17 +93,17 @@ pub struct WebhookInfo {
 }
 
 #[derive(Deserialize)]
-struct Webhooks {
+struct WebhookList {
     webhooks: Vec<WebhookInfo>,
 }
 
 #[derive(Deserialize)]
-struct Orders {
+struct OrderList {
     orders: Vec<OrderInfo>,
 }
 
 #[derive(Deserialize)]
-struct Grant {
+struct GrantResponse {
     until: u64,
 }
 
@@ -112,7 +114,7 @@ struct GatewayList {
 
 /// Where a web user's message to a radio is, or one from there.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MeshMessage {
+pub struct MeshMessageInfo {
     /// Its id.
     pub message_id: String,
     /// The radio at the other end.
@@ -120,7 +122,7 @@ pub struct MeshMessage {
     /// How it is.
     pub state: String,
     /// What it went through.
-    pub states: Vec<MeshState>,
+    pub states: Vec<MeshStateChange>,
     /// Why it failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
@@ -133,7 +135,7 @@ pub struct MeshMessage {
 
 /// A step of a message's way.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MeshState {
+pub struct MeshStateChange {
     /// Its name.
     pub state: String,
     /// When it was, in Unix milliseconds.
@@ -147,21 +149,27 @@ impl AdminClient {
     ///
     /// # Errors
     /// As all calls; refused with `not_found` where nodes have no mesh gateway.
-    pub async fn add_gateway(&self, node_id: &str) -> Result<GatewayAccess, ClientError> {
+    pub async fn add_gateway(&self, node_id: &str) -> Result<GatewayCredentials, ClientError> {
         let (method, path) = (Method::POST, "/admin/v1/mesh/gateways");
         let body = json!({ "node_id": node_id });
-        parse(&self.client.keyed(method, path, Some(&body), Duration::ZERO).await?)
+        parse(&self.client.call_authenticated(method, path, Some(&body), Duration::ZERO).await?)
     }
 
     /// Gives a web user of the mesh a plan for so many months; answers until when it lasts, in Unix seconds.
     ///
     /// # Errors
     /// See [`AdminClient::add_gateway`]; refused with `validation_failed` where there is no such plan or account.
-    pub async fn grant(&self, account: &str, plan: &str, months: u32) -> Result<u64, ClientError> {
+    pub async fn grant_plan(
+        &self,
+        account: &str,
+        plan: &str,
+        months: u32,
+    ) -> Result<u64, ClientError> {
         let (method, path) = (Method::POST, "/admin/v1/mesh/grants");
         let body = json!({ "account": account, "plan": plan, "months": months });
-        let answer = self.client.keyed(method, path, Some(&body), Duration::ZERO).await?;
-        parse::<Grant>(&answer).map(|grant| grant.until)
+        let response =
+            self.client.call_authenticated(method, path, Some(&body), Duration::ZERO).await?;
+        parse::<GrantResponse>(&response).map(|grant| grant.until)
     }
 
     /// Lists orders that are not settled, or were paid too well.
@@ -170,8 +178,9 @@ impl AdminClient {
     /// See [`AdminClient::add_gateway`].
     pub async fn orders(&self) -> Result<Vec<OrderInfo>, ClientError> {
         let path = "/admin/v1/mesh/orders";
-        let answer = self.client.keyed(Method::GET, path, None, Duration::ZERO).await?;
-        parse::<Orders>(&answer).map(|answer| answer.orders)
+        let response =
+            self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?;
+        parse::<OrderList>(&response).map(|response| response.orders)
     }
 
     /// Lists customers' programs that do not take what they are told.
@@ -180,8 +189,9 @@ impl AdminClient {
     /// See [`AdminClient::add_gateway`].
     pub async fn failing_webhooks(&self) -> Result<Vec<WebhookInfo>, ClientError> {
         let path = "/admin/v1/mesh/webhooks";
-        let answer = self.client.keyed(Method::GET, path, None, Duration::ZERO).await?;
-        parse::<Webhooks>(&answer).map(|answer| answer.webhooks)
+        let response =
+            self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?;
+        parse::<WebhookList>(&response).map(|response| response.webhooks)
     }
 
     /// Lists the gateways of the mesh.
@@ -190,8 +200,9 @@ impl AdminClient {
     /// See [`AdminClient::add_gateway`].
     pub async fn gateways(&self) -> Result<Vec<GatewayInfo>, ClientError> {
         let path = "/admin/v1/mesh/gateways";
-        let answer = self.client.keyed(Method::GET, path, None, Duration::ZERO).await?;
-        parse::<GatewayList>(&answer).map(|answer| answer.gateways)
+        let response =
+            self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?;
+        parse::<GatewayList>(&response).map(|response| response.gateways)
     }
 
     /// Ends a gateway's password.
@@ -201,37 +212,52 @@ impl AdminClient {
     pub async fn remove_gateway(&self, node_id: &str) -> Result<(), ClientError> {
         let node_id = utf8_percent_encode(node_id, NON_ALPHANUMERIC);
         let path = format!("/admin/v1/mesh/gateways/{node_id}");
-        self.client.keyed(Method::DELETE, &path, None, Duration::ZERO).await.map(drop)
+        self.client.call_authenticated(Method::DELETE, &path, None, Duration::ZERO).await.map(drop)
     }
 
     /// Has a gateway transmit nothing, or go on; it is listened to all the while.
     ///
     /// # Errors
     /// See [`AdminClient::add_gateway`].
-    pub async fn pause_gateway(&self, node_id: &str, is_paused: bool) -> Result<(), ClientError> {
+    pub async fn set_gateway_paused(
+        &self,
+        node_id: &str,
+        is_paused: bool,
+    ) -> Result<(), ClientError> {
         let node_id = utf8_percent_encode(node_id, NON_ALPHANUMERIC);
         let path = format!("/admin/v1/mesh/gateways/{node_id}/pause");
         let body = json!({ "is_paused": is_paused });
-        self.client.keyed(Method::PUT, &path, Some(&body), Duration::ZERO).await.map(drop)
+        self.client
+            .call_authenticated(Method::PUT, &path, Some(&body), Duration::ZERO)
+            .await
+            .map(drop)
     }
 
     /// Gives a web user messages of this month back.
     ///
     /// # Errors
-    /// See [`AdminClient::grant`].
-    pub async fn refund(&self, account: &str, messages: u32) -> Result<(), ClientError> {
+    /// See [`AdminClient::grant_plan`].
+    pub async fn refund_messages(&self, account: &str, messages: u32) -> Result<(), ClientError> {
         let body = json!({ "account": account, "messages": messages });
         let path = "/admin/v1/mesh/refunds";
-        self.client.keyed(Method::POST, path, Some(&body), Duration::ZERO).await.map(drop)
+        self.client
+            .call_authenticated(Method::POST, path, Some(&body), Duration::ZERO)
+            .await
+            .map(drop)
     }
 
     /// Tells where a web user's message is, and nothing of what it says.
     ///
     /// # Errors
-    /// See [`AdminClient::grant`]; refused with `not_found` where the account has no such message.
-    pub async fn mesh_message(&self, account: &str, id: &str) -> Result<MeshMessage, ClientError> {
-        let [account, id] = [account, id].map(|it| utf8_percent_encode(it, NON_ALPHANUMERIC));
+    /// See [`AdminClient::grant_plan`]; refused with `not_found` where the account has no such message.
+    pub async fn mesh_message(
+        &self,
+        account: &str,
+        id: &str,
+    ) -> Result<MeshMessageInfo, ClientError> {
+        let [account, id] =
+            [account, id].map(|segment| utf8_percent_encode(segment, NON_ALPHANUMERIC));
         let path = format!("/admin/v1/mesh/accounts/{account}/messages/{id}");
-        parse(&self.client.keyed(Method::GET, &path, None, Duration::ZERO).await?)
+        parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
     }
 }

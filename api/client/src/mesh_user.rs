@@ -9,7 +9,7 @@ use base64::{
 };
 use ed25519_dalek::{Signer as _, SigningKey};
 use heliograph_contracts::ApiKey;
-use heliograph_mesh_wire::{Data, NodeNumber, SecretKey};
+use heliograph_mesh_wire::{Data, NodeNum, SecretKey};
 use http::{HeaderValue, Method};
 use parking_lot::Mutex;
 use ring::hkdf;
@@ -19,16 +19,16 @@ use serde_json::{Value, json};
 use crate::{Client, ClientError, rest::parse};
 
 /// Keys that are tried: one in 65,000 has a number that is taken where there are as many others.
-const KEYS_MAX: u32 = 100;
+const MAX_KEY_ATTEMPTS: u32 = 100;
 /// Packets of a message: the others are for when the radio could not take the first.
-const PACKETS: u32 = 3;
+const PACKETS_PER_MESSAGE: u32 = 3;
 
 /// A web user who has signed in, at one gateway.
 pub struct MeshUser {
     client: Client,
-    account: SigningKey,
-    node: SecretKey,
-    number: NodeNumber,
+    account_key: SigningKey,
+    node_key: SecretKey,
+    node_number: NodeNum,
     token: Mutex<ApiKey>,
 }
 
@@ -46,13 +46,13 @@ pub struct RadioMessage {
     /// The radio at the other end, such as `!a1b2c3d4`.
     pub node_id: String,
     /// Whether it came from there.
-    pub is_received: bool,
-    /// How it is: `QUEUED`, `DELIVERED` and so on.
+    pub is_inbound: bool,
+    /// How it is: `QUEUE_WAIT_SECONDS`, `DELIVERED` and so on.
     pub state: String,
     /// What it says; `None` for what is no text, or was sealed by somebody else.
     pub text: Option<String>,
     /// Whether a gateway sent it in its own name, or was written to: that one could read it, and say what it liked.
-    pub is_clear: bool,
+    pub is_plaintext: bool,
 }
 
 /// What people write reaches no log.
@@ -63,60 +63,61 @@ impl std::fmt::Debug for RadioMessage {
 }
 
 #[derive(Deserialize)]
-struct Challenge {
+struct ChallengeResponse {
     text: String,
     challenge: String,
 }
 
 #[derive(Deserialize)]
-struct Token {
+struct TokenResponse {
     token: String,
 }
 
 #[derive(Deserialize)]
-struct Account {
+struct AccountResponse {
     public_key: Option<String>,
 }
 
 #[derive(Deserialize)]
-struct Node {
+struct NodeResponse {
     node_id: String,
 }
 
 #[derive(Deserialize)]
-struct Radio {
+struct RadioResponse {
     public_key: Option<String>,
 }
 
 #[derive(Deserialize)]
-struct PacketIds {
+struct PacketIdsResponse {
     packet_ids: Vec<u32>,
 }
 
 #[derive(Deserialize)]
-struct Sent {
+struct SendResponse {
     state: String,
 }
 
 #[derive(Deserialize)]
-struct Changes {
-    messages: Vec<Changed>,
+struct ChangesResponse {
+    messages: Vec<ChangedMessage>,
     after: u64,
 }
 
 #[derive(Deserialize)]
-struct Changed {
+struct ChangedMessage {
     message_id: String,
     node_id: String,
     direction: String,
     state: String,
-    sealed: Option<Sealed>,
+    #[serde(rename = "sealed")]
+    encrypted: Option<EncryptedPacket>,
     text: Option<String>,
     public_key: Option<String>,
 }
 
 #[derive(Deserialize)]
-struct Sealed {
+struct EncryptedPacket {
     packet_id: u32,
     payload: String,
 }
@@ -132,61 +133,66 @@ impl MeshUser {
         secret: &[u8; 16],
         name: &str,
     ) -> Result<Self, ClientError> {
-        let key = |what: &str| derive(secret, &format!("heliograph messages 1 {what}"));
-        let account = SigningKey::from_bytes(&key("account"));
+        let key = |label: &str| derive_key(secret, &format!("heliograph messages 1 {label}"));
+        let account_key = SigningKey::from_bytes(&key("account"));
         let token = Mutex::new(ApiKey::from_text(""));
-        let (node, number) = (SecretKey::new(key("node 0")), NodeNumber(0));
-        let mut user = Self { client, account, node, number, token };
-        let known: Account = user.ask(Method::GET, "account", None).await?;
-        for draw in 0..KEYS_MAX {
-            user.node = SecretKey::new(key(&format!("node {draw}")));
-            let public = STANDARD.encode(user.node.public());
-            if known.public_key.as_ref().is_some_and(|known| *known != public) {
+        let (node, node_number) = (SecretKey::new(key("node 0")), NodeNum(0));
+        let mut user = Self { client, account_key, node_key: node, node_number, token };
+        let existing: AccountResponse = user.request(Method::GET, "account", None).await?;
+        for attempt in 0..MAX_KEY_ATTEMPTS {
+            user.node_key = SecretKey::new(key(&format!("node {attempt}")));
+            let public = STANDARD.encode(user.node_key.public_key());
+            if existing.public_key.as_ref().is_some_and(|existing| *existing != public) {
                 continue;
             }
-            let wish = json!({ "public_key": public, "name": name });
-            match user.ask::<Node>(Method::PUT, "account/node", Some(&wish)).await {
-                Err(ClientError::Refused(refusal)) if refusal.code == "node_id_taken" => {}
+            let body = json!({ "public_key": public, "name": name });
+            match user.request::<NodeResponse>(Method::PUT, "account/node", Some(&body)).await {
+                Err(ClientError::Rejected(rejection)) if rejection.code == "node_id_taken" => {}
                 Err(error) => return Err(error),
                 Ok(node) => {
-                    user.number = number_of(&node.node_id)?;
+                    user.node_number = parse_node_number(&node.node_id)?;
                     return Ok(user);
                 }
             }
         }
-        Err(ClientError::Answer)
+        Err(ClientError::InvalidResponse)
     }
 
     /// What radios know it as.
     pub fn node_id(&self) -> String {
-        self.number.to_string()
+        self.node_number.to_string()
     }
 
     /// Seals a text of at most 200 bytes for a radio, such as `!a1b2c3d4`: to be sent once, however often that takes.
     ///
     /// # Errors
-    /// As all calls; `node_unknown` where no gateway has heard the radio, [`ClientError::Answer`] where it has no key.
-    pub async fn seal(&self, to: &str, id: &str, text: &str) -> Result<Value, ClientError> {
-        let radio: Radio = self.ask(Method::GET, &format!("nodes/{to}"), None).await?;
+    /// As all calls; `node_unknown` where no gateway has heard the radio, [`ClientError::InvalidResponse`] where it has no key.
+    pub async fn encrypt(&self, to: &str, id: &str, text: &str) -> Result<Value, ClientError> {
+        let radio: RadioResponse = self.request(Method::GET, &format!("nodes/{to}"), None).await?;
         let key = radio.public_key.and_then(|key| STANDARD.decode(key).ok()?.try_into().ok());
-        let shared = key.and_then(|key| self.node.shared(&key).ok()).ok_or(ClientError::Answer)?;
-        let wish = json!({ "count": PACKETS });
-        let PacketIds { packet_ids } = self.ask(Method::POST, "packet-ids", Some(&wish)).await?;
+        let shared = key
+            .and_then(|key| self.node_key.shared_key(&key).ok())
+            .ok_or(ClientError::InvalidResponse)?;
+        let body = json!({ "count": PACKETS_PER_MESSAGE });
+        let PacketIdsResponse { packet_ids } =
+            self.request(Method::POST, "packet-ids", Some(&body)).await?;
         let text = Data::text(text);
-        let seal = |packet: &u32| {
-            let payload = shared.seal(&text, self.number, *packet, rand::random());
+        let encrypt = |packet: &u32| {
+            let payload = shared.encrypt(&text, self.node_number, *packet, rand::random());
             json!({ "packet_id": packet, "payload": STANDARD.encode(payload) })
         };
-        let sealed: Vec<_> = packet_ids.iter().map(seal).collect();
-        Ok(json!({ "target_node_id": to, "message_id": id, "sealed": sealed }))
+        let encrypted: Vec<_> = packet_ids.iter().map(encrypt).collect();
+        Ok(json!({ "target_node_id": to, "message_id": id, "sealed": encrypted }))
     }
 
-    /// Sends what [`MeshUser::seal`] made; answers how it is. Safe to repeat.
+    /// Sends what [`MeshUser::encrypt`] made; answers how it is. Safe to repeat.
     ///
     /// # Errors
     /// As all calls; see the gateway's reference for what it says no with.
-    pub async fn send(&self, sealed: &Value) -> Result<String, ClientError> {
-        self.ask::<Sent>(Method::POST, "messages", Some(sealed)).await.map(|sent| sent.state)
+    pub async fn send(&self, encrypted: &Value) -> Result<String, ClientError> {
+        self.request::<SendResponse>(Method::POST, "messages", Some(encrypted))
+            .await
+            .map(|response| response.state)
     }
 
     /// Messages that changed after a number, 0 at first, each as it is now; waits up to `wait` for one. Answers the number
@@ -200,26 +206,29 @@ impl MeshUser {
         wait: Duration,
     ) -> Result<(Vec<RadioMessage>, u64), ClientError> {
         let path = format!("messages/changes?after={after}&wait={}", wait.as_secs());
-        let changes: Changes = self.ask_for((Method::GET, None), &path, None, wait).await?;
-        let messages = changes.messages.into_iter().map(|changed| self.open(changed));
+        let changes: ChangesResponse =
+            self.request_with((Method::GET, None), &path, None, wait).await?;
+        let messages = changes.messages.into_iter().map(|message| self.decrypt(message));
         Ok((messages.collect(), changes.after))
     }
 
-    fn open(&self, changed: Changed) -> RadioMessage {
-        let Changed { message_id, node_id, direction, state, sealed, text, public_key } = changed;
-        let is_received = direction == "in";
-        let read = || {
-            let sealed = sealed?;
+    fn decrypt(&self, message: ChangedMessage) -> RadioMessage {
+        let ChangedMessage { message_id, node_id, direction, state, encrypted, text, public_key } =
+            message;
+        let is_inbound = direction == "in";
+        let decrypt = || {
+            let encrypted = encrypted?;
             let key = STANDARD.decode(public_key?).ok()?.try_into().ok()?;
-            let writer = if is_received { number_of(&node_id).ok()? } else { self.number };
-            let payload = STANDARD.decode(&sealed.payload).ok()?;
-            let shared = self.node.shared(&key).ok()?;
-            let data = shared.open(&payload, writer, sealed.packet_id).ok()?;
+            let sender =
+                if is_inbound { parse_node_number(&node_id).ok()? } else { self.node_number };
+            let payload = STANDARD.decode(&encrypted.payload).ok()?;
+            let shared = self.node_key.shared_key(&key).ok()?;
+            let data = shared.decrypt(&payload, sender, encrypted.packet_id).ok()?;
             data.as_text().map(str::to_owned)
         };
         // What was in clear is, and says nothing of who wrote it.
-        let (is_clear, text) = (text.is_some(), text.or_else(read));
-        RadioMessage { id: message_id, node_id, is_received, state, text, is_clear }
+        let (is_plaintext, text) = (text.is_some(), text.or_else(decrypt));
+        RadioMessage { id: message_id, node_id, is_inbound, state, text, is_plaintext }
     }
 
     /// Asks for anything else that the gateway's reference has, such as `billing/subscription`. With a name it is done
@@ -232,75 +241,76 @@ impl MeshUser {
         method: Method,
         path: &str,
         body: Option<&Value>,
-        once: Option<&str>,
+        idempotency_key: Option<&str>,
     ) -> Result<Value, ClientError> {
-        self.ask_for((method, once), path, body, Duration::ZERO).await
+        self.request_with((method, idempotency_key), path, body, Duration::ZERO).await
     }
 
-    async fn ask<T: DeserializeOwned>(
+    async fn request<T: DeserializeOwned>(
         &self,
         method: Method,
         path: &str,
         body: Option<&Value>,
     ) -> Result<T, ClientError> {
-        self.ask_for((method, None), path, body, Duration::ZERO).await
+        self.request_with((method, None), path, body, Duration::ZERO).await
     }
 
     /// Asks, and once more with a fresh token where the last one has run out.
-    async fn ask_for<T: DeserializeOwned>(
+    async fn request_with<T: DeserializeOwned>(
         &self,
-        (method, once): (Method, Option<&str>),
+        (method, idempotency_key): (Method, Option<&str>),
         path: &str,
         body: Option<&Value>,
         wait: Duration,
     ) -> Result<T, ClientError> {
         let path = format!("/api/v1/mesh/{path}");
-        let ask = async |token| {
+        let send = async |token| {
             let client = self.client.with_key(token);
-            let mut request = client.request(method.clone(), &path, body)?;
-            if let Some(once) = once {
-                let once = HeaderValue::from_str(once).map_err(|_| ClientError::Answer)?;
-                request.headers_mut().insert("idempotency-key", once);
+            let mut request = client.build_request(method.clone(), &path, body)?;
+            if let Some(idempotency_key) = idempotency_key {
+                let idempotency_key = HeaderValue::from_str(idempotency_key)
+                    .map_err(|_| ClientError::InvalidResponse)?;
+                request.headers_mut().insert("idempotency-key", idempotency_key);
             }
-            client.run(request, client.timeout + wait).await
+            client.execute(request, client.timeout + wait).await
         };
         let token = self.token.lock().clone();
-        let mut answer = ask(token).await;
-        if let Err(ClientError::Refused(refusal)) = &answer
-            && refusal.status == 401
+        let mut result = send(token).await;
+        if let Err(ClientError::Rejected(rejection)) = &result
+            && rejection.status == 401
         {
-            let token = self.prove().await?;
+            let token = self.authenticate().await?;
             *self.token.lock() = token.clone();
-            answer = ask(token).await;
+            result = send(token).await;
         }
-        parse(&answer?)
+        parse(&result?)
     }
 
-    async fn prove(&self) -> Result<ApiKey, ClientError> {
-        let public = URL_SAFE_NO_PAD.encode(self.account.verifying_key().as_bytes());
+    async fn authenticate(&self) -> Result<ApiKey, ClientError> {
+        let public = URL_SAFE_NO_PAD.encode(self.account_key.verifying_key().as_bytes());
         let path = format!("/api/v1/mesh/auth/challenge?public_key={public}");
-        let asked = self.client.call(Method::GET, &path, None, Duration::ZERO).await?;
-        let Challenge { text, challenge } = parse(&asked)?;
-        self.client.check_name(&text)?;
-        let signature = STANDARD.encode(self.account.sign(text.as_bytes()).to_bytes());
+        let body = self.client.call(Method::GET, &path, None, Duration::ZERO).await?;
+        let ChallengeResponse { text, challenge } = parse(&body)?;
+        self.client.verify_gateway_name(&text)?;
+        let signature = STANDARD.encode(self.account_key.sign(text.as_bytes()).to_bytes());
         let proof = json!({ "public_key": public, "challenge": challenge, "signature": signature });
         let path = "/api/v1/mesh/auth/token";
-        let answer = self.client.call(Method::POST, path, Some(&proof), Duration::ZERO).await?;
-        parse::<Token>(&answer).map(|answer| ApiKey::from_text(&answer.token))
+        let response = self.client.call(Method::POST, path, Some(&proof), Duration::ZERO).await?;
+        parse::<TokenResponse>(&response).map(|response| ApiKey::from_text(&response.token))
     }
 }
 
-fn number_of(node_id: &str) -> Result<NodeNumber, ClientError> {
-    node_id.parse().map_err(|_| ClientError::Answer)
+fn parse_node_number(node_id: &str) -> Result<NodeNum, ClientError> {
+    node_id.parse().map_err(|_| ClientError::InvalidResponse)
 }
 
 /// HKDF-SHA256 (RFC 5869) without a salt: `docs/reference/messages-page.md`.
-fn derive(secret: &[u8], what: &str) -> [u8; 32] {
+fn derive_key(secret: &[u8], label: &str) -> [u8; 32] {
     let mut key = [0; 32];
     let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, &[]).extract(secret);
-    let info = [what.as_bytes()];
-    let made = secret.expand(&info, hkdf::HKDF_SHA256);
-    made.and_then(|made| made.fill(&mut key)).expect("32 bytes are what it makes at once");
+    let info = [label.as_bytes()];
+    let okm = secret.expand(&info, hkdf::HKDF_SHA256);
+    okm.and_then(|okm| okm.fill(&mut key)).expect("32 bytes are what it makes at once");
     key
 }
 
@@ -309,13 +319,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_makes_the_same_keys() {
+    fn derived_keys_match_web_app() {
         let secret = hex::decode("9e885d952ad362caeb4efe34a8e91bd2").unwrap();
-        let key = |what: &str| derive(&secret, &format!("heliograph messages 1 {what}"));
+        let key = |label: &str| derive_key(&secret, &format!("heliograph messages 1 {label}"));
         let account = SigningKey::from_bytes(&key("account")).verifying_key();
         let expected = "I48nlUrTy6s217GbnEEUVCAeUycd1RH9cV9uwcd7o04=";
         assert_eq!(STANDARD.encode(account.as_bytes()), expected);
         let expected = "7vUf9cWqZJKavRgeIFZQrvMNdxiRzrmuI/EF8IfyyRs=";
-        assert_eq!(STANDARD.encode(SecretKey::new(key("node 0")).public()), expected);
+        assert_eq!(STANDARD.encode(SecretKey::new(key("node 0")).public_key()), expected);
     }
 }

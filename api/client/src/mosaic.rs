@@ -11,7 +11,7 @@ use crate::{AdminClient, ClientError, rest::parse};
 
 /// A user, a record or a blob that nobody gets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HiddenInfo {
+pub struct BlocklistEntry {
     /// Which: `mopub0…`, `moref0…`, or a hash.
     pub key: String,
     /// Why, in the operator's words.
@@ -35,7 +35,7 @@ pub struct MosaicUser {
 
 /// Some of them.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct MosaicUsers {
+pub struct MosaicUserPage {
     /// `added` where it is theirs alone, `everybody` where the list does not count.
     pub serves: String,
     /// They.
@@ -46,14 +46,14 @@ pub struct MosaicUsers {
 
 /// Something that a moderator did.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Moderation {
+pub struct ModerationLogEntry {
     /// Counts them, from 1.
     pub number: u64,
     /// When, in Unix seconds.
     pub time: u64,
     /// `hidden`, `removed`, `shown`, `approved` or `declined`.
     pub action: String,
-    /// To what: see [`HiddenInfo::key`].
+    /// To what: see [`BlocklistEntry::key`].
     pub key: String,
     /// Why, where that was said.
     pub reason: String,
@@ -61,7 +61,7 @@ pub struct Moderation {
 
 /// A record that waits for a moderator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Unapproved {
+pub struct UnapprovedRecord {
     /// `moref0…`.
     pub id: String,
     /// `mopub0…`.
@@ -86,7 +86,7 @@ pub struct MosaicSelector {
 }
 
 impl MosaicSelector {
-    fn query(&self, cursor: Option<&str>) -> String {
+    fn to_query(&self, cursor: Option<&str>) -> String {
         // Rounding up never selects an item that is too young.
         let seconds = self.older_than.map(|age| age.as_millis().div_ceil(1000).to_string());
         let fields = [
@@ -125,22 +125,22 @@ pub struct MosaicUsagePage {
 }
 
 #[derive(Deserialize)]
-struct Log {
-    entries: Vec<Moderation>,
+struct ModerationLog {
+    entries: Vec<ModerationLogEntry>,
 }
 
 #[derive(Deserialize)]
 struct UnapprovedList {
-    records: Vec<Unapproved>,
+    records: Vec<UnapprovedRecord>,
 }
 
 #[derive(Deserialize)]
-struct HiddenList {
-    hidden: Vec<HiddenInfo>,
+struct Blocklist {
+    hidden: Vec<BlocklistEntry>,
 }
 
 /// How long all records of a user may take to be removed.
-const REMOVE_TIME: Duration = Duration::from_secs(600);
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl AdminClient {
     /// Lists one page of the selected Mosaic data. Pass `None` as the first cursor.
@@ -153,8 +153,8 @@ impl AdminClient {
         selector: &MosaicSelector,
         cursor: Option<&str>,
     ) -> Result<MosaicUsagePage, ClientError> {
-        let path = format!("/admin/v1/mosaic/usage?{}", selector.query(cursor));
-        parse(&self.client.keyed(Method::GET, &path, None, REMOVE_TIME).await?)
+        let path = format!("/admin/v1/mosaic/usage?{}", selector.to_query(cursor));
+        parse(&self.client.call_authenticated(Method::GET, &path, None, REMOVE_TIMEOUT).await?)
     }
 
     /// Removes one page of the selected Mosaic data, and returns it. A dry run removes nothing.
@@ -168,8 +168,9 @@ impl AdminClient {
         dry_run: bool,
         cursor: Option<&str>,
     ) -> Result<MosaicUsagePage, ClientError> {
-        let path = format!("/admin/v1/mosaic/prune?dry_run={dry_run}&{}", selector.query(cursor));
-        parse(&self.client.keyed(Method::POST, &path, None, REMOVE_TIME).await?)
+        let path =
+            format!("/admin/v1/mosaic/prune?dry_run={dry_run}&{}", selector.to_query(cursor));
+        parse(&self.client.call_authenticated(Method::POST, &path, None, REMOVE_TIMEOUT).await?)
     }
 
     /// Has nobody get a user's records, or one record; with `removes` they are gone for good.
@@ -180,59 +181,71 @@ impl AdminClient {
         &self,
         key: &str,
         reason: &str,
-        removes: bool,
+        remove: bool,
     ) -> Result<(), ClientError> {
-        let body = json!({ "reason": reason, "remove": removes });
-        let time = if removes { REMOVE_TIME } else { Duration::ZERO };
-        self.client.keyed(Method::PUT, &path(key), Some(&body), time).await.map(drop)
+        let body = json!({ "reason": reason, "remove": remove });
+        let extra_timeout = if remove { REMOVE_TIMEOUT } else { Duration::ZERO };
+        self.client
+            .call_authenticated(Method::PUT, &path(key), Some(&body), extra_timeout)
+            .await
+            .map(drop)
     }
 
     /// Has them be read again, as far as they are there.
     ///
     /// # Errors
     /// See [`AdminClient::add_gateway`].
-    pub async fn show_records(&self, key: &str) -> Result<(), ClientError> {
-        self.client.keyed(Method::DELETE, &path(key), None, Duration::ZERO).await.map(drop)
+    pub async fn unhide_records(&self, key: &str) -> Result<(), ClientError> {
+        self.client
+            .call_authenticated(Method::DELETE, &path(key), None, Duration::ZERO)
+            .await
+            .map(drop)
     }
 
     /// What is hidden.
     ///
     /// # Errors
     /// See [`AdminClient::add_gateway`].
-    pub async fn hidden_records(&self) -> Result<Vec<HiddenInfo>, ClientError> {
+    pub async fn hidden_records(&self) -> Result<Vec<BlocklistEntry>, ClientError> {
         let path = "/admin/v1/mosaic/hidden";
-        let answer = self.client.keyed(Method::GET, path, None, Duration::ZERO).await?;
-        Ok(parse::<HiddenList>(&answer)?.hidden)
+        let response =
+            self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?;
+        Ok(parse::<Blocklist>(&response)?.hidden)
     }
 
     /// Some of what moderators did before the entry of this number, the last first; nothing at the end.
     ///
     /// # Errors
     /// See [`AdminClient::add_gateway`].
-    pub async fn moderations(&self, before: u64) -> Result<Vec<Moderation>, ClientError> {
+    pub async fn moderation_log(
+        &self,
+        before: u64,
+    ) -> Result<Vec<ModerationLogEntry>, ClientError> {
         let path = format!("/admin/v1/mosaic/log?before={before}");
-        let answer = self.client.keyed(Method::GET, &path, None, Duration::ZERO).await?;
-        Ok(parse::<Log>(&answer)?.entries)
+        let response =
+            self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?;
+        Ok(parse::<ModerationLog>(&response)?.entries)
     }
 
     /// The newest records that wait for a moderator.
     ///
     /// # Errors
     /// See [`AdminClient::add_gateway`].
-    pub async fn unapproved_records(&self) -> Result<Vec<Unapproved>, ClientError> {
+    pub async fn unapproved_records(&self) -> Result<Vec<UnapprovedRecord>, ClientError> {
         let path = "/admin/v1/mosaic/unapproved";
-        let answer = self.client.keyed(Method::GET, path, None, Duration::ZERO).await?;
-        Ok(parse::<UnapprovedList>(&answer)?.records)
+        let response =
+            self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?;
+        Ok(parse::<UnapprovedList>(&response)?.records)
     }
 
     /// Says whether everybody gets one of them.
     ///
     /// # Errors
     /// See [`AdminClient::add_gateway`].
-    pub async fn moderate_record(&self, id: &str, approves: bool) -> Result<(), ClientError> {
-        let verdict = if approves { "approve" } else { "decline" };
+    pub async fn moderate_record(&self, id: &str, approve: bool) -> Result<(), ClientError> {
+        let verdict = if approve { "approve" } else { "decline" };
         let path = format!("/admin/v1/mosaic/unapproved/{id}/{verdict}");
-        self.client.keyed(Method::POST, &path, None, Duration::ZERO).await.map(drop)
+        self.client.call_authenticated(Method::POST, &path, None, Duration::ZERO).await.map(drop)
     }
 
     /// Has the server keep what somebody publishes, and what is for them: for good, or until then (Unix seconds).
@@ -242,7 +255,7 @@ impl AdminClient {
     pub async fn add_mosaic_user(&self, key: &str, until: Option<u64>) -> Result<(), ClientError> {
         let until = until.map(|until| format!("?until={until}")).unwrap_or_default();
         let path = format!("/admin/v1/mosaic/users/{key}{until}");
-        self.client.keyed(Method::PUT, &path, None, Duration::ZERO).await.map(drop)
+        self.client.call_authenticated(Method::PUT, &path, None, Duration::ZERO).await.map(drop)
     }
 
     /// Has it take nothing more of that.
@@ -251,17 +264,17 @@ impl AdminClient {
     /// See [`AdminClient::add_gateway`].
     pub async fn remove_mosaic_user(&self, key: &str) -> Result<(), ClientError> {
         let path = format!("/admin/v1/mosaic/users/{key}");
-        self.client.keyed(Method::DELETE, &path, None, Duration::ZERO).await.map(drop)
+        self.client.call_authenticated(Method::DELETE, &path, None, Duration::ZERO).await.map(drop)
     }
 
     /// Whose server it is; those behind `after`.
     ///
     /// # Errors
     /// See [`AdminClient::add_gateway`].
-    pub async fn mosaic_users(&self, after: Option<&str>) -> Result<MosaicUsers, ClientError> {
+    pub async fn mosaic_users(&self, after: Option<&str>) -> Result<MosaicUserPage, ClientError> {
         let after = after.map(|after| format!("?after={after}")).unwrap_or_default();
         let path = format!("/admin/v1/mosaic/users{after}");
-        parse(&self.client.keyed(Method::GET, &path, None, Duration::ZERO).await?)
+        parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
     }
 }
 

@@ -18,14 +18,15 @@ impl Client {
         &self,
         (device, key): (&DeviceId, &DeviceKey),
         code: &RecoveryCode,
-        shown: Option<&RecoveryCode>,
+        current_code: Option<&RecoveryCode>,
     ) -> Result<(), ClientError> {
-        let mut body = match shown {
-            Some(shown) => json!({ "recovery_code": shown.expose() }),
-            None => self.proof(device, key).await?,
+        let mut body = match current_code {
+            Some(current_code) => json!({ "recovery_code": current_code.expose() }),
+            None => self.ownership_proof(device, key).await?,
         };
         body["new_code"] = code.expose().into();
-        self.keyed(Method::PUT, "/api/v1/auth/recovery", Some(&body), Duration::ZERO).await?;
+        self.call_authenticated(Method::PUT, "/api/v1/auth/recovery", Some(&body), Duration::ZERO)
+            .await?;
         Ok(())
     }
 

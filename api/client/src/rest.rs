@@ -5,7 +5,7 @@ use std::{fmt, net::IpAddr, sync::Arc, time::Duration};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use heliograph_contracts::{
-    Accepts, AckItem, ApiKey, Clock, ContactState, RecoveryCode, RevokeScope, Surroundings,
+    AcceptPolicy, AckItem, ApiKey, Clock, ContactState, Env, RecoveryCode, RevokeScope,
     model::DeviceId,
 };
 use http::{Method, Request, header};
@@ -20,22 +20,24 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::{
-    ClientError, Contact, DeviceKey, Endpoint, Fetch, GatewayStatus, Letter, Receipt, Received,
-    Refusal, SealingKey,
-    connector::{Connector, tls},
+    ApiError, ClientError, Contact, DeviceEncryptionKey, DeviceKey, Endpoint, GatewayStatus,
+    OutgoingMessage, ReceiveOptions, ReceivedMessage, SendReceipt,
+    connector::{Connector, tls_connector},
     types::ack_fields,
 };
 
 /// The largest answer taken: a receive of 4 MiB of content is 6 MiB of JSON.
-const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
+const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
 /// How long an idle connection is kept: less than the gateway keeps it.
-const POOL_IDLE: Duration = Duration::from_secs(10);
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether a gateway that was not told its public address calls itself so: `heliograph-` and 16 hexadecimal digits,
 /// which no host on the Internet is called, having no domain.
-fn is_unnamed(gateway: &str) -> bool {
-    let drawn = gateway.strip_prefix("heliograph-");
-    drawn.is_some_and(|drawn| drawn.len() == 16 && drawn.bytes().all(|one| one.is_ascii_hexdigit()))
+fn is_generated_name(gateway: &str) -> bool {
+    let suffix = gateway.strip_prefix("heliograph-");
+    suffix.is_some_and(|suffix| {
+        suffix.len() == 16 && suffix.bytes().all(|byte| byte.is_ascii_hexdigit())
+    })
 }
 
 /// Whether the host of a URL is this machine.
@@ -67,7 +69,7 @@ impl Default for ClientConfig {
     fn default() -> Self {
         // The gateway gives up after 10 s by default and says so.
         let timeout = Duration::from_secs(15);
-        let clock = Surroundings::system().clock;
+        let clock = Env::system().clock;
         Self { timeout, roots_pem: Vec::new(), gateway_name: None, clock }
     }
 }
@@ -91,20 +93,21 @@ impl fmt::Debug for Client {
 }
 
 #[derive(Deserialize)]
-struct Registered {
+struct RegisterResponse {
     api_key: String,
 }
 
 #[derive(Deserialize)]
-struct Challenge {
+struct ChallengeResponse {
     challenge: String,
     text: String,
     #[serde(default)]
-    sealed: String,
+    #[serde(rename = "sealed")]
+    encrypted: String,
 }
 
 #[derive(Deserialize)]
-struct Acknowledged {
+struct AckResponse {
     acknowledged: u32,
 }
 
@@ -115,9 +118,9 @@ impl Client {
     /// When the URL or the root certificates are not valid.
     pub fn new(url: &str, config: &ClientConfig) -> Result<Self, ClientError> {
         let endpoint = Endpoint::parse(url)?;
-        let connector = Connector { tls: tls(&config.roots_pem)? };
+        let connector = Connector { tls: tls_connector(&config.roots_pem)? };
         let http = HttpClient::builder(TokioExecutor::new())
-            .pool_idle_timeout(POOL_IDLE)
+            .pool_idle_timeout(POOL_IDLE_TIMEOUT)
             .pool_timer(TokioTimer::new())
             .build(connector.clone());
         Ok(Self {
@@ -147,8 +150,9 @@ impl Client {
     /// # Errors
     /// As all calls: see [`ClientError`].
     pub async fn status(&self) -> Result<GatewayStatus, ClientError> {
-        let answer = self.call(Method::GET, "/api/v1/gateway/status", None, Duration::ZERO).await?;
-        parse(&answer)
+        let response =
+            self.call(Method::GET, "/api/v1/gateway/status", None, Duration::ZERO).await?;
+        parse(&response)
     }
 
     /// Registers a device. A device that is known gets a fresh key: where a signature proves that it is the same one,
@@ -170,12 +174,12 @@ impl Client {
         key: &DeviceKey,
         code: Option<&RecoveryCode>,
     ) -> Result<ApiKey, ClientError> {
-        let mut body = self.proof(device, key).await?;
+        let mut body = self.ownership_proof(device, key).await?;
         body["device_id"] = device.as_str().into();
         if let Some(code) = code {
             body["recovery_code"] = code.expose().into();
         }
-        self.registered(&body).await
+        self.post_registration(&body).await
     }
 
     /// Registers a device by its key for sealing alone (X25519). That signs nothing: it opens what the gateway seals for
@@ -183,36 +187,41 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::register`].
-    pub async fn register_sealing(&self, key: &SealingKey) -> Result<ApiKey, ClientError> {
+    pub async fn register_with_encryption_key(
+        &self,
+        key: &DeviceEncryptionKey,
+    ) -> Result<ApiKey, ClientError> {
         let Contact { device, key: public } = key.contact();
         let mut body = json!({
             "device_id": device.as_str(),
             "public_key": STANDARD.encode(public),
         });
-        let asked = format!("&public_key={}", hex::encode(public));
-        let challenge = self.challenge(&device, &asked).await?;
-        let sealed = challenge.and_then(|challenge| STANDARD.decode(challenge.sealed).ok());
-        if let Some(opened) = sealed.and_then(|sealed| key.open_challenge(&sealed).ok()) {
-            self.check_name(&opened)?;
-            body["opened"] = opened.into();
+        let query = format!("&public_key={}", hex::encode(public));
+        let challenge = self.challenge(&device, &query).await?;
+        let encrypted = challenge.and_then(|challenge| STANDARD.decode(challenge.encrypted).ok());
+        if let Some(decrypted) =
+            encrypted.and_then(|encrypted| key.decrypt_challenge(&encrypted).ok())
+        {
+            self.verify_gateway_name(&decrypted)?;
+            body["opened"] = decrypted.into();
         }
-        self.registered(&body).await
+        self.post_registration(&body).await
     }
 
-    async fn registered(&self, body: &Value) -> Result<ApiKey, ClientError> {
+    async fn post_registration(&self, body: &Value) -> Result<ApiKey, ClientError> {
         let path = "/api/v1/auth/register";
-        let answer = self.call(Method::POST, path, Some(body), Duration::ZERO).await?;
-        parse::<Registered>(&answer).map(|registered| ApiKey::from_text(&registered.api_key))
+        let response = self.call(Method::POST, path, Some(body), Duration::ZERO).await?;
+        parse::<RegisterResponse>(&response).map(|response| ApiKey::from_text(&response.api_key))
     }
 
     /// A public key, and a signature that proves it where the gateway asks for one.
-    pub(crate) async fn proof(
+    pub(crate) async fn ownership_proof(
         &self,
         device: &DeviceId,
         key: &DeviceKey,
     ) -> Result<Value, ClientError> {
-        let mut proof = json!({ "public_key": STANDARD.encode(key.public()) });
-        if let Some(Challenge { challenge, text, .. }) = self.challenge(device, "").await? {
+        let mut proof = json!({ "public_key": STANDARD.encode(key.public_key()) });
+        if let Some(ChallengeResponse { challenge, text, .. }) = self.challenge(device, "").await? {
             proof["signature"] = STANDARD.encode(key.sign(text.as_bytes())).into();
             proof["challenge"] = challenge.into();
         }
@@ -223,27 +232,28 @@ impl Client {
     async fn challenge(
         &self,
         device: &DeviceId,
-        more: &str,
-    ) -> Result<Option<Challenge>, ClientError> {
+        extra_query: &str,
+    ) -> Result<Option<ChallengeResponse>, ClientError> {
         let device = utf8_percent_encode(device.as_str(), NON_ALPHANUMERIC);
-        let path = format!("/api/v1/auth/challenge?device_id={device}{more}");
+        let path = format!("/api/v1/auth/challenge?device_id={device}{extra_query}");
         let challenge = match self.call(Method::GET, &path, None, Duration::ZERO).await {
-            Ok(answer) => parse::<Challenge>(&answer)?,
-            Err(ClientError::Refused(refusal)) if refusal.status == 404 => return Ok(None),
+            Ok(response) => parse::<ChallengeResponse>(&response)?,
+            Err(ClientError::Rejected(rejection)) if rejection.status == 404 => return Ok(None),
             Err(error) => return Err(error),
         };
-        self.check_name(&challenge.text)?;
+        self.verify_gateway_name(&challenge.text)?;
         Ok(Some(challenge))
     }
 
     /// Another gateway could have us prove there that the device is ours.
-    pub(crate) fn check_name(&self, text: &str) -> Result<(), ClientError> {
+    pub(crate) fn verify_gateway_name(&self, text: &str) -> Result<(), ClientError> {
         let name = text.lines().next().unwrap_or_default();
-        let known = self.gateway_name.as_deref().or(self.endpoint.uri.host()).unwrap_or_default();
+        let expected =
+            self.gateway_name.as_deref().or(self.endpoint.uri.host()).unwrap_or_default();
         // Such a name could be anybody's: it is believed of `heliograph dev` and its like alone.
-        let is_local = is_unnamed(name) && is_loopback(known);
-        if !is_local && !name.eq_ignore_ascii_case(known) {
-            return Err(ClientError::OtherGateway(name.to_owned()));
+        let is_local = is_generated_name(name) && is_loopback(expected);
+        if !is_local && !name.eq_ignore_ascii_case(expected) {
+            return Err(ClientError::GatewayMismatch(name.to_owned()));
         }
         Ok(())
     }
@@ -255,31 +265,38 @@ impl Client {
     pub async fn revoke(&self, scope: RevokeScope) -> Result<(), ClientError> {
         let scope = match scope {
             RevokeScope::ThisKey => "key",
-            RevokeScope::EveryKey => "all",
+            RevokeScope::AllKeys => "all",
         };
         let body = json!({ "scope": scope });
-        self.keyed(Method::POST, "/api/v1/auth/revoke", Some(&body), Duration::ZERO).await?;
+        self.call_authenticated(Method::POST, "/api/v1/auth/revoke", Some(&body), Duration::ZERO)
+            .await?;
         Ok(())
     }
 
     /// Sends a letter; answers once it is accepted. Safe to repeat.
     ///
     /// # Errors
-    /// As all calls; after [`ClientError::Lost`] and [`ClientError::Deadline`] it is unknown
+    /// As all calls; after [`ClientError::ConnectionLost`] and [`ClientError::Timeout`] it is unknown
     /// whether the letter was accepted.
-    pub async fn send(&self, letter: &Letter) -> Result<Receipt, ClientError> {
-        let body = letter.to_json();
+    pub async fn send(&self, message: &OutgoingMessage) -> Result<SendReceipt, ClientError> {
+        let body = message.to_json();
         let path = "/api/v1/messages/send";
-        parse(&self.keyed(Method::POST, path, Some(&body), Duration::ZERO).await?)
+        parse(&self.call_authenticated(Method::POST, path, Some(&body), Duration::ZERO).await?)
     }
 
     /// From whom the device takes messages in general.
     ///
     /// # Errors
     /// As all calls.
-    pub async fn set_policy(&self, accepts: Accepts) -> Result<(), ClientError> {
-        let body = json!({ "accept": accepts });
-        self.keyed(Method::PUT, "/api/v1/contacts/policy", Some(&body), Duration::ZERO).await?;
+    pub async fn set_contact_policy(&self, policy: AcceptPolicy) -> Result<(), ClientError> {
+        let body = json!({ "accept": policy });
+        self.call_authenticated(
+            Method::PUT,
+            "/api/v1/contacts/policy",
+            Some(&body),
+            Duration::ZERO,
+        )
+        .await?;
         Ok(())
     }
 
@@ -296,7 +313,7 @@ impl Client {
         let path = format!("/api/v1/contacts/{device}");
         let body = state.map(|state| json!({ "state": state }));
         let method = if body.is_some() { Method::PUT } else { Method::DELETE };
-        self.keyed(method, &path, body.as_ref(), Duration::ZERO).await?;
+        self.call_authenticated(method, &path, body.as_ref(), Duration::ZERO).await?;
         Ok(())
     }
 
@@ -307,11 +324,11 @@ impl Client {
     pub async fn receive(
         &self,
         device: &DeviceId,
-        fetch: Fetch,
-    ) -> Result<Vec<Received>, ClientError> {
+        options: ReceiveOptions,
+    ) -> Result<Vec<ReceivedMessage>, ClientError> {
         let device = utf8_percent_encode(device.as_str(), NON_ALPHANUMERIC);
-        let path = format!("/api/v1/messages/receive/{device}?{}", fetch.query());
-        parse(&self.keyed(Method::GET, &path, None, fetch.wait).await?)
+        let path = format!("/api/v1/messages/receive/{device}?{}", options.to_query());
+        parse(&self.call_authenticated(Method::GET, &path, None, options.wait).await?)
     }
 
     /// Acknowledges messages; answers how many were still pending.
@@ -321,11 +338,12 @@ impl Client {
     pub async fn acknowledge(&self, items: &[AckItem]) -> Result<u32, ClientError> {
         let body = ack_fields(items);
         let path = "/api/v1/messages/acknowledge";
-        let answer = self.keyed(Method::POST, path, Some(&body), Duration::ZERO).await?;
-        parse::<Acknowledged>(&answer).map(|answer| answer.acknowledged)
+        let response =
+            self.call_authenticated(Method::POST, path, Some(&body), Duration::ZERO).await?;
+        parse::<AckResponse>(&response).map(|response| response.acknowledged)
     }
 
-    pub(crate) async fn keyed(
+    pub(crate) async fn call_authenticated(
         &self,
         method: Method,
         path: &str,
@@ -333,7 +351,7 @@ impl Client {
         wait: Duration,
     ) -> Result<Bytes, ClientError> {
         if self.key.is_none() {
-            return Err(ClientError::NoKey);
+            return Err(ClientError::MissingApiKey);
         }
         self.call(method, path, body, wait).await
     }
@@ -345,11 +363,11 @@ impl Client {
         body: Option<&Value>,
         wait: Duration,
     ) -> Result<Bytes, ClientError> {
-        let request = self.request(method, path, body)?;
-        self.run(request, self.timeout + wait).await
+        let request = self.build_request(method, path, body)?;
+        self.execute(request, self.timeout + wait).await
     }
 
-    pub(crate) fn request(
+    pub(crate) fn build_request(
         &self,
         method: Method,
         path: &str,
@@ -357,7 +375,7 @@ impl Client {
     ) -> Result<Request<Full<Bytes>>, ClientError> {
         let mut request = Request::builder()
             .method(method)
-            .uri(self.endpoint.at(path))
+            .uri(self.endpoint.join(path))
             .header(header::ACCEPT, "application/json")
             .header("x-mosa-timestamp", self.clock.wall_ms() / 1000);
         if let Some(key) = &self.key {
@@ -368,36 +386,40 @@ impl Client {
         }
         let body = body.map(|body| Bytes::from(body.to_string())).unwrap_or_default();
         // A key that is no header value is none that a gateway gave.
-        request.body(Full::new(body)).map_err(|_| ClientError::NoKey)
+        request.body(Full::new(body)).map_err(|_| ClientError::MissingApiKey)
     }
 
-    pub(crate) async fn run(
+    pub(crate) async fn execute(
         &self,
         request: Request<Full<Bytes>>,
-        time_max: Duration,
+        time_limit: Duration,
     ) -> Result<Bytes, ClientError> {
-        timeout(time_max, self.exchange(request)).await.unwrap_or(Err(ClientError::Deadline))
+        timeout(time_limit, self.exchange(request)).await.unwrap_or(Err(ClientError::Timeout))
     }
 
     async fn exchange(&self, request: Request<Full<Bytes>>) -> Result<Bytes, ClientError> {
         let response = self.http.request(request).await.map_err(|error| {
-            if error.is_connect() { ClientError::Connect(error.into()) } else { ClientError::Lost }
+            if error.is_connect() {
+                ClientError::Connect(error.into())
+            } else {
+                ClientError::ConnectionLost
+            }
         })?;
         let (head, body) = response.into_parts();
-        let body = Limited::new(body, ANSWER_BYTES_MAX)
+        let body = Limited::new(body, MAX_RESPONSE_BYTES)
             .collect()
             .await
-            .map_err(|_| ClientError::Lost)?
+            .map_err(|_| ClientError::ConnectionLost)?
             .to_bytes();
         if head.status.is_success() {
             return Ok(body);
         }
-        Err(ClientError::Refused(Refusal::read(head.status, &head.headers, &body)))
+        Err(ClientError::Rejected(ApiError::from_response(head.status, &head.headers, &body)))
     }
 }
 
-pub(crate) fn parse<T: DeserializeOwned>(answer: &[u8]) -> Result<T, ClientError> {
-    serde_json::from_slice(answer).map_err(|_| ClientError::Answer)
+pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, ClientError> {
+    serde_json::from_slice(body).map_err(|_| ClientError::InvalidResponse)
 }
 
 #[cfg(test)]
@@ -405,26 +427,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_signed_that_may_be_another_gateways() {
-        let unnamed = "heliograph-0123456789abcdef";
-        for (host, told, name, signs) in [
+    fn challenge_for_another_gateway_name_is_rejected() {
+        let generated = "heliograph-0123456789abcdef";
+        for (host, configured, name, is_accepted) in [
             ("relay-1:8443", None, "relay-1", true),
             ("hostile.example", None, "relay-1", false),
-            ("hostile.example", None, unnamed, false),
-            ("127.0.0.1.example", None, unnamed, false),
-            ("10.0.0.1", None, unnamed, false),
-            ("10.0.0.1", Some(unnamed), unnamed, true),
-            ("127.0.0.1:8080", None, unnamed, true),
-            ("[::1]", None, unnamed, true),
-            ("localhost", None, unnamed, true),
+            ("hostile.example", None, generated, false),
+            ("127.0.0.1.example", None, generated, false),
+            ("10.0.0.1", None, generated, false),
+            ("10.0.0.1", Some(generated), generated, true),
+            ("127.0.0.1:8080", None, generated, true),
+            ("[::1]", None, generated, true),
+            ("localhost", None, generated, true),
             ("localhost", None, "relay-1", false),
-            ("localhost", Some("relay-1"), unnamed, false),
+            ("localhost", Some("relay-1"), generated, false),
         ] {
-            let config =
-                ClientConfig { gateway_name: told.map(Into::into), ..ClientConfig::default() };
+            let config = ClientConfig {
+                gateway_name: configured.map(Into::into),
+                ..ClientConfig::default()
+            };
             let client = Client::new(&format!("http://{host}"), &config).unwrap();
-            let checked = client.check_name(&format!("{name}\nalice\n00"));
-            assert_eq!(checked.is_ok(), signs, "{name} at {host}");
+            let result = client.verify_gateway_name(&format!("{name}\nalice\n00"));
+            assert_eq!(result.is_ok(), is_accepted, "{name} at {host}");
         }
     }
 }

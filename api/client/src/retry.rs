@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use heliograph_websocket::Entropy;
+use heliograph_websocket::FastRng;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::{Client, ClientError, Letter, Receipt};
+use crate::{Client, ClientError, OutgoingMessage, SendReceipt};
 
 /// First and longest pause after every endpoint has failed once. An election takes 2–4 s.
-const PAUSE: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
-/// Sends `letter` as [`until_answered`] does. Each attempt carries the same message id, so the letter is accepted once
+/// Sends `letter` as [`retry_with_failover`] does. Each attempt carries the same message id, so the letter is accepted once
 /// however often it is sent.
 ///
 /// # Errors
@@ -21,10 +21,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// When `clients` is empty.
 pub async fn send_until_accepted(
     clients: &[Client],
-    letter: &Letter,
+    message: &OutgoingMessage,
     deadline: Instant,
-) -> Result<Receipt, ClientError> {
-    until_answered(clients, deadline, |client| client.send(letter)).await
+) -> Result<SendReceipt, ClientError> {
+    retry_with_failover(clients, deadline, |client| client.send(message)).await
 }
 
 /// Asks one gateway after the other, until one has answered, one refuses for good, or `deadline` passes.
@@ -34,38 +34,38 @@ pub async fn send_until_accepted(
 ///
 /// # Panics
 /// When `clients` is empty.
-pub async fn until_answered<'a, T, F>(
+pub async fn retry_with_failover<'a, T, F>(
     clients: &'a [Client],
     deadline: Instant,
-    ask: impl Fn(&'a Client) -> F,
+    request: impl Fn(&'a Client) -> F,
 ) -> Result<T, ClientError>
 where
     F: Future<Output = Result<T, ClientError>>,
 {
     assert!(!clients.is_empty(), "there is a gateway to send to");
-    let mut entropy = Entropy::from_system();
-    let mut pause = PAUSE;
-    let mut last = ClientError::Deadline;
+    let mut entropy = FastRng::from_os_rng();
+    let mut backoff = INITIAL_BACKOFF;
+    let mut last_error = ClientError::Timeout;
     for attempt in 0usize.. {
         let client = &clients[attempt % clients.len()];
-        match timeout_at(deadline, ask(client)).await {
-            Ok(Ok(answer)) => return Ok(answer),
+        match timeout_at(deadline, request(client)).await {
+            Ok(Ok(response)) => return Ok(response),
             Ok(Err(error)) if !error.is_retryable() => return Err(error),
-            Ok(Err(error)) => last = error,
+            Ok(Err(error)) => last_error = error,
             Err(_) => break,
         }
-        let wait = last.retry_after();
+        let retry_after = last_error.retry_after();
         // Another endpoint is tried at once, unless the trouble is the mailbox's or the device's.
-        if wait.is_none() && (attempt + 1) % clients.len() != 0 {
+        if retry_after.is_none() && (attempt + 1) % clients.len() != 0 {
             continue;
         }
-        let jitter = entropy.between(50, 100) as u32;
-        let until = Instant::now() + wait.unwrap_or(pause * jitter / 100);
-        if until >= deadline {
+        let jitter = entropy.next_in_range(50, 100) as u32;
+        let retry_at = Instant::now() + retry_after.unwrap_or(backoff * jitter / 100);
+        if retry_at >= deadline {
             break;
         }
-        sleep_until(until).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        sleep_until(retry_at).await;
+        backoff = (backoff * 2).min(MAX_BACKOFF);
     }
-    Err(last)
+    Err(last_error)
 }

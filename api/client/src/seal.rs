@@ -1,7 +1,7 @@
 //! Sealing: nobody but its recipient reads what a device writes, and the recipient knows who wrote it.
 //!
 //! HPKE (RFC 9180) in Auth mode with DHKEM(X25519, HKDF-SHA256), HKDF-SHA256 and AES-256-GCM; the gateway's page does the
-//! same with WebCrypto. What is sealed is [`MAGIC`], the encapsulated key (32 bytes) and the ciphertext. A message is bound
+//! same with WebCrypto. What is sealed is [`MESSAGE_MAGIC`], the encapsulated key (32 bytes) and the ciphertext. A message is bound
 //! to its sender, recipient and id: a relay can neither swap nor repeat it under another name.
 //!
 //! A file is sealed in parts, so that it need not fit into memory: [`FILE_MAGIC`], the length of the sender's id (a
@@ -25,7 +25,7 @@ use zeroize::Zeroizing;
 
 use crate::{Contact, DeviceKey};
 
-type Keys = X25519HkdfSha256;
+type X25519Kem = X25519HkdfSha256;
 
 /// What both sides must agree on beside the keys.
 const INFO: &[u8] = b"heliograph 1";
@@ -38,54 +38,54 @@ const KEY_BYTES: usize = 32;
 /// Bytes that tell whether anything was changed.
 const TAG_BYTES: usize = 16;
 /// What a sealed message begins with.
-pub const MAGIC: [u8; 4] = *b"HGS1";
+pub const MESSAGE_MAGIC: [u8; 4] = *b"HGS1";
 /// What a sealed file begins with.
 pub const FILE_MAGIC: [u8; 6] = *b"HGSF1\n";
 /// Bytes of a part of a file before it is sealed.
-const PART_BYTES: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 
 /// What does not open: it was not sealed for this device by who is said to have sent it, or was changed on its way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("it was not sealed by who is said to have sent it")]
-pub struct NotSealed;
+pub struct CryptoError;
 
 /// The key that opens what was sealed for a device, and shows who sealed. Follows from the device's key.
-pub struct SealingKey {
+pub struct DeviceEncryptionKey {
     device: DeviceId,
-    private: <Keys as Kem>::PrivateKey,
-    public: <Keys as Kem>::PublicKey,
+    private: <X25519Kem as Kem>::PrivateKey,
+    public: <X25519Kem as Kem>::PublicKey,
     /// From which keys for single messages are drawn.
-    seeds: Zeroizing<[u8; 32]>,
+    seed_key: Zeroizing<[u8; 32]>,
 }
 
-impl std::fmt::Debug for SealingKey {
+impl std::fmt::Debug for DeviceEncryptionKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("SealingKey(…)")
     }
 }
 
-fn binding(from: &DeviceId, to: &DeviceId, id: &str) -> Vec<u8> {
+fn associated_data(from: &DeviceId, to: &DeviceId, id: &str) -> Vec<u8> {
     [from.as_str(), to.as_str(), id].join("\n").into_bytes()
 }
 
-impl SealingKey {
+impl DeviceEncryptionKey {
     /// That of `device`, whose key this is.
     pub fn new(device: DeviceId, key: &DeviceKey) -> Self {
-        let secret = key.sealing_secret();
-        let (private, public) = Keys::derive_keypair(&*secret);
-        let seeds = blake3::derive_key("heliograph 2026 keys of sealed messages v1", &*secret);
-        Self { device, private, public, seeds: Zeroizing::new(seeds) }
+        let secret = key.encryption_secret();
+        let (private, public) = X25519Kem::derive_keypair(&*secret);
+        let seed_key = blake3::derive_key("heliograph 2026 keys of sealed messages v1", &*secret);
+        Self { device, private, public, seed_key: Zeroizing::new(seed_key) }
     }
 
     /// That of another device of the same person, which passed its private key on.
     ///
     /// # Errors
     /// Where that is no key.
-    pub fn from_private(device: DeviceId, private: &[u8; KEY_BYTES]) -> Result<Self, NotSealed> {
-        let key = <Keys as Kem>::PrivateKey::from_bytes(private).map_err(|_| NotSealed)?;
-        let public = Keys::sk_to_pk(&key);
-        let seeds = blake3::derive_key("heliograph 2026 keys of linked devices v1", private);
-        Ok(Self { device, private: key, public, seeds: Zeroizing::new(seeds) })
+    pub fn from_private(device: DeviceId, private: &[u8; KEY_BYTES]) -> Result<Self, CryptoError> {
+        let key = <X25519Kem as Kem>::PrivateKey::from_bytes(private).map_err(|_| CryptoError)?;
+        let public = X25519Kem::sk_to_pk(&key);
+        let seed_key = blake3::derive_key("heliograph 2026 keys of linked devices v1", private);
+        Ok(Self { device, private: key, public, seed_key: Zeroizing::new(seed_key) })
     }
 
     /// What opens all that was sealed for this device, and seals in its name.
@@ -102,7 +102,7 @@ impl SealingKey {
         Contact { device: self.device.clone(), key }
     }
 
-    fn sender(&self) -> OpModeS<'_, Keys> {
+    fn sender_mode(&self) -> OpModeS<'_, X25519Kem> {
         OpModeS::Auth((self.private.clone(), self.public.clone()))
     }
 
@@ -111,98 +111,105 @@ impl SealingKey {
     ///
     /// # Errors
     /// Where the contact's key is none.
-    pub fn seal(&self, to: &Contact, message_id: &str, plain: &[u8]) -> Result<Vec<u8>, NotSealed> {
-        let theirs = public(&to.key)?;
-        let bound = binding(&self.device, &to.device, message_id);
-        let mut seed = blake3::Hasher::new_keyed(&self.seeds);
-        for part in [&to.key[..], &bound, plain] {
+    pub fn encrypt(
+        &self,
+        to: &Contact,
+        message_id: &str,
+        plaintext: &[u8],
+    ) -> Result<Vec<u8>, CryptoError> {
+        let recipient_key = parse_public_key(&to.key)?;
+        let aad = associated_data(&self.device, &to.device, message_id);
+        let mut seed = blake3::Hasher::new_keyed(&self.seed_key);
+        for part in [&to.key[..], &aad, plaintext] {
             seed.update(&(part.len() as u64).to_le_bytes()).update(part);
         }
-        let sealed = single_shot_seal_with_rng::<AesGcm256, HkdfSha256, Keys>(
-            &self.sender(),
-            &theirs,
+        let encrypted = single_shot_seal_with_rng::<AesGcm256, HkdfSha256, X25519Kem>(
+            &self.sender_mode(),
+            &recipient_key,
             INFO,
-            plain,
-            &bound,
+            plaintext,
+            &aad,
             &mut StdRng::from_seed(*seed.finalize().as_bytes()),
         );
-        let (encapsulated, ciphertext) = sealed.map_err(|_| NotSealed)?;
-        Ok([&MAGIC[..], &encapsulated.to_bytes(), &ciphertext].concat())
+        let (encapsulated, ciphertext) = encrypted.map_err(|_| CryptoError)?;
+        Ok([&MESSAGE_MAGIC[..], &encapsulated.to_bytes(), &ciphertext].concat())
     }
 
     /// Opens a message.
     ///
     /// # Errors
     /// Where `from` did not seal it for this device under this id.
-    pub fn open(
+    pub fn decrypt(
         &self,
         from: &Contact,
         message_id: &str,
-        sealed: &[u8],
-    ) -> Result<Vec<u8>, NotSealed> {
-        let sealed = sealed.strip_prefix(&MAGIC).ok_or(NotSealed)?;
-        let (encapsulated, ciphertext) = sealed.split_at_checked(KEY_BYTES).ok_or(NotSealed)?;
-        let encapsulated = <Keys as Kem>::EncappedKey::from_bytes(encapsulated);
-        let bound = binding(&from.device, &self.device, message_id);
-        single_shot_open::<AesGcm256, HkdfSha256, Keys>(
-            &OpModeR::Auth(public(&from.key)?),
+        encrypted: &[u8],
+    ) -> Result<Vec<u8>, CryptoError> {
+        let encrypted = encrypted.strip_prefix(&MESSAGE_MAGIC).ok_or(CryptoError)?;
+        let (encapsulated, ciphertext) =
+            encrypted.split_at_checked(KEY_BYTES).ok_or(CryptoError)?;
+        let encapsulated = <X25519Kem as Kem>::EncappedKey::from_bytes(encapsulated);
+        let aad = associated_data(&from.device, &self.device, message_id);
+        single_shot_open::<AesGcm256, HkdfSha256, X25519Kem>(
+            &OpModeR::Auth(parse_public_key(&from.key)?),
             &self.private,
-            &encapsulated.map_err(|_| NotSealed)?,
+            &encapsulated.map_err(|_| CryptoError)?,
             INFO,
             ciphertext,
-            &bound,
+            &aad,
         )
-        .map_err(|_| NotSealed)
+        .map_err(|_| CryptoError)
     }
 
     /// Opens what a gateway sealed for this key, to see that this device has it.
     ///
     /// # Errors
     /// Where it was sealed for another key, or is no challenge.
-    pub fn open_challenge(&self, sealed: &[u8]) -> Result<String, NotSealed> {
-        let (encapsulated, ciphertext) = sealed.split_at_checked(KEY_BYTES).ok_or(NotSealed)?;
-        let encapsulated = <Keys as Kem>::EncappedKey::from_bytes(encapsulated);
-        let opened = single_shot_open::<AesGcm256, HkdfSha256, Keys>(
+    pub fn decrypt_challenge(&self, encrypted: &[u8]) -> Result<String, CryptoError> {
+        let (encapsulated, ciphertext) =
+            encrypted.split_at_checked(KEY_BYTES).ok_or(CryptoError)?;
+        let encapsulated = <X25519Kem as Kem>::EncappedKey::from_bytes(encapsulated);
+        let decrypted = single_shot_open::<AesGcm256, HkdfSha256, X25519Kem>(
             &OpModeR::Base,
             &self.private,
-            &encapsulated.map_err(|_| NotSealed)?,
+            &encapsulated.map_err(|_| CryptoError)?,
             CHALLENGE_INFO,
             ciphertext,
             b"",
         );
-        String::from_utf8(opened.map_err(|_| NotSealed)?).map_err(|_| NotSealed)
+        String::from_utf8(decrypted.map_err(|_| CryptoError)?).map_err(|_| CryptoError)
     }
 
     /// Seals a file while it is read. Of a long name its beginning is kept; `now` is in seconds since the Unix epoch.
     ///
     /// # Errors
     /// Where the contact's key is none.
-    pub fn seal_file<R: Read>(
+    pub fn encrypt_file<R: Read>(
         &self,
         to: &Contact,
         (name, now): (&str, u64),
         file: R,
-    ) -> Result<SealedFile<R>, NotSealed> {
-        let theirs = public(&to.key)?;
-        let context = setup_sender::<AesGcm256, HkdfSha256, Keys>(
-            &self.sender(),
-            &theirs,
+    ) -> Result<EncryptingReader<R>, CryptoError> {
+        let recipient_key = parse_public_key(&to.key)?;
+        let context = setup_sender::<AesGcm256, HkdfSha256, X25519Kem>(
+            &self.sender_mode(),
+            &recipient_key,
             &file_info(&self.device, &to.device),
         );
-        let (encapsulated, context) = context.map_err(|_| NotSealed)?;
+        let (encapsulated, context) = context.map_err(|_| CryptoError)?;
         let id = self.device.as_str().as_bytes();
-        let length = u8::try_from(id.len()).map_err(|_| NotSealed)?;
-        let ready = [&FILE_MAGIC[..], &[length], id, &encapsulated.to_bytes()[..]].concat();
-        let plain = io::Cursor::new(head(name, now)).chain(file);
-        Ok(SealedFile { plain, context, ready, at: 0, is_over: false })
+        let length = u8::try_from(id.len()).map_err(|_| CryptoError)?;
+        let output = [&FILE_MAGIC[..], &[length], id, &encapsulated.to_bytes()[..]].concat();
+        let plaintext = io::Cursor::new(encode_metadata(name, now)).chain(file);
+        Ok(EncryptingReader { plaintext, context, output, position: 0, is_finished: false })
     }
 
     /// How long a file of this name and so many bytes is once it is sealed.
-    pub fn sealed_bytes(&self, name: &str, file: u64) -> u64 {
-        let plain = file + head(name, 0).len() as u64;
-        let front = FILE_MAGIC.len() + 1 + self.device.as_str().len() + KEY_BYTES;
-        let parts = plain / PART_BYTES as u64 + 1;
-        front as u64 + plain + parts * TAG_BYTES as u64
+    pub fn encrypted_len(&self, name: &str, file_len: u64) -> u64 {
+        let plaintext = file_len + encode_metadata(name, 0).len() as u64;
+        let header_len = FILE_MAGIC.len() + 1 + self.device.as_str().len() + KEY_BYTES;
+        let chunks = plaintext / CHUNK_BYTES as u64 + 1;
+        header_len as u64 + plaintext + chunks * TAG_BYTES as u64
     }
 
     /// Opens a sealed file; `find` answers whom its sender is known as. What was
@@ -211,59 +218,61 @@ impl SealingKey {
     /// # Errors
     /// [`io::ErrorKind::InvalidData`] where it was not sealed for this device by who says so, or was changed or cut
     /// short; [`io::ErrorKind::NotFound`] where nobody is known by the sender's name; and what reading and writing say.
-    pub fn open_file(
+    pub fn decrypt_file(
         &self,
-        mut sealed: impl Read,
-        mut plain: impl Write,
-        find: impl FnOnce(&DeviceId) -> Option<Contact>,
-    ) -> io::Result<OpenedFile> {
-        let broken = || io::Error::new(io::ErrorKind::InvalidData, NotSealed);
-        let mut head = [0; FILE_MAGIC.len() + 1];
-        sealed.read_exact(&mut head)?;
-        let (magic, length) = head.split_at(FILE_MAGIC.len());
+        mut encrypted: impl Read,
+        mut plaintext: impl Write,
+        find_contact: impl FnOnce(&DeviceId) -> Option<Contact>,
+    ) -> io::Result<FileMetadata> {
+        let invalid_data = || io::Error::new(io::ErrorKind::InvalidData, CryptoError);
+        let mut header = [0; FILE_MAGIC.len() + 1];
+        encrypted.read_exact(&mut header)?;
+        let (magic, length) = header.split_at(FILE_MAGIC.len());
         if magic != FILE_MAGIC {
-            return Err(broken());
+            return Err(invalid_data());
         }
         let mut rest = vec![0; usize::from(length[0]) + KEY_BYTES];
-        sealed.read_exact(&mut rest)?;
+        encrypted.read_exact(&mut rest)?;
         let (id, encapsulated) = rest.split_at(usize::from(length[0]));
         let id = std::str::from_utf8(id).ok().and_then(|id| DeviceId::new(id).ok());
-        let sender = id.ok_or_else(broken)?;
+        let sender = id.ok_or_else(invalid_data)?;
         let unknown = || {
             let text = format!("no key of {:?} is known", sender.as_str());
             io::Error::new(io::ErrorKind::NotFound, text)
         };
-        let contact = find(&sender).ok_or_else(unknown)?;
-        let encapsulated = <Keys as Kem>::EncappedKey::from_bytes(encapsulated);
-        let mut context = setup_receiver::<AesGcm256, HkdfSha256, Keys>(
-            &OpModeR::Auth(public(&contact.key).map_err(|_| broken())?),
+        let contact = find_contact(&sender).ok_or_else(unknown)?;
+        let encapsulated = <X25519Kem as Kem>::EncappedKey::from_bytes(encapsulated);
+        let mut context = setup_receiver::<AesGcm256, HkdfSha256, X25519Kem>(
+            &OpModeR::Auth(parse_public_key(&contact.key).map_err(|_| invalid_data())?),
             &self.private,
-            &encapsulated.map_err(|_| broken())?,
+            &encapsulated.map_err(|_| invalid_data())?,
             &file_info(&sender, &self.device),
         )
-        .map_err(|_| broken())?;
-        let mut about = None;
+        .map_err(|_| invalid_data())?;
+        let mut metadata = None;
         loop {
-            let mut part = Vec::with_capacity(PART_BYTES + TAG_BYTES);
-            (&mut sealed).take((PART_BYTES + TAG_BYTES) as u64).read_to_end(&mut part)?;
-            let is_last = part.len() < PART_BYTES + TAG_BYTES;
-            let opened = context.open(&part, &[u8::from(is_last)]).map_err(|_| broken())?;
-            let content = match about {
-                Some(_) => &opened[..],
+            let mut chunk = Vec::with_capacity(CHUNK_BYTES + TAG_BYTES);
+            (&mut encrypted).take((CHUNK_BYTES + TAG_BYTES) as u64).read_to_end(&mut chunk)?;
+            let is_last = chunk.len() < CHUNK_BYTES + TAG_BYTES;
+            let decrypted =
+                context.open(&chunk, &[u8::from(is_last)]).map_err(|_| invalid_data())?;
+            let content = match metadata {
+                Some(_) => &decrypted[..],
                 None => {
-                    let (sealed_s, rest) = opened.split_first_chunk().ok_or_else(broken)?;
-                    let (length, rest) = rest.split_first().ok_or_else(broken)?;
+                    let (encrypted_at_secs, rest) =
+                        decrypted.split_first_chunk().ok_or_else(invalid_data)?;
+                    let (length, rest) = rest.split_first().ok_or_else(invalid_data)?;
                     let split = rest.split_at_checked(usize::from(*length));
-                    let (name, content) = split.ok_or_else(broken)?;
+                    let (name, content) = split.ok_or_else(invalid_data)?;
                     let name = String::from_utf8_lossy(name).into_owned();
-                    about = Some((name, u64::from_be_bytes(*sealed_s)));
+                    metadata = Some((name, u64::from_be_bytes(*encrypted_at_secs)));
                     content
                 }
             };
-            plain.write_all(content)?;
+            plaintext.write_all(content)?;
             if is_last {
-                let (name, sealed_s) = about.unwrap_or_default();
-                return Ok(OpenedFile { sender, name, sealed_s });
+                let (name, encrypted_at_secs) = metadata.unwrap_or_default();
+                return Ok(FileMetadata { sender, name, encrypted_at_secs });
             }
         }
     }
@@ -271,17 +280,17 @@ impl SealingKey {
 
 /// What a sealed file says of itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OpenedFile {
+pub struct FileMetadata {
     /// Who sealed it.
     pub sender: DeviceId,
     /// What it is called.
     pub name: String,
     /// When it was sealed by the sender's clock, in seconds since the Unix epoch.
-    pub sealed_s: u64,
+    pub encrypted_at_secs: u64,
 }
 
 /// What stands in front of a file.
-fn head(name: &str, now: u64) -> Vec<u8> {
+fn encode_metadata(name: &str, now: u64) -> Vec<u8> {
     let end = (0..=u8::MAX).rev().find(|end| name.is_char_boundary(usize::from(*end)));
     let end = end.unwrap_or_default();
     let (name, length) = (&name[..usize::from(end)], [end]);
@@ -289,34 +298,34 @@ fn head(name: &str, now: u64) -> Vec<u8> {
 }
 
 fn file_info(from: &DeviceId, to: &DeviceId) -> Vec<u8> {
-    [FILE_INFO, &binding(from, to, "")].concat()
+    [FILE_INFO, &associated_data(from, to, "")].concat()
 }
 
-fn public(key: &[u8; KEY_BYTES]) -> Result<<Keys as Kem>::PublicKey, NotSealed> {
-    <Keys as Kem>::PublicKey::from_bytes(key).map_err(|_| NotSealed)
+fn parse_public_key(key: &[u8; KEY_BYTES]) -> Result<<X25519Kem as Kem>::PublicKey, CryptoError> {
+    <X25519Kem as Kem>::PublicKey::from_bytes(key).map_err(|_| CryptoError)
 }
 
 /// A file that is sealed while it is read.
-pub struct SealedFile<R> {
-    plain: io::Chain<io::Cursor<Vec<u8>>, R>,
-    context: AeadCtxS<AesGcm256, HkdfSha256, Keys>,
-    ready: Vec<u8>,
-    at: usize,
-    is_over: bool,
+pub struct EncryptingReader<R> {
+    plaintext: io::Chain<io::Cursor<Vec<u8>>, R>,
+    context: AeadCtxS<AesGcm256, HkdfSha256, X25519Kem>,
+    output: Vec<u8>,
+    position: usize,
+    is_finished: bool,
 }
 
-impl<R: Read> Read for SealedFile<R> {
+impl<R: Read> Read for EncryptingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.at == self.ready.len() && !self.is_over {
-            let mut part = Vec::with_capacity(PART_BYTES);
-            (&mut self.plain).take(PART_BYTES as u64).read_to_end(&mut part)?;
-            self.is_over = part.len() < PART_BYTES;
-            let sealed = self.context.seal(&part, &[u8::from(self.is_over)]);
-            self.ready = sealed.map_err(io::Error::other)?;
-            self.at = 0;
+        if self.position == self.output.len() && !self.is_finished {
+            let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+            (&mut self.plaintext).take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
+            self.is_finished = chunk.len() < CHUNK_BYTES;
+            let encrypted = self.context.seal(&chunk, &[u8::from(self.is_finished)]);
+            self.output = encrypted.map_err(io::Error::other)?;
+            self.position = 0;
         }
-        let bytes = (&self.ready[self.at..]).read(buffer)?;
-        self.at += bytes;
+        let bytes = (&self.output[self.position..]).read(buffer)?;
+        self.position += bytes;
         Ok(bytes)
     }
 }
@@ -325,32 +334,42 @@ impl<R: Read> Read for SealedFile<R> {
 mod tests {
     use super::*;
 
-    fn key(name: &str, secret: u8) -> SealingKey {
-        SealingKey::new(DeviceId::new(name).unwrap(), &DeviceKey::from_secret(&[secret; 32]))
+    fn key(name: &str, secret: u8) -> DeviceEncryptionKey {
+        DeviceEncryptionKey::new(
+            DeviceId::new(name).unwrap(),
+            &DeviceKey::from_secret(&[secret; 32]),
+        )
     }
 
     #[test]
-    fn a_message_opens_for_its_recipient_from_its_sender_under_its_id() {
+    fn message_decrypts_only_with_matching_recipient_sender_and_id() {
         let (alice, bob, eve) = (key("alice", 1), key("bob", 2), key("eve", 3));
-        let sealed = alice.seal(&bob.contact(), "m1", b"hello").unwrap();
-        assert_eq!(sealed.len(), 5 + MAGIC.len() + KEY_BYTES + TAG_BYTES);
-        assert_eq!(bob.open(&alice.contact(), "m1", &sealed).unwrap(), b"hello");
-        assert_eq!(alice.seal(&bob.contact(), "m1", b"hello").unwrap(), sealed);
-        let other = alice.seal(&bob.contact(), "m1", b"hellO").unwrap();
-        assert_ne!(other[4..][..KEY_BYTES], sealed[4..][..KEY_BYTES], "no key is used twice");
-        assert_eq!(eve.open(&alice.contact(), "m1", &sealed), Err(NotSealed));
-        assert_eq!(bob.open(&eve.contact(), "m1", &sealed), Err(NotSealed));
-        assert_eq!(bob.open(&alice.contact(), "m2", &sealed), Err(NotSealed));
-        for at in 0..sealed.len() {
-            let mut changed = sealed.clone();
-            changed[at] ^= 1;
-            assert_eq!(bob.open(&alice.contact(), "m1", &changed), Err(NotSealed), "byte {at}");
-            assert_eq!(bob.open(&alice.contact(), "m1", &sealed[..at]), Err(NotSealed));
+        let encrypted = alice.encrypt(&bob.contact(), "m1", b"hello").unwrap();
+        assert_eq!(encrypted.len(), 5 + MESSAGE_MAGIC.len() + KEY_BYTES + TAG_BYTES);
+        assert_eq!(bob.decrypt(&alice.contact(), "m1", &encrypted).unwrap(), b"hello");
+        assert_eq!(alice.encrypt(&bob.contact(), "m1", b"hello").unwrap(), encrypted);
+        let other = alice.encrypt(&bob.contact(), "m1", b"hellO").unwrap();
+        assert_ne!(other[4..][..KEY_BYTES], encrypted[4..][..KEY_BYTES], "no key is used twice");
+        assert_eq!(eve.decrypt(&alice.contact(), "m1", &encrypted), Err(CryptoError));
+        assert_eq!(bob.decrypt(&eve.contact(), "m1", &encrypted), Err(CryptoError));
+        assert_eq!(bob.decrypt(&alice.contact(), "m2", &encrypted), Err(CryptoError));
+        for position in 0..encrypted.len() {
+            let mut tampered = encrypted.clone();
+            tampered[position] ^= 1;
+            assert_eq!(
+                bob.decrypt(&alice.contact(), "m1", &tampered),
+                Err(CryptoError),
+                "byte {position}"
+            );
+            assert_eq!(
+                bob.decrypt(&alice.contact(), "m1", &encrypted[..position]),
+                Err(CryptoError)
+            );
         }
     }
 
     #[test]
-    fn a_key_keeps_its_bytes() {
+    fn derived_public_key_is_stable() {
         // Whoever has this contact can write to the device for ever.
         let key = key("bob", 2).contact().key;
         assert_eq!(
@@ -361,63 +380,68 @@ mod tests {
 
     const NAME: &str = "Grüße.jpg";
 
-    fn sealed(plain: &[u8]) -> Vec<u8> {
+    fn encrypted(plaintext: &[u8]) -> Vec<u8> {
         let (alice, bob) = (key("alice", 1), key("bob", 2).contact());
-        let mut sealed = Vec::new();
-        alice.seal_file(&bob, (NAME, 9), plain).unwrap().read_to_end(&mut sealed).unwrap();
-        assert_eq!(sealed.len() as u64, alice.sealed_bytes(NAME, plain.len() as u64));
-        sealed
+        let mut encrypted = Vec::new();
+        alice
+            .encrypt_file(&bob, (NAME, 9), plaintext)
+            .unwrap()
+            .read_to_end(&mut encrypted)
+            .unwrap();
+        assert_eq!(encrypted.len() as u64, alice.encrypted_len(NAME, plaintext.len() as u64));
+        encrypted
     }
 
-    fn opened(sealed: &[u8]) -> io::Result<Vec<u8>> {
-        let (mut plain, alice) = (Vec::new(), key("alice", 1).contact());
-        let find = |device: &DeviceId| (*device == alice.device).then(|| alice.clone());
-        let opened = key("bob", 2).open_file(sealed, &mut plain, find)?;
-        let expected = OpenedFile { sender: alice.device, name: NAME.to_owned(), sealed_s: 9 };
-        assert_eq!(opened, expected);
-        Ok(plain)
+    fn decrypted(encrypted: &[u8]) -> io::Result<Vec<u8>> {
+        let (mut plaintext, alice) = (Vec::new(), key("alice", 1).contact());
+        let find_contact = |device: &DeviceId| (*device == alice.device).then(|| alice.clone());
+        let decrypted = key("bob", 2).decrypt_file(encrypted, &mut plaintext, find_contact)?;
+        let expected =
+            FileMetadata { sender: alice.device, name: NAME.to_owned(), encrypted_at_secs: 9 };
+        assert_eq!(decrypted, expected);
+        Ok(plaintext)
     }
 
     #[test]
-    fn a_file_of_any_length_opens_whole_or_not_at_all() {
-        let first = PART_BYTES - head(NAME, 0).len();
-        for length in [0, 1, first - 1, first, first + 1, first + 2 * PART_BYTES] {
-            let plain: Vec<u8> = (0..length).map(|at| at as u8).collect();
-            let sealed = sealed(&plain);
-            assert_eq!(opened(&sealed).unwrap(), plain, "{length} bytes");
+    fn files_round_trip_and_truncation_or_tampering_fails() {
+        let first = CHUNK_BYTES - encode_metadata(NAME, 0).len();
+        for length in [0, 1, first - 1, first, first + 1, first + 2 * CHUNK_BYTES] {
+            let plaintext: Vec<u8> = (0..length).map(|position| position as u8).collect();
+            let encrypted = encrypted(&plaintext);
+            assert_eq!(decrypted(&encrypted).unwrap(), plaintext, "{length} bytes");
             // Cut where a part ends as well.
-            for cut in [1, TAG_BYTES, sealed.len() - 40, PART_BYTES + TAG_BYTES] {
-                let end = sealed.len().saturating_sub(cut);
-                assert!(opened(&sealed[..end]).is_err(), "{length} bytes without {cut}");
+            for cut in [1, TAG_BYTES, encrypted.len() - 40, CHUNK_BYTES + TAG_BYTES] {
+                let end = encrypted.len().saturating_sub(cut);
+                assert!(decrypted(&encrypted[..end]).is_err(), "{length} bytes without {cut}");
             }
-            let last = sealed.len() - 1;
-            let changed = [&sealed[..last], &[sealed[last] ^ 1]].concat();
-            assert_eq!(opened(&changed).unwrap_err().kind(), io::ErrorKind::InvalidData);
+            let last = encrypted.len() - 1;
+            let tampered = [&encrypted[..last], &[encrypted[last] ^ 1]].concat();
+            assert_eq!(decrypted(&tampered).unwrap_err().kind(), io::ErrorKind::InvalidData);
         }
-        assert!(opened(b"not sealed at all").is_err());
+        assert!(decrypted(b"not sealed at all").is_err());
     }
 
     #[test]
-    fn nobody_passes_a_file_on_as_their_own() {
+    fn file_with_replaced_sender_id_fails_to_decrypt() {
         // Somebody who gave Bob a contact with Alice's key in it.
-        let (mut alice, sealed) = (key("alice", 1).contact(), sealed(b"by alice"));
+        let (mut alice, encrypted) = (key("alice", 1).contact(), encrypted(b"by alice"));
         alice.device = DeviceId::new("mallo").unwrap();
-        let renamed = [&sealed[..7], b"mallo", &sealed[12..]].concat();
-        let opened = key("bob", 2).open_file(&renamed[..], io::sink(), |_| Some(alice));
-        assert_eq!(opened.unwrap_err().kind(), io::ErrorKind::InvalidData);
+        let renamed = [&encrypted[..7], b"mallo", &encrypted[12..]].concat();
+        let decrypted = key("bob", 2).decrypt_file(&renamed[..], io::sink(), |_| Some(alice));
+        assert_eq!(decrypted.unwrap_err().kind(), io::ErrorKind::InvalidData);
     }
 
     #[test]
-    fn the_parts_of_a_file_keep_their_order() {
-        let sealed = sealed(&vec![7; 3 * PART_BYTES]);
-        let part = PART_BYTES + TAG_BYTES;
-        let head = sealed.len() - TAG_BYTES - 3 * part;
+    fn file_with_reordered_chunks_fails_to_decrypt() {
+        let encrypted = encrypted(&vec![7; 3 * CHUNK_BYTES]);
+        let chunk = CHUNK_BYTES + TAG_BYTES;
+        let header_len = encrypted.len() - TAG_BYTES - 3 * chunk;
         let swapped = [
-            &sealed[..head],
-            &sealed[head + part..head + 2 * part],
-            &sealed[head..head + part],
-            &sealed[head + 2 * part..],
+            &encrypted[..header_len],
+            &encrypted[header_len + chunk..header_len + 2 * chunk],
+            &encrypted[header_len..header_len + chunk],
+            &encrypted[header_len + 2 * chunk..],
         ];
-        assert!(opened(&swapped.concat()).is_err());
+        assert!(decrypted(&swapped.concat()).is_err());
     }
 }

@@ -14,21 +14,21 @@ use tokio::{
 };
 
 use crate::{
-    Acknowledgement, Client, ClientError, Entry, Event, Letter, Receipt,
-    journey::Journey,
-    line::{self, Leg},
-    shared::{Shared, Waiting},
+    AckMode, AuthMethod, Client, ClientError, ClientEvent, OutgoingMessage, SendReceipt,
+    journey::Reconnector,
+    line::{self, Connection},
+    shared::{PendingSend, Shared},
     types::{ack_frame, auth_frame},
 };
 
 /// Frames waiting for the socket; then senders wait.
-const COMMANDS_MAX: usize = 256;
+const SEND_QUEUE_CAPACITY: usize = 256;
 /// Events waiting for the application; then the socket is not read on.
-const EVENTS_MAX: usize = 1_024;
+const EVENT_QUEUE_CAPACITY: usize = 1_024;
 
 /// What kind of live frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LiveKind {
+pub enum EphemeralKind {
     /// `audio_stream`.
     Audio,
     /// `video_signal`.
@@ -39,42 +39,47 @@ pub enum LiveKind {
 /// away it goes on at another one: letters on their way are sent again, which changes nothing for
 /// those that had arrived.
 #[derive(Clone)]
-pub struct Sender {
+pub struct MessageSender {
     commands: mpsc::Sender<Vec<u8>>,
     shared: Arc<Shared>,
     timeout: Duration,
 }
 
-impl std::fmt::Debug for Sender {
+impl std::fmt::Debug for MessageSender {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Sender")
     }
 }
 
-impl Sender {
+impl MessageSender {
     /// Sends a letter; answers once it is accepted. Several may be on their way at once. Events
     /// must be read meanwhile.
     ///
     /// # Errors
     /// As [`Client::send`].
-    pub async fn send(&self, letter: &Letter) -> Result<Receipt, ClientError> {
-        let (answer, answered) = oneshot::channel();
-        let id = letter.message_id.as_str().to_owned();
-        let mut frame = letter.to_json();
+    pub async fn send(&self, message: &OutgoingMessage) -> Result<SendReceipt, ClientError> {
+        let (responder, response) = oneshot::channel();
+        let id = message.message_id.as_str().to_owned();
+        let mut frame = message.to_json();
         frame["type"] = Value::from("message");
         let frame = frame.to_string().into_bytes();
-        let number = self.shared.letters.fetch_add(1, Ordering::Relaxed);
-        let waiting = Waiting { number, frame: frame.clone(), answer };
-        self.shared.waiting.lock().as_mut().ok_or(ClientError::Lost)?.insert(id.clone(), waiting);
+        let seq = self.shared.next_seq.fetch_add(1, Ordering::Relaxed);
+        let pending = PendingSend { seq, frame: frame.clone(), responder };
+        self.shared
+            .pending
+            .lock()
+            .as_mut()
+            .ok_or(ClientError::ConnectionLost)?
+            .insert(id.clone(), pending);
         let work = async {
-            self.commands.send(frame).await.map_err(|_| ClientError::Lost)?;
-            answered.await.unwrap_or(Err(ClientError::Lost))
+            self.commands.send(frame).await.map_err(|_| ClientError::ConnectionLost)?;
+            response.await.unwrap_or(Err(ClientError::ConnectionLost))
         };
-        let result = timeout(self.timeout, work).await.unwrap_or(Err(ClientError::Deadline));
-        if matches!(result, Err(ClientError::Deadline))
-            && let Some(waiting) = self.shared.waiting.lock().as_mut()
+        let result = timeout(self.timeout, work).await.unwrap_or(Err(ClientError::Timeout));
+        if matches!(result, Err(ClientError::Timeout))
+            && let Some(pending) = self.shared.pending.lock().as_mut()
         {
-            waiting.remove(&id);
+            pending.remove(&id);
         }
         result
     }
@@ -82,16 +87,16 @@ impl Sender {
     /// Sends a live frame with these fields; nobody says whether it arrives.
     ///
     /// # Errors
-    /// [`ClientError::Lost`] when the connection has ended.
-    pub async fn live(
+    /// [`ClientError::ConnectionLost`] when the connection has ended.
+    pub async fn send_ephemeral(
         &self,
-        kind: LiveKind,
+        kind: EphemeralKind,
         recipient: &DeviceId,
         mut fields: Map<String, Value>,
     ) -> Result<(), ClientError> {
         let kind = match kind {
-            LiveKind::Audio => "audio_stream",
-            LiveKind::Video => "video_signal",
+            EphemeralKind::Audio => "audio_stream",
+            EphemeralKind::Video => "video_signal",
         };
         fields.insert("type".to_owned(), Value::from(kind));
         fields.insert("recipient_id".to_owned(), Value::from(recipient.as_str()));
@@ -101,80 +106,81 @@ impl Sender {
     /// Acknowledges messages; from then on Pongs count for nothing.
     ///
     /// # Errors
-    /// [`ClientError::Lost`] when the connection has ended.
+    /// [`ClientError::ConnectionLost`] when the connection has ended.
     pub async fn acknowledge(&self, items: &[AckItem]) -> Result<(), ClientError> {
-        self.shared.memory.lock().acknowledged(items);
+        self.shared.resume_state.lock().mark_acknowledged(items);
         self.write(&ack_frame(items)).await
     }
 
     async fn write(&self, frame: &Value) -> Result<(), ClientError> {
         let frame = frame.to_string().into_bytes();
-        self.commands.send(frame).await.map_err(|_| ClientError::Lost)
+        self.commands.send(frame).await.map_err(|_| ClientError::ConnectionLost)
     }
 }
 
 /// What comes over a WebSocket, in order.
 #[derive(Debug)]
-pub struct Events(mpsc::Receiver<Event>);
+pub struct EventStream(mpsc::Receiver<ClientEvent>);
 
-impl Events {
-    /// The next event; `None` after [`Event::Closed`].
-    pub async fn next(&mut self) -> Option<Event> {
+impl EventStream {
+    /// The next event; `None` after [`ClientEvent::Closed`].
+    pub async fn next(&mut self) -> Option<ClientEvent> {
         self.0.recv().await
     }
 }
 
 impl Client {
     /// Opens a WebSocket: a handle to send with, and the stream of what comes. With
-    /// [`Acknowledgement::Pong`] a message is acknowledged once it was read from the socket; with
-    /// [`Acknowledgement::Explicit`] only [`Sender::acknowledge`] does.
+    /// [`AckMode::Pong`] a message is acknowledged once it was read from the socket; with
+    /// [`AckMode::Explicit`] only [`MessageSender::acknowledge`] does.
     ///
     /// # Errors
     /// As all calls; [`ClientError::Closed`] when the gateway refuses the connection.
     pub async fn connect(
         &self,
-        acknowledgement: Acknowledgement,
-    ) -> Result<(Sender, Events), ClientError> {
-        timeout(self.timeout, connect(self, acknowledgement))
-            .await
-            .unwrap_or(Err(ClientError::Deadline))
+        ack_mode: AckMode,
+    ) -> Result<(MessageSender, EventStream), ClientError> {
+        timeout(self.timeout, connect(self, ack_mode)).await.unwrap_or(Err(ClientError::Timeout))
     }
 }
 
 /// Dials, upgrades, authenticates.
 async fn connect(
     client: &Client,
-    acknowledgement: Acknowledgement,
-) -> Result<(Sender, Events), ClientError> {
-    let key = client.key.as_ref().ok_or(ClientError::NoKey)?;
-    let auth = auth_frame(json!({ "token": key.expose() }), acknowledgement);
-    let (stream, read) = line::dial(client, &client.endpoint.at("/ws")).await?;
+    ack_mode: AckMode,
+) -> Result<(MessageSender, EventStream), ClientError> {
+    let key = client.key.as_ref().ok_or(ClientError::MissingApiKey)?;
+    let auth = auth_frame(json!({ "token": key.expose() }), ack_mode);
+    let (stream, read_buf) = line::dial(client, &client.endpoint.join("/ws")).await?;
     let shared = Arc::new(Shared::default());
-    *shared.waiting.lock() = Some(HashMap::new());
-    let (commands, commanded) = mpsc::channel(COMMANDS_MAX);
-    let (events, mut evented) = mpsc::channel(EVENTS_MAX);
-    let (authenticated, authentication) = oneshot::channel();
-    let journey = Journey {
+    *shared.pending.lock() = Some(HashMap::new());
+    let (commands, commands_rx) = mpsc::channel(SEND_QUEUE_CAPACITY);
+    let (events, mut events_rx) = mpsc::channel(EVENT_QUEUE_CAPACITY);
+    let (auth_tx, auth_rx) = oneshot::channel();
+    let reconnector = Reconnector {
         client: client.clone(),
-        acknowledgement,
+        ack_mode,
         shared: Arc::clone(&shared),
-        commands: commanded,
+        commands: commands_rx,
         events,
     };
-    let first = Leg {
+    let connection = Connection {
         stream,
-        read,
-        opening: vec![auth],
-        credential: Entry::Key,
-        first: Some(authenticated),
+        read_buf,
+        initial_frames: vec![auth],
+        auth_method: AuthMethod::ApiKey,
+        auth_responder: Some(auth_tx),
     };
-    tokio::spawn(journey.run(first));
-    match authentication.await {
-        Ok(Ok(())) => Ok((Sender { commands, shared, timeout: client.timeout }, Events(evented))),
+    tokio::spawn(reconnector.run(connection));
+    match auth_rx.await {
+        Ok(Ok(())) => Ok((
+            MessageSender { commands, shared, timeout: client.timeout },
+            EventStream(events_rx),
+        )),
         Ok(Err(error)) => Err(error),
-        Err(_) => match evented.recv().await {
-            Some(Event::Closed(Some(code))) => Err(ClientError::Closed(code)),
-            _ => Err(ClientError::Lost),
+        Err(_) => match events_rx.recv().await {
+            Some(ClientEvent::Closed(Some(code))) => Err(ClientError::Closed(code)),
+            _ => Err(ClientError::ConnectionLost),
         },
     }
 }

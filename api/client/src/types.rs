@@ -11,11 +11,11 @@ use heliograph_contracts::{
 use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
 use serde_json::{Value, json};
 
-use crate::FileNotice;
+use crate::FileNotification;
 
 /// What tells a gateway that a message has arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Acknowledgement {
+pub enum AckMode {
     /// That it was read from the socket. Messages from a connection's backlog and first 10 seconds
     /// are not pushed again, but REST returns them until they are acknowledged.
     Pong,
@@ -25,7 +25,7 @@ pub enum Acknowledgement {
 
 /// A message to be sent. The same letter sent twice is accepted once.
 #[derive(Debug, Clone)]
-pub struct Letter {
+pub struct OutgoingMessage {
     /// To whom.
     pub recipient: DeviceId,
     /// The sender's id for it: what makes repeating safe.
@@ -34,13 +34,13 @@ pub struct Letter {
     pub priority: Priority,
     /// How long it may wait; the gateway's default for `None`.
     pub ttl: Option<Duration>,
-    /// Whether the sender wants to know what becomes of it: see [`Report`].
-    pub wants_report: bool,
+    /// Whether the sender wants to know what becomes of it: see [`DeliveryReport`].
+    pub request_report: bool,
     /// The ciphertext.
     pub content: Bytes,
 }
 
-impl Letter {
+impl OutgoingMessage {
     /// A letter of normal priority with a fresh message id.
     pub fn new(recipient: DeviceId, content: impl Into<Bytes>) -> Self {
         Self {
@@ -48,7 +48,7 @@ impl Letter {
             message_id: MessageId::random(),
             priority: Priority::default(),
             ttl: None,
-            wants_report: false,
+            request_report: false,
             content: content.into(),
         }
     }
@@ -63,7 +63,7 @@ impl Letter {
         if let Some(ttl) = self.ttl {
             body["ttl_seconds"] = Value::from(ttl.as_secs().max(1));
         }
-        if self.wants_report {
+        if self.request_report {
             body["receipt"] = Value::Bool(true);
         }
         body
@@ -73,7 +73,7 @@ impl Letter {
 /// The gateway's promise: the message is on disk on a majority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
-pub struct Receipt {
+pub struct SendReceipt {
     /// When it was accepted, in Unix seconds.
     #[serde(default)]
     pub timestamp: u64,
@@ -85,7 +85,7 @@ pub struct Receipt {
 /// A message as it was received.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
-pub struct Received {
+pub struct ReceivedMessage {
     /// Its id in this mailbox.
     pub message_id: MessageId,
     /// What its sender calls it, where another sender had used that id.
@@ -121,25 +121,25 @@ pub struct Received {
     pub content_lost: bool,
     /// The file that it tells of; then there is no content.
     #[serde(flatten)]
-    pub file: Option<FileNotice>,
+    pub file: Option<FileNotification>,
     /// What became of a message of this device; then there is no content, either.
     #[serde(flatten)]
-    pub report: Option<Report>,
+    pub report: Option<DeliveryReport>,
 }
 
 /// What became of a message whose sender wanted to know.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct Report {
+pub struct DeliveryReport {
     /// Its id.
     pub receipt_for: MessageId,
     /// `acknowledged` or `expired`.
     pub status: String,
 }
 
-impl Received {
+impl ReceivedMessage {
     /// The id under which its sender sealed it.
-    pub fn sealed_id(&self) -> &MessageId {
+    pub fn original_id(&self) -> &MessageId {
         self.sender_message_id.as_ref().unwrap_or(&self.message_id)
     }
 
@@ -163,7 +163,7 @@ pub(crate) fn priority<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Pri
 
 /// What to read from a mailbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Fetch {
+pub struct ReceiveOptions {
     /// At most so many messages.
     pub limit: usize,
     /// How long to wait for a first message; zero answers at once.
@@ -172,14 +172,14 @@ pub struct Fetch {
     pub after: Option<(Priority, u64)>,
 }
 
-impl Default for Fetch {
+impl Default for ReceiveOptions {
     fn default() -> Self {
         Self { limit: 100, wait: Duration::ZERO, after: None }
     }
 }
 
-impl Fetch {
-    pub(crate) fn query(&self) -> String {
+impl ReceiveOptions {
+    pub(crate) fn to_query(&self) -> String {
         let mut query = format!("limit={}&wait={}", self.limit, self.wait.as_secs());
         if let Some((priority, seq)) = self.after {
             query.push_str(&format!("&after={}:{seq}", priority.name()));
@@ -235,9 +235,9 @@ pub(crate) fn ack_fields(items: &[AckItem]) -> Value {
 }
 
 /// An `auth` frame with these fields.
-pub(crate) fn auth_frame(mut fields: Value, acknowledgement: Acknowledgement) -> Vec<u8> {
+pub(crate) fn auth_frame(mut fields: Value, ack_mode: AckMode) -> Vec<u8> {
     fields["type"] = Value::from("auth");
-    if acknowledgement == Acknowledgement::Explicit {
+    if ack_mode == AckMode::Explicit {
         fields["ack"] = Value::from("explicit");
     }
     fields.to_string().into_bytes()

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::{AdminClient, ClientError, rest::parse};
 
-const AUTHORITY: &str = "/admin/v1/authority";
+const CA_PATH: &str = "/admin/v1/authority";
 
 /// Something that an operator asked of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,53 +29,65 @@ impl AdminClient {
     ///
     /// # Errors
     /// As all calls; it may be asked again after any of them.
-    pub async fn keep_authority(&self, certificate: &str, key: &str) -> Result<(), ClientError> {
+    pub async fn store_ca(&self, certificate: &str, key: &str) -> Result<(), ClientError> {
         let body = json!({ "certificate": certificate, "key": key });
-        self.client.keyed(Method::PUT, AUTHORITY, Some(&body), Duration::ZERO).await.map(drop)
+        self.client
+            .call_authenticated(Method::PUT, CA_PATH, Some(&body), Duration::ZERO)
+            .await
+            .map(drop)
     }
 
     /// Has them do so no more.
     ///
     /// # Errors
     /// As all calls; it may be asked again after any of them.
-    pub async fn forget_authority(&self) -> Result<(), ClientError> {
-        self.client.keyed(Method::DELETE, AUTHORITY, None, Duration::ZERO).await.map(drop)
+    pub async fn delete_ca(&self) -> Result<(), ClientError> {
+        self.client
+            .call_authenticated(Method::DELETE, CA_PATH, None, Duration::ZERO)
+            .await
+            .map(drop)
     }
 
     /// Whether they do.
     ///
     /// # Errors
     /// As all calls.
-    pub async fn keeps_authority(&self) -> Result<bool, ClientError> {
+    pub async fn has_ca(&self) -> Result<bool, ClientError> {
         #[derive(Deserialize)]
-        struct Kept {
-            is_kept: bool,
+        struct CaStatus {
+            #[serde(rename = "is_kept")]
+            is_stored: bool,
         }
-        let answer = self.client.keyed(Method::GET, AUTHORITY, None, Duration::ZERO).await?;
-        parse(&answer).map(|Kept { is_kept }| is_kept)
+        let response =
+            self.client.call_authenticated(Method::GET, CA_PATH, None, Duration::ZERO).await?;
+        parse(&response).map(|CaStatus { is_stored }| is_stored)
     }
 
     /// Tells the cluster that it was backed up, and that more backups are to follow.
     ///
     /// # Errors
     /// As all calls.
-    pub async fn note_backup(&self, begun_ms: u64) -> Result<(), ClientError> {
-        let body = json!({ "begun_ms": begun_ms });
+    pub async fn record_backup(&self, started_ms: u64) -> Result<(), ClientError> {
+        let body = json!({ "begun_ms": started_ms });
         let path = "/admin/v1/backup";
-        self.client.keyed(Method::POST, path, Some(&body), Duration::ZERO).await.map(drop)
+        self.client
+            .call_authenticated(Method::POST, path, Some(&body), Duration::ZERO)
+            .await
+            .map(drop)
     }
 
     /// What operators changed lately, the last first.
     ///
     /// # Errors
     /// As all calls.
-    pub async fn audit(&self) -> Result<Vec<AuditEntry>, ClientError> {
+    pub async fn audit_log(&self) -> Result<Vec<AuditEntry>, ClientError> {
         #[derive(Deserialize)]
-        struct Entries {
+        struct AuditLogResponse {
             entries: Vec<AuditEntry>,
         }
         let path = "/admin/v1/audit";
-        let answer = self.client.keyed(Method::GET, path, None, Duration::ZERO).await?;
-        parse(&answer).map(|Entries { entries }| entries)
+        let response =
+            self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?;
+        parse(&response).map(|AuditLogResponse { entries }| entries)
     }
 }

@@ -4,33 +4,33 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use heliograph_mesh_wire::{
-    Channel, Data, Envelope, NodeNumber, Outgoing, PKI_CHANNEL, Packet, Position, User, documents,
+    Channel, Data, Envelope, NodeNum, PKI_CHANNEL, Packet, PacketBuilder, Position, User, documents,
 };
 
 use crate::{
-    gateways::Job,
-    messages::rows::{Content, Heard},
-    nodes::{self, Sender, rows::Place},
+    gateways::TransmitJob,
+    messages::rows::{PacketContent, RxMetadata},
+    nodes::{self, SenderInfo, rows::GeoPosition},
 };
 
 /// The longest name that all radios keep whole.
-const NAME_BYTES_MAX: usize = 24;
+const MAX_NAME_BYTES: usize = 24;
 /// By which people at radios know who writes from the web.
-const TAG: &str = " [web]";
+const WEB_SUFFIX: &str = " [web]";
 /// Who has no name of their own to show.
-const NAMELESS: &str = "Somebody";
+const FALLBACK_NAME: &str = "Somebody";
 
 /// What a packet says, as far as we may know.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Said {
+pub(crate) enum UplinkPayload {
     /// Who its writer is.
-    User(nodes::rows::User),
+    NodeInfo(nodes::rows::NodeUser),
     /// What became of the packet of this id: an error, or 0.
-    Outcome(u32, u32),
+    RoutingStatus(u32, u32),
     /// Where its writer is, who lets others know.
-    Place(Place),
+    Position(GeoPosition),
     /// Something for its recipient alone.
-    Sealed(Content),
+    Encrypted(PacketContent),
     /// Anything else: nothing of it is read.
     Other,
 }
@@ -43,156 +43,159 @@ pub(crate) struct Uplink {
     /// For whom.
     pub(crate) to: u32,
     /// Its id.
-    pub(crate) packet: u32,
+    pub(crate) packet_id: u32,
     /// Whether its writer waits for an acknowledgement.
     pub(crate) wants_ack: bool,
     /// How it was heard.
-    pub(crate) heard: Heard,
+    pub(crate) rx: RxMetadata,
     /// What it says.
-    pub(crate) said: Said,
+    pub(crate) payload: UplinkPayload,
 }
 
 impl Uplink {
     /// Reads an envelope of this gateway; `None` for what is none, or came from the Internet itself.
-    pub(crate) fn read(envelope: &Bytes, gateway: u32, channel: &Channel) -> Option<Self> {
-        let envelope = Envelope::read(envelope).ok()?;
+    pub(crate) fn decode(envelope: &Bytes, gateway: u32, channel: &Channel) -> Option<Self> {
+        let envelope = Envelope::parse(envelope).ok()?;
         let packet = envelope.packet?;
-        if packet.via_mqtt || !packet.writer().is_one_node() {
+        if packet.via_mqtt || !packet.sender().is_unicast() {
             return None;
         }
-        let heard = Heard {
+        let rx = RxMetadata {
             gateway,
             hops: packet.hops().and_then(|hops| u8::try_from(hops).ok()).unwrap_or_default(),
             rssi: packet.rx_rssi,
             snr: packet.rx_snr,
         };
-        let said = match envelope.channel_id.as_str() {
-            PKI_CHANNEL => sealed(&packet),
-            name if name == channel.name() => on_channel(&packet, gateway, channel),
-            _ => Said::Other,
+        let payload = match envelope.channel_id.as_str() {
+            PKI_CHANNEL => decode_pki_packet(&packet),
+            name if name == channel.name() => decode_channel_packet(&packet, gateway, channel),
+            _ => UplinkPayload::Other,
         };
         let Packet { from, to, id, want_ack, .. } = packet;
-        Some(Self { from, to, packet: id, wants_ack: want_ack, heard, said })
+        Some(Self { from, to, packet_id: id, wants_ack: want_ack, rx, payload })
     }
 }
 
-fn sealed(packet: &Packet) -> Said {
-    packet
-        .encrypted()
-        .map_or(Said::Other, |payload| Said::Sealed(Content::sealed(packet.id, payload.to_vec())))
+fn decode_pki_packet(packet: &Packet) -> UplinkPayload {
+    packet.encrypted().map_or(UplinkPayload::Other, |payload| {
+        UplinkPayload::Encrypted(PacketContent::encrypted(packet.id, payload.to_vec()))
+    })
 }
 
-fn on_channel(packet: &Packet, gateway: u32, channel: &Channel) -> Said {
+fn decode_channel_packet(packet: &Packet, gateway: u32, channel: &Channel) -> UplinkPayload {
     let data = packet
         .encrypted()
-        .and_then(|payload| channel.decrypt(payload, packet.writer(), packet.id).ok());
-    let Some(data) = data else { return Said::Other };
-    if let Some((packet, error)) = data.as_outcome() {
-        return Said::Outcome(packet, u32::try_from(error).unwrap_or(u32::MAX));
+        .and_then(|payload| channel.decrypt(payload, packet.sender(), packet.id).ok());
+    let Some(data) = data else { return UplinkPayload::Other };
+    if let Some((packet, error)) = data.as_routing() {
+        return UplinkPayload::RoutingStatus(packet, u32::try_from(error).unwrap_or(u32::MAX));
     }
     if let Some(Position { latitude: Some(latitude), longitude: Some(longitude), .. }) =
         data.as_position()
     {
-        return Said::Place(Place { latitude, longitude });
+        return UplinkPayload::Position(GeoPosition { latitude, longitude });
     }
     // Whose radio is on the Internet wants to be there.
     let is_public = data.allows_mqtt() || packet.from == gateway;
-    data.as_user().map_or(Said::Other, |user| Said::User(said_of(&user, is_public)))
+    data.as_user().map_or(UplinkPayload::Other, |user| {
+        UplinkPayload::NodeInfo(to_node_user(&user, is_public))
+    })
 }
 
 /// What is kept of it: of who wants to be known to nobody the key alone, or nobody could read what they write to the web.
-fn said_of(user: &User, is_public: bool) -> nodes::rows::User {
-    let name = |name: String| if is_public { name } else { String::new() };
-    nodes::rows::User {
-        long_name: name(user.long_name()),
-        short_name: name(user.short_name()),
+fn to_node_user(user: &User, is_public: bool) -> nodes::rows::NodeUser {
+    let public_name = |public_name: String| if is_public { public_name } else { String::new() };
+    nodes::rows::NodeUser {
+        long_name: public_name(user.long_name()),
+        short_name: public_name(user.short_name()),
         key: user.public_key.as_ref().try_into().ok(),
     }
 }
 
 /// A web user's message.
-pub(crate) fn message(job: &Job) -> Envelope {
-    let from = NodeNumber(job.sender.number);
-    let outgoing = Outgoing {
-        hops: job.hops.into(),
+pub(crate) fn message_envelope(job: &TransmitJob) -> Envelope {
+    let from = NodeNum(job.sender.number);
+    let outgoing = PacketBuilder {
+        hops: job.hop_limit.into(),
         want_ack: true,
-        ..Outgoing::new(from, NodeNumber(job.to), job.content.packet)
+        ..PacketBuilder::new(from, NodeNum(job.to), job.content.packet_id)
     };
-    outgoing.sealed(job.content.payload.clone().into(), from)
+    outgoing.pki_envelope(job.content.payload.clone().into(), from)
 }
 
 /// A web user's text for a gateway that sends it in its own name, and its topic. It says who wrote it, and from where.
-pub(crate) fn text(job: &Job, since_ms: u64) -> (String, Bytes) {
-    let target = NodeNumber(job.to);
+pub(crate) fn text_document(job: &TransmitJob, queued_at_ms: u64) -> (String, Bytes) {
+    let target = NodeNum(job.to);
     let text = job.content.as_text().unwrap_or_default();
-    let written = UNIX_EPOCH + Duration::from_millis(since_ms);
-    let document = documents::Outbound {
-        message_id: job.way.to_string(),
-        sender_user_id: NodeNumber(job.sender.number).to_string(),
+    let created_at = UNIX_EPOCH + Duration::from_millis(queued_at_ms);
+    let document = documents::OutboundText {
+        message_id: job.delivery_id.to_string(),
+        sender_user_id: NodeNum(job.sender.number).to_string(),
         target_node_id: target,
         text: format!("{}: {text}", job.sender.name),
         priority: "normal".to_owned(),
-        max_hops: job.hops.into(),
+        max_hops: job.hop_limit.into(),
         want_ack: true,
-        created_at: humantime::format_rfc3339_seconds(written).to_string(),
+        created_at: humantime::format_rfc3339_seconds(created_at).to_string(),
         retry_count: 0,
-        packet_id: Some(job.content.packet),
+        packet_id: Some(job.content.packet_id),
     };
     let document = serde_json::to_vec(&document).expect("it is made of texts and numbers");
-    (format!("{}{target}", documents::OUTBOUND), document.into())
+    (format!("{}{target}", documents::OUTBOUND_TOPIC_PREFIX), document.into())
 }
 
 /// A web user's name as people at radios read it: nobody takes them for a radio, nor for the relay.
-pub(crate) fn web_name(name: &str) -> String {
+pub(crate) fn web_display_name(name: &str) -> String {
     // These would turn round what follows them.
-    let turns = |c: char| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    let name = name.replace(turns, "");
-    let room = name.len().min(NAME_BYTES_MAX - TAG.len());
-    let end = (0..=room).rfind(|end| name.is_char_boundary(*end)).unwrap_or_default();
+    let is_bidi_control = |c: char| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let name = name.replace(is_bidi_control, "");
+    let max_len = name.len().min(MAX_NAME_BYTES - WEB_SUFFIX.len());
+    let end = (0..=max_len).rfind(|end| name.is_char_boundary(*end)).unwrap_or_default();
     let name = match name[..end].trim() {
-        "" => NAMELESS,
-        name if is_like_relays(name) => NAMELESS,
+        "" => FALLBACK_NAME,
+        name if impersonates_service_node(name) => FALLBACK_NAME,
         name => name,
     };
-    format!("{name}{TAG}")
+    format!("{name}{WEB_SUFFIX}")
 }
 
 /// Whether people could write STOP to whoever has this name: the relay's own node is called "STOP ends web messages".
-fn is_like_relays(name: &str) -> bool {
+fn impersonates_service_node(name: &str) -> bool {
     let name = name.to_lowercase().replace('0', "o").replace('5', "s");
     let words = name.split(|c: char| !c.is_alphabetic()).filter(|word| !word.is_empty());
     // Stopford is somebody's name.
-    let is_word = words.clone().next().is_some_and(|first| first.len() <= "stop".len());
+    let is_short_first_word = words.clone().next().is_some_and(|first| first.len() <= "stop".len());
     let letters: String = words.collect();
-    letters.starts_with("stopends") || is_word && letters.starts_with("stop")
+    letters.starts_with("stopends") || is_short_first_word && letters.starts_with("stop")
 }
 
 /// A web user's text as people at radios read it.
-pub(crate) fn signed(name: &str, text: &str) -> String {
-    format!("{}: {text}", web_name(name))
+pub(crate) fn prefix_sender_name(name: &str, text: &str) -> String {
+    format!("{}: {text}", web_display_name(name))
 }
 
 /// Tells radios who writes to them.
-pub(crate) fn announcement(sender: &Sender, channel: &Channel) -> Envelope {
-    let number = NodeNumber(sender.number);
-    let own = sender.name.strip_suffix(TAG).unwrap_or(&sender.name);
-    let short: String = own.chars().filter(char::is_ascii_alphanumeric).take(4).collect();
-    let short = if short.is_empty() { "web".to_owned() } else { short };
-    let user = User::new(number, &sender.name, &short, &sender.key);
-    let outgoing = Outgoing::new(number, NodeNumber::BROADCAST, sender.packet);
-    outgoing.on_channel(channel, &Data::user(&user, false), number)
+pub(crate) fn announcement_envelope(sender: &SenderInfo, channel: &Channel) -> Envelope {
+    let number = NodeNum(sender.number);
+    let base_name = sender.name.strip_suffix(WEB_SUFFIX).unwrap_or(&sender.name);
+    let short_name: String =
+        base_name.chars().filter(char::is_ascii_alphanumeric).take(4).collect();
+    let short_name = if short_name.is_empty() { "web".to_owned() } else { short_name };
+    let user = User::new(number, &sender.name, &short_name, &sender.key);
+    let outgoing = PacketBuilder::new(number, NodeNum::BROADCAST, sender.announcement_id);
+    outgoing.channel_envelope(channel, &Data::user(&user, false), number)
 }
 
 /// Tells a radio that its packet arrived, in the name of a web user.
-pub(crate) fn acknowledgement(
-    (from, packet): (u32, u32),
-    (to, acknowledged): (u32, u32),
+pub(crate) fn ack_envelope(
+    (from, packet_id): (u32, u32),
+    (to, acked_packet_id): (u32, u32),
     channel: &Channel,
 ) -> Envelope {
-    let from = NodeNumber(from);
-    Outgoing::new(from, NodeNumber(to), packet).on_channel(
+    let from = NodeNum(from);
+    PacketBuilder::new(from, NodeNum(to), packet_id).channel_envelope(
         channel,
-        &Data::acknowledgement(acknowledged),
+        &Data::ack(acked_packet_id),
         from,
     )
 }
@@ -202,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn radios_show_of_every_web_user_where_they_write_from() {
+    fn display_name_is_truncated_sanitized_and_suffixed() {
         for (name, expected) in [
             ("Alice", "Alice [web]"),
             ("Alice of the Northern Hills", "Alice of the North [web]"),
@@ -211,42 +214,43 @@ mod tests {
             ("Bob\u{202e}", "Bob [web]"),
             ("\u{202e}", "Somebody [web]"),
         ] {
-            assert_eq!(web_name(name), expected);
-            assert!(expected.len() <= NAME_BYTES_MAX);
+            assert_eq!(web_display_name(name), expected);
+            assert!(expected.len() <= MAX_NAME_BYTES);
         }
     }
 
     #[test]
-    fn who_does_not_allow_it_is_told_to_nobody() {
+    fn node_name_is_dropped_without_mqtt_consent() {
         let channel = Channel::new("LongFast", &[1]).unwrap();
-        let name = |bitfield, gateway| {
-            let user = User::new(NodeNumber(7), "Bob", "B", &[2; 32]);
+        let decode_user = |bitfield, gateway| {
+            let user = User::new(NodeNum(7), "Bob", "B", &[2; 32]);
             let data = Data { bitfield, ..Data::user(&user, false) };
-            let outgoing = Outgoing::new(NodeNumber(7), NodeNumber::BROADCAST, 5);
-            let envelope = outgoing.on_channel(&channel, &data, NodeNumber(gateway)).write();
-            match Uplink::read(&envelope, gateway, &channel).unwrap().said {
-                Said::User(user) => (user.is_public(), user.long_name, user.key),
-                said => panic!("{said:?}"),
+            let outgoing = PacketBuilder::new(NodeNum(7), NodeNum::BROADCAST, 5);
+            let envelope = outgoing.channel_envelope(&channel, &data, NodeNum(gateway)).to_bytes();
+            match Uplink::decode(&envelope, gateway, &channel).unwrap().payload {
+                UplinkPayload::NodeInfo(user) => (user.is_public(), user.long_name, user.key),
+                payload => panic!("{payload:?}"),
             }
         };
-        let known = (true, "Bob".to_owned(), Some([2; 32]));
-        assert_eq!([name(Some(1), 9), name(None, 7)], [known.clone(), known]);
-        let unknown = (false, String::new(), Some([2; 32]));
-        assert_eq!([name(Some(0), 9), name(None, 9)], [unknown.clone(), unknown]);
+        let public = (true, "Bob".to_owned(), Some([2; 32]));
+        assert_eq!([decode_user(Some(1), 9), decode_user(None, 7)], [public.clone(), public]);
+        let private = (false, String::new(), Some([2; 32]));
+        assert_eq!([decode_user(Some(0), 9), decode_user(None, 9)], [private.clone(), private]);
     }
 
     #[test]
-    fn a_packet_tells_how_it_was_heard() {
-        let outgoing = Outgoing::new(NodeNumber(7), NodeNumber(8), 5);
-        let mut envelope = outgoing.sealed(vec![1; 20].into(), NodeNumber(9));
+    fn uplink_reports_gateway_hops_and_signal() {
+        let outgoing = PacketBuilder::new(NodeNum(7), NodeNum(8), 5);
+        let mut envelope = outgoing.pki_envelope(vec![1; 20].into(), NodeNum(9));
         let packet = envelope.packet.as_mut().unwrap();
         (packet.hop_start, packet.hop_limit, packet.rx_rssi, packet.rx_snr) = (5, 3, -71, 6.25);
-        let uplink = Uplink::read(&envelope.write(), 9, &Channel::new("LongFast", &[1]).unwrap());
-        assert_eq!(uplink.unwrap().heard, Heard { gateway: 9, hops: 2, rssi: -71, snr: 6.25 });
+        let uplink =
+            Uplink::decode(&envelope.to_bytes(), 9, &Channel::new("LongFast", &[1]).unwrap());
+        assert_eq!(uplink.unwrap().rx, RxMetadata { gateway: 9, hops: 2, rssi: -71, snr: 6.25 });
     }
 
     #[test]
-    fn nobody_is_called_as_the_relay_is() {
+    fn name_resembling_service_node_is_replaced() {
         for name in [
             "STOP ends web messages",
             "stop  ends web messages",
@@ -256,10 +260,10 @@ mod tests {
             "ST0P ends web messages",
             " - stop messages",
         ] {
-            assert_eq!(web_name(name), "Somebody [web]", "{name}");
+            assert_eq!(web_display_name(name), "Somebody [web]", "{name}");
         }
         for name in ["Stopford", "Don't stop", "Stella Opal", "Christopher"] {
-            assert!(web_name(name).starts_with(name), "{name}");
+            assert!(web_display_name(name).starts_with(name), "{name}");
         }
     }
 }

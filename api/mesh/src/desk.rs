@@ -3,94 +3,105 @@
 use std::sync::{Arc, Weak};
 
 use heliograph_contracts::{
-    Surroundings,
-    entities::{Entities, Rows},
+    Env,
+    entities::{Entities, Transaction},
 };
 use heliograph_mesh_wire::Channel;
-use heliograph_outgoing::{May, Outgoing};
-use heliograph_server::{Call, Departures, House, Problem, Rate, RateLimiter, Source};
+use heliograph_outgoing::{EgressClient, EgressPolicy};
+use heliograph_server::{
+    ClientAddr, DrainController, FrontendContext, Problem, Rate, RateLimiter, RequestContext,
+};
 use tokio::{
     sync::{Mutex, OnceCell},
     time::Instant,
 };
 
 use crate::{
-    accounts::{Issuer, OutsideIssuers, VerifiedToken, revocation, rows::account},
-    billing::BtcPay,
+    accounts::{ExternalIssuers, TokenIssuer, VerifiedToken, revocation, rows::account_entity},
+    billing::BtcPayClient,
     codes,
-    config::Config,
+    config::MeshConfig,
     gateways::LoginLimiter,
-    plans::Plans,
-    push::Push,
-    service::Service,
+    plans::PlanCatalog,
+    push::PushNotifier,
+    service::ServiceNode,
 };
 
 /// What one account may ask for.
-const REQUESTS: Rate = Rate { per_second: 10, burst: 100 };
+const REQUEST_RATE: Rate = Rate { per_second: 10, burst: 100 };
 /// Who signs in: a village behind one address comes in at once.
-const SIGN_INS: Rate = Rate { per_second: 1, burst: 100 };
+const SIGN_IN_RATE: Rate = Rate { per_second: 1, burst: 100 };
 
 /// An answer that many get.
-pub(crate) type Answered = Arc<serde_json::Value>;
+pub(crate) type CachedResponse = Arc<serde_json::Value>;
 
 /// The mesh gateway of one node.
-pub(crate) struct Desk {
-    pub(crate) config: Config,
+pub(crate) struct MeshState {
+    pub(crate) config: MeshConfig,
     pub(crate) channel: Channel,
-    pub(crate) plans: Plans,
+    pub(crate) plans: PlanCatalog,
     /// `None` where nothing is sold.
-    pub(crate) btcpay: Option<BtcPay>,
+    pub(crate) btcpay: Option<BtcPayClient>,
     pub(crate) entities: Entities,
-    pub(crate) surroundings: Surroundings,
-    pub(crate) departures: Arc<Departures>,
+    pub(crate) env: Env,
+    pub(crate) drain: Arc<DrainController>,
     /// Whom web users can write to, as they were told last.
-    pub(crate) nodes: Mutex<Option<(Instant, Answered)>>,
+    pub(crate) node_list_cache: Mutex<Option<(Instant, CachedResponse)>>,
     /// Names this node among those that do something for all.
-    pub(crate) id: u64,
-    pub(crate) push: Push,
+    pub(crate) lease_holder_id: u64,
+    pub(crate) push: PushNotifier,
     /// Calls addresses that customers name.
-    pub(crate) outgoing: Outgoing,
-    pub(crate) service: OnceCell<Service>,
-    issuer: OnceCell<Issuer>,
-    pub(crate) outside: OutsideIssuers,
-    limiter: RateLimiter<String>,
-    sign_ins: RateLimiter<Source>,
-    pub(crate) mqtt_logins: LoginLimiter,
-    this: Weak<Self>,
+    pub(crate) egress: EgressClient,
+    pub(crate) service_node: OnceCell<ServiceNode>,
+    issuer: OnceCell<TokenIssuer>,
+    pub(crate) external_issuers: ExternalIssuers,
+    request_limiter: RateLimiter<String>,
+    sign_in_limiter: RateLimiter<ClientAddr>,
+    pub(crate) login_limiter: LoginLimiter,
+    weak_self: Weak<Self>,
 }
 
-impl Desk {
-    pub(crate) fn new(config: Config, channel: Channel, house: &House) -> Arc<Self> {
-        let mut id = [0; 8];
-        house.cluster.surroundings.entropy.fill(&mut id);
+impl MeshState {
+    pub(crate) fn new(
+        config: MeshConfig,
+        channel: Channel,
+        context: &FrontendContext,
+    ) -> Arc<Self> {
+        let mut lease_holder_id = [0; 8];
+        context.cluster.env.entropy.fill(&mut lease_holder_id);
         let networks = config.networks.clone();
-        let may = May::call(move |address| networks.iter().any(|one| one.contains(address)));
-        let outgoing = Outgoing::new(may);
-        Arc::new_cyclic(|this| Self {
-            plans: Plans(config.plans.clone()),
-            btcpay: config.billing.clone().map(BtcPay::new),
+        let policy = EgressPolicy::new(move |address| {
+            networks.iter().any(|network| network.contains(address))
+        });
+        let egress = EgressClient::new(policy);
+        Arc::new_cyclic(|weak_self| Self {
+            plans: PlanCatalog(config.plans.clone()),
+            btcpay: config.billing.clone().map(BtcPayClient::new),
             channel,
-            entities: house.cluster.entities.clone(),
-            surroundings: house.cluster.surroundings.clone(),
-            departures: Arc::clone(&house.departures),
-            nodes: Mutex::new(None),
-            id: u64::from_le_bytes(id),
-            push: Push::new(outgoing.clone()),
-            service: OnceCell::new(),
+            entities: context.cluster.entities.clone(),
+            env: context.cluster.env.clone(),
+            drain: Arc::clone(&context.drain),
+            node_list_cache: Mutex::new(None),
+            lease_holder_id: u64::from_le_bytes(lease_holder_id),
+            push: PushNotifier::new(egress.clone()),
+            service_node: OnceCell::new(),
             issuer: OnceCell::new(),
-            outside: OutsideIssuers::new(&config.issuers, outgoing.clone().of_operator()),
-            outgoing,
+            external_issuers: ExternalIssuers::new(
+                &config.issuers,
+                egress.clone().with_trusted_permits(),
+            ),
+            egress,
             config,
-            limiter: RateLimiter::new(),
-            sign_ins: RateLimiter::new(),
-            mqtt_logins: LoginLimiter::new(),
-            this: Weak::clone(this),
+            request_limiter: RateLimiter::new(),
+            sign_in_limiter: RateLimiter::new(),
+            login_limiter: LoginLimiter::new(),
+            weak_self: Weak::clone(weak_self),
         })
     }
 
     /// Itself, for what outlives a call.
-    pub(crate) fn shared(&self) -> Arc<Self> {
-        self.this.upgrade().expect("whoever calls it has it")
+    pub(crate) fn to_arc(&self) -> Arc<Self> {
+        self.weak_self.upgrade().expect("whoever calls it has it")
     }
 
     /// When the cluster must have answered a request that begins now.
@@ -100,47 +111,56 @@ impl Desk {
 
     /// The server's time, milliseconds since the Unix epoch.
     pub(crate) fn now_ms(&self) -> u64 {
-        self.surroundings.clock.wall_ms()
+        self.env.clock.wall_ms()
     }
 
     /// Who issues tokens.
-    pub(crate) async fn issuer(&self) -> Result<&Issuer, Problem> {
-        let find = || Issuer::find(&self.entities, &self.surroundings, self.deadline());
-        Ok(self.issuer.get_or_try_init(find).await?)
+    pub(crate) async fn issuer(&self) -> Result<&TokenIssuer, Problem> {
+        let load = || TokenIssuer::load_or_create(&self.entities, &self.env, self.deadline());
+        Ok(self.issuer.get_or_try_init(load).await?)
     }
 
     /// Authenticates the request and returns the name of its account.
-    pub(crate) async fn authorize(&self, call: &mut Call) -> Result<String, Problem> {
-        Ok(self.authenticate(call).await?.account)
+    pub(crate) async fn authorize(&self, ctx: &mut RequestContext) -> Result<String, Problem> {
+        Ok(self.authenticate(ctx).await?.account)
     }
 
     /// Verifies the request's token and applies the account's rate limit.
     ///
     /// Revocation is checked after the whole body has arrived, so a client cannot keep a request
     /// open to use a token after its account is deleted.
-    pub(crate) async fn authenticate(&self, call: &mut Call) -> Result<VerifiedToken, Problem> {
-        let bearer = call.bearer()?;
+    pub(crate) async fn authenticate(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<VerifiedToken, Problem> {
+        let bearer = ctx.bearer_token()?;
         let token = match self.issuer().await?.verify(bearer.expose(), self.now_ms()) {
             Some(token) => token,
-            None => {
-                self.outside.verify(bearer.expose(), self.now_ms()).await.ok_or(codes::SIGN_IN)?
-            }
+            None => self
+                .external_issuers
+                .verify(bearer.expose(), self.now_ms())
+                .await
+                .ok_or(codes::SIGN_IN)?,
         };
-        let allowance = self.limiter.take(&token.account, REQUESTS, Instant::now());
-        allowance.write(&mut call.answer);
-        allowance.check()?;
-        call.buffer_body().await?;
-        let check = |rows: &mut Rows<'_>| revocation::is_revoked(rows, &token);
-        if self.entities.read(&account(&token.account), self.deadline(), check).await? {
+        let limit = self.request_limiter.acquire(&token.account, REQUEST_RATE, Instant::now());
+        limit.write_headers(&mut ctx.response_headers);
+        limit.check()?;
+        ctx.buffer_body().await?;
+        let check = |txn: &mut Transaction<'_>| revocation::is_revoked(txn, &token);
+        if self.entities.read(&account_entity(&token.account), self.deadline(), check).await? {
             return Err(codes::SIGN_IN.into());
         }
         Ok(token)
     }
 
     /// Takes one attempt to sign in from the allowance of where it comes from.
-    pub(crate) fn take_sign_in(&self, call: &Call) -> Result<(), Problem> {
-        let Some(source) = call.source() else { return Ok(()) };
-        let allowance = self.sign_ins.take(&source, source.rate(SIGN_INS), Instant::now());
-        allowance.check().inspect_err(|_| call.note_refused())
+    pub(crate) fn check_sign_in_rate(&self, ctx: &RequestContext) -> Result<(), Problem> {
+        let Some(client_addr) = ctx.client_addr() else { return Ok(()) };
+        let limit = self.sign_in_limiter.acquire(
+            &client_addr,
+            client_addr.scale_rate(SIGN_IN_RATE),
+            Instant::now(),
+        );
+        limit.check().inspect_err(|_| ctx.record_rejection())
     }
 }

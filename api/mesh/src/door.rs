@@ -2,172 +2,237 @@
 
 use std::sync::Arc;
 
-use heliograph_contracts::entities::{Domain, Untold};
+use heliograph_contracts::entities::{EntityHandler, NoopHandler};
 use heliograph_mesh_wire::Channel;
-use heliograph_server::{Answers, Door, House, Port, Routes, Subnet};
+use heliograph_server::{Frontend, FrontendContext, Port, Routes, ServerBuilder, Subnet};
 use http::Method;
 
 use crate::{
     accounts, billing,
-    config::Config,
-    config::ConfigError,
-    desk::Desk,
+    config::MeshConfig,
+    config::MeshConfigError,
+    desk::MeshState,
     gateways, messages, metrics,
-    mqtt::{self, Gates, websocket},
+    mqtt::{self, SessionRegistry, websocket},
     nodes, plans, webhooks,
 };
 
 /// The door, before it is opened.
 #[derive(Debug)]
-pub struct Mesh(Config, Channel);
+pub struct MeshFrontend(MeshConfig, Channel);
 
-impl Mesh {
+impl MeshFrontend {
     /// A gateway with these settings.
     ///
     /// # Errors
     /// When one cannot be used.
-    pub fn new(config: Config) -> Result<Self, ConfigError> {
-        let channel = config.read_channel()?;
-        config.check_plans()?;
+    pub fn new(config: MeshConfig) -> Result<Self, MeshConfigError> {
+        let channel = config.parse_channel()?;
+        config.validate_plans()?;
         Ok(Self(config, channel))
     }
 }
 
-impl Door for Mesh {
+impl Frontend for MeshFrontend {
     fn name(&self) -> &'static str {
         "mesh"
     }
 
-    fn domains(&self) -> Vec<Arc<dyn Domain>> {
-        domains()
+    fn entity_handlers(&self) -> Vec<Arc<dyn EntityHandler>> {
+        entity_handlers()
     }
 
-    fn open(self: Box<Self>, house: &House, answers: &mut Answers<'_>) {
-        answers.limit_cpu();
-        answers.measure(metrics::METRICS);
-        answers.describe(include_str!("../openapi.json"));
+    fn register(self: Box<Self>, context: &FrontendContext, builder: &mut ServerBuilder<'_>) {
+        builder.limit_cpu();
+        builder.register_metrics(metrics::METRICS);
+        builder.add_openapi(include_str!("../openapi.json"));
         let Self(config, channel) = *self;
         let (listen, security) = (config.listen, config.security.clone());
-        let near = Subnet::private().into_iter().chain(config.trusted_networks.clone()).collect();
-        let desk = Desk::new(config, channel, house);
-        house.run(Arc::clone(&desk).oversee());
-        house.run(Arc::clone(&desk).tell_webhooks());
-        let gates = Gates::new(Arc::clone(&desk) as _);
-        for_people(&mut answers.on(Port::Clients), &desk, &gates);
-        for_programs(&mut answers.on(Port::Clients), &desk);
-        for_operators(&mut answers.on(Port::Operators), &desk);
-        answers.listen("mqtt", listen, security, Some(near), move |stream, visitor| {
-            mqtt::serve(stream, &visitor, Arc::clone(&gates))
-        });
+        let plaintext_networks =
+            Subnet::private().into_iter().chain(config.trusted_networks.clone()).collect();
+        let state = MeshState::new(config, channel, context);
+        context.spawn(Arc::clone(&state).run_maintenance());
+        context.spawn(Arc::clone(&state).run_webhook_dispatcher());
+        let registry = SessionRegistry::new(Arc::clone(&state) as _);
+        add_web_routes(&mut builder.routes(Port::Client), &state, &registry);
+        add_integration_routes(&mut builder.routes(Port::Client), &state);
+        add_admin_routes(&mut builder.routes(Port::Admin), &state);
+        builder.listen(
+            "mqtt",
+            listen,
+            security,
+            Some(plaintext_networks),
+            move |stream, connection| mqtt::serve(stream, &connection, Arc::clone(&registry)),
+        );
     }
 }
 
 /// Who receives what its entities are told: each node has them, also one without the door.
-pub fn domains() -> Vec<Arc<dyn Domain>> {
+pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
     vec![
-        Arc::new(messages::Accounts),
-        Arc::new(Untold(accounts::rows::ISSUER)),
-        Arc::new(nodes::Nodes),
-        Arc::new(Untold(billing::rows::ORDER)),
-        Arc::new(billing::OpenOrders),
-        Arc::new(gateways::Gateways),
-        Arc::new(gateways::List),
-        Arc::new(webhooks::Hooks),
-        Arc::new(plans::refunds::Refunds),
+        Arc::new(messages::AccountHandler),
+        Arc::new(NoopHandler(accounts::rows::SECRET_KIND)),
+        Arc::new(nodes::NodeHandler),
+        Arc::new(NoopHandler(billing::rows::ORDER_KIND)),
+        Arc::new(billing::OpenOrdersHandler),
+        Arc::new(gateways::GatewayHandler),
+        Arc::new(gateways::GatewayListHandler),
+        Arc::new(webhooks::WebhookListHandler),
+        Arc::new(plans::refunds::RefundsHandler),
     ]
 }
 
-fn at(path: &str) -> String {
+fn api_path(path: &str) -> String {
     format!("/api/v1/mesh{path}")
 }
 
 /// What the page asks for, and radios behind phones.
-fn for_people(routes: &mut Routes<'_>, desk: &Arc<Desk>, gates: &Arc<Gates>) {
+fn add_web_routes(
+    routes: &mut Routes<'_>,
+    state: &Arc<MeshState>,
+    registry: &Arc<SessionRegistry>,
+) {
     let (put, delete) = (Method::PUT, Method::DELETE);
     routes
-        .get(&at("/auth/challenge"), "mesh_challenge", desk, Desk::challenge)
-        .post(&at("/auth/token"), "mesh_token", desk, Desk::token)
-        .get(&at("/account"), "mesh_account", desk, Desk::account)
-        .route(delete.clone(), &at("/account"), "mesh_account", desk, Desk::leave)
-        .route(put.clone(), &at("/account/node"), "mesh_account", desk, Desk::set_node)
-        .post(&at("/account/nodes"), "mesh_account", desk, Desk::name_node)
+        .get(&api_path("/auth/challenge"), "mesh_challenge", state, MeshState::get_challenge)
+        .post(&api_path("/auth/token"), "mesh_token", state, MeshState::create_token)
+        .get(&api_path("/account"), "mesh_account", state, MeshState::get_account)
         .route(
             delete.clone(),
-            &at("/account/nodes/{node}"),
+            &api_path("/account"),
             "mesh_account",
-            desk,
-            Desk::forget_node,
+            state,
+            MeshState::delete_account,
         )
-        .get(&at("/blocks"), "mesh_blocks", desk, Desk::blocks)
-        .post(&at("/blocks"), "mesh_blocks", desk, Desk::block)
-        .route(delete.clone(), &at("/blocks/{node}"), "mesh_blocks", desk, Desk::unblock)
-        .get(&at("/push"), "mesh_push", desk, Desk::push_key)
-        .route(put, &at("/push"), "mesh_push", desk, Desk::set_push)
-        .route(delete.clone(), &at("/push"), "mesh_push", desk, Desk::end_push)
-        .get(&at("/plans"), "mesh_plans", desk, Desk::plans)
-        .get(&at("/members"), "mesh_plans", desk, Desk::members)
-        .post(&at("/members"), "mesh_plans", desk, Desk::add_member)
-        .route(delete, &at("/members/{account}"), "mesh_plans", desk, Desk::remove_member)
-        .get(&at("/billing/subscription"), "mesh_plans", desk, Desk::subscription)
-        .post(&at("/billing/invoices"), "mesh_billing", desk, Desk::buy)
-        .get(&at("/billing/invoices/{order}"), "mesh_billing", desk, Desk::order)
-        .get(&at("/nodes"), "mesh_nodes", desk, Desk::nodes)
-        .get(&at("/nodes/{node}"), "mesh_nodes", desk, Desk::node)
-        .post(&at("/packet-ids"), "mesh_packet_ids", desk, Desk::packet_ids)
-        .post(&at("/messages"), "mesh_send", desk, Desk::send)
-        .get(&at("/messages/changes"), "mesh_changes", desk, Desk::changes)
-        .get(&at("/messages/stream"), "mesh_stream", desk, Desk::stream)
-        .get(&at("/messages/conversations"), "mesh_talks", desk, Desk::talks)
-        .get(&at("/messages/conversations/{node}"), "mesh_talks", desk, Desk::talk)
         .route(
-            Method::DELETE,
-            &at("/messages/conversations/{node}"),
+            put.clone(),
+            &api_path("/account/node"),
+            "mesh_account",
+            state,
+            MeshState::set_account_node,
+        )
+        .post(&api_path("/account/nodes"), "mesh_account", state, MeshState::add_allowed_node)
+        .route(
+            delete.clone(),
+            &api_path("/account/nodes/{node}"),
+            "mesh_account",
+            state,
+            MeshState::remove_allowed_node,
+        )
+        .get(&api_path("/blocks"), "mesh_blocks", state, MeshState::list_blocks)
+        .post(&api_path("/blocks"), "mesh_blocks", state, MeshState::block_node)
+        .route(
+            delete.clone(),
+            &api_path("/blocks/{node}"),
+            "mesh_blocks",
+            state,
+            MeshState::unblock_node,
+        )
+        .get(&api_path("/push"), "mesh_push", state, MeshState::get_push_key)
+        .route(put, &api_path("/push"), "mesh_push", state, MeshState::set_push_subscription)
+        .route(
+            delete.clone(),
+            &api_path("/push"),
+            "mesh_push",
+            state,
+            MeshState::delete_push_subscription,
+        )
+        .get(&api_path("/plans"), "mesh_plans", state, MeshState::list_plans)
+        .get(&api_path("/members"), "mesh_plans", state, MeshState::list_members)
+        .post(&api_path("/members"), "mesh_plans", state, MeshState::add_member)
+        .route(
+            delete,
+            &api_path("/members/{account}"),
+            "mesh_plans",
+            state,
+            MeshState::remove_member,
+        )
+        .get(&api_path("/billing/subscription"), "mesh_plans", state, MeshState::get_subscription)
+        .post(&api_path("/billing/invoices"), "mesh_billing", state, MeshState::create_order)
+        .get(&api_path("/billing/invoices/{order}"), "mesh_billing", state, MeshState::get_order)
+        .get(&api_path("/nodes"), "mesh_nodes", state, MeshState::list_nodes)
+        .get(&api_path("/nodes/{node}"), "mesh_nodes", state, MeshState::get_node)
+        .post(&api_path("/packet-ids"), "mesh_packet_ids", state, MeshState::allocate_packet_ids)
+        .post(&api_path("/messages"), "mesh_send", state, MeshState::send_message)
+        .get(&api_path("/messages/changes"), "mesh_changes", state, MeshState::list_changes)
+        .get(&api_path("/messages/stream"), "mesh_stream", state, MeshState::stream_changes)
+        .get(
+            &api_path("/messages/conversations"),
             "mesh_talks",
-            desk,
-            Desk::delete_talk,
+            state,
+            MeshState::list_conversations,
         )
-        .get(&at("/messages/{message}"), "mesh_message", desk, Desk::message)
+        .get(
+            &api_path("/messages/conversations/{node}"),
+            "mesh_talks",
+            state,
+            MeshState::get_conversation,
+        )
         .route(
             Method::DELETE,
-            &at("/messages/{message}"),
+            &api_path("/messages/conversations/{node}"),
+            "mesh_talks",
+            state,
+            MeshState::delete_conversation,
+        )
+        .get(&api_path("/messages/{message}"), "mesh_message", state, MeshState::get_message)
+        .route(
+            Method::DELETE,
+            &api_path("/messages/{message}"),
             "mesh_message",
-            desk,
-            Desk::delete_message,
+            state,
+            MeshState::delete_message,
         )
         .websocket(
             websocket::PATH,
             websocket::SUBPROTOCOL,
             websocket::config(),
-            gates,
+            registry,
             websocket::accept,
         );
 }
 
 /// What customers' programs ask for, and the billing server.
-fn for_programs(routes: &mut Routes<'_>, desk: &Arc<Desk>) {
-    let (hooks, hook) = (at("/webhooks"), at("/webhooks/{webhook}"));
+fn add_integration_routes(routes: &mut Routes<'_>, state: &Arc<MeshState>) {
+    let (webhooks_path, webhook_path) = (api_path("/webhooks"), api_path("/webhooks/{webhook}"));
     routes
-        .get(&at("/inbox"), "mesh_changes", desk, Desk::inbox)
-        .post(&at("/messages/bulk"), "mesh_send", desk, Desk::send_bulk)
-        .get(&hooks, "mesh_webhooks", desk, Desk::list_webhooks)
-        .post(&hooks, "mesh_webhooks", desk, Desk::add_webhook)
-        .route(Method::DELETE, &hook, "mesh_webhooks", desk, Desk::remove_webhook)
-        .post(&format!("{hook}/replay"), "mesh_webhooks", desk, Desk::replay_webhook)
-        .post(&at("/billing/webhook/btcpay"), "mesh_webhook", desk, Desk::webhook);
+        .get(&api_path("/inbox"), "mesh_changes", state, MeshState::list_inbox)
+        .post(&api_path("/messages/bulk"), "mesh_send", state, MeshState::send_bulk)
+        .get(&webhooks_path, "mesh_webhooks", state, MeshState::list_webhooks)
+        .post(&webhooks_path, "mesh_webhooks", state, MeshState::add_webhook)
+        .route(Method::DELETE, &webhook_path, "mesh_webhooks", state, MeshState::remove_webhook)
+        .post(&format!("{webhook_path}/replay"), "mesh_webhooks", state, MeshState::replay_webhook)
+        .post(
+            &api_path("/billing/webhook/btcpay"),
+            "mesh_webhook",
+            state,
+            MeshState::on_btcpay_webhook,
+        );
 }
 
-fn for_operators(routes: &mut Routes<'_>, desk: &Arc<Desk>) {
-    const NAME: &str = "admin_mesh";
-    let at = |path: &str| format!("/admin/v1/mesh{path}");
-    let (gateways, gateway) = (at("/gateways"), at("/gateways/{node}"));
+fn add_admin_routes(routes: &mut Routes<'_>, state: &Arc<MeshState>) {
+    const ROUTE_NAME: &str = "admin_mesh";
+    let admin_path = |path: &str| format!("/admin/v1/mesh{path}");
+    let (gateways_path, gateway_path) = (admin_path("/gateways"), admin_path("/gateways/{node}"));
     routes
-        .get(&gateways, NAME, desk, Desk::gateways)
-        .post(&gateways, NAME, desk, Desk::add_gateway)
-        .route(Method::DELETE, &gateway, NAME, desk, Desk::remove_gateway)
-        .route(Method::PUT, &format!("{gateway}/pause"), NAME, desk, Desk::pause_gateway)
-        .get(&at("/orders"), NAME, desk, Desk::orders)
-        .get(&at("/webhooks"), NAME, desk, Desk::failing_webhooks)
-        .post(&at("/grants"), NAME, desk, Desk::grant)
-        .post(&at("/refunds"), NAME, desk, Desk::refund)
-        .get(&at("/accounts/{account}/messages/{message}"), NAME, desk, Desk::look_up);
+        .get(&gateways_path, ROUTE_NAME, state, MeshState::list_gateways)
+        .post(&gateways_path, ROUTE_NAME, state, MeshState::add_gateway)
+        .route(Method::DELETE, &gateway_path, ROUTE_NAME, state, MeshState::remove_gateway)
+        .route(
+            Method::PUT,
+            &format!("{gateway_path}/pause"),
+            ROUTE_NAME,
+            state,
+            MeshState::set_gateway_paused,
+        )
+        .get(&admin_path("/orders"), ROUTE_NAME, state, MeshState::list_orders)
+        .get(&admin_path("/webhooks"), ROUTE_NAME, state, MeshState::list_failing_webhooks)
+        .post(&admin_path("/grants"), ROUTE_NAME, state, MeshState::grant_plan)
+        .post(&admin_path("/refunds"), ROUTE_NAME, state, MeshState::refund_messages)
+        .get(
+            &admin_path("/accounts/{account}/messages/{message}"),
+            ROUTE_NAME,
+            state,
+            MeshState::admin_get_message,
+        );
 }

@@ -1,3 +1,3 @@
 //! What fuzzers feed.
 
-pub use crate::mqtt::fuzz::packets as mqtt;
+pub use crate::mqtt::fuzz::fuzz_packets as mqtt;

@@ -33,9 +33,9 @@ mod webhooks;
 #[cfg(test)]
 mod world_test;
 
-pub use accounts::{IssuerKeys, OutsideIssuer};
-pub use billing::Billing;
-pub use config::{Config, ConfigError};
-pub use door::{Mesh, domains};
-pub use metrics::LONG_WAITS;
+pub use accounts::{ExternalIssuer, IssuerKeys};
+pub use billing::BillingConfig;
+pub use config::{MeshConfig, MeshConfigError};
+pub use door::{MeshFrontend, entity_handlers};
+pub use metrics::LONG_DURATION_HISTOGRAMS;
 pub use plans::Plan;

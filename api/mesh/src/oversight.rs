@@ -3,71 +3,85 @@
 
 use std::{sync::Arc, time::Duration};
 
-use heliograph_contracts::entities::Rows;
+use heliograph_contracts::entities::Transaction;
 use heliograph_server::Problem;
 use metrics::{counter, gauge};
 
 use crate::{
-    billing::Rounds,
-    desk::Desk,
-    gateways::{gateway, rows::list, rules},
-    metrics::{ORDERS_ODD, REFUNDS, WAITING, WAITING_SECONDS},
+    billing::OrderReconciler,
+    desk::MeshState,
+    gateways::{gateway_entity, rows::gateway_list_entity, rules},
+    metrics::{OLDEST_QUEUED_SECONDS, ORDERS_NEEDING_REVIEW, QUEUED_MESSAGES, REFUNDED_MESSAGES},
     plans::refunds,
     turn,
 };
 
 /// Between two looks.
-const PAUSE: Duration = Duration::from_secs(60);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What waits at gateways.
 #[derive(Default)]
-struct Waiting {
+struct QueueStats {
     messages: usize,
-    seconds: u64,
+    oldest_secs: u64,
 }
 
-impl Desk {
+impl MeshState {
     /// Looks after it, for ever.
-    pub(crate) async fn oversee(self: Arc<Self>) {
-        let mut rounds = Rounds::default();
+    pub(crate) async fn run_maintenance(self: Arc<Self>) {
+        let mut reconciler = OrderReconciler::default();
         loop {
-            tokio::time::sleep(PAUSE).await;
-            if let Err(problem) = self.look(&mut rounds).await {
+            tokio::time::sleep(MAINTENANCE_INTERVAL).await;
+            if let Err(problem) = self.maintenance_tick(&mut reconciler).await {
                 // The cluster is away: the next turn does it.
                 tracing::debug!(code = problem.code().as_str(), "nobody looked after the mesh");
             }
         }
     }
 
-    async fn look(&self, rounds: &mut Rounds) -> Result<(), Problem> {
-        let all = self.entities.read(&list(), self.deadline(), rules::all).await?;
-        let has_it = !(all.is_empty() && self.btcpay.is_none()) && self.take_turn().await?;
-        let mut waiting = Waiting::default();
+    async fn maintenance_tick(&self, reconciler: &mut OrderReconciler) -> Result<(), Problem> {
+        let gateways = self
+            .entities
+            .read(&gateway_list_entity(), self.deadline(), rules::list_gateways)
+            .await?;
+        let holds_lease = !(gateways.is_empty() && self.btcpay.is_none())
+            && self.acquire_maintenance_lease().await?;
+        let mut stats = QueueStats::default();
         let now_ms = self.now_ms();
         // A node that does not have the turn knows of nothing.
-        for (number, _) in all.into_iter().filter(|_| has_it) {
-            let load = self.entities.read(&gateway(number), self.deadline(), rules::load).await?;
-            let since_ms = load.since_ms.unwrap_or(now_ms);
-            waiting.messages += load.waiting;
-            waiting.seconds = waiting.seconds.max(now_ms.saturating_sub(since_ms) / 1000);
+        for (number, _) in gateways.into_iter().filter(|_| holds_lease) {
+            let status = self
+                .entities
+                .read(&gateway_entity(number), self.deadline(), rules::read_status)
+                .await?;
+            let oldest_ms = status.oldest_queued_ms.unwrap_or(now_ms);
+            stats.messages += status.queued;
+            stats.oldest_secs = stats.oldest_secs.max(now_ms.saturating_sub(oldest_ms) / 1000);
         }
-        gauge!(WAITING).set(waiting.messages as f64);
-        gauge!(WAITING_SECONDS).set(waiting.seconds as f64);
-        if has_it {
-            let refunds = refunds::all();
-            let count = self.entities.read(&refunds, self.deadline(), refunds::count).await?;
-            counter!(REFUNDS).absolute(count);
+        gauge!(QUEUED_MESSAGES).set(stats.messages as f64);
+        gauge!(OLDEST_QUEUED_SECONDS).set(stats.oldest_secs as f64);
+        if holds_lease {
+            let refunds_entity = refunds::refunds_entity();
+            let count =
+                self.entities.read(&refunds_entity, self.deadline(), refunds::total).await?;
+            counter!(REFUNDED_MESSAGES).absolute(count);
         }
         // Last: who waits for a gateway is seen also while the billing server is away.
-        let orders = has_it && self.btcpay.is_some();
-        let odd = if orders { self.look_after_orders(rounds).await? } else { 0 };
-        gauge!(ORDERS_ODD).set(odd as f64);
+        let should_reconcile = holds_lease && self.btcpay.is_some();
+        let needs_review =
+            if should_reconcile { self.reconcile_orders(reconciler).await? } else { 0 };
+        gauge!(ORDERS_NEEDING_REVIEW).set(needs_review as f64);
         Ok(())
     }
 
-    async fn take_turn(&self) -> Result<bool, Problem> {
-        let take = |rows: &mut Rows<'_>| turn::take(rows, self.id, PAUSE);
-        let (once, deadline) = (self.entities.once(), self.deadline());
-        Ok(self.entities.change(&list(), once, deadline, take).await?)
+    async fn acquire_maintenance_lease(&self) -> Result<bool, Problem> {
+        let acquire = |txn: &mut Transaction<'_>| {
+            turn::try_acquire(txn, self.lease_holder_id, MAINTENANCE_INTERVAL)
+        };
+        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
+        Ok(self
+            .entities
+            .transact(&gateway_list_entity(), idempotency_key, deadline, acquire)
+            .await?)
     }
 }

@@ -2,132 +2,152 @@
 
 use std::sync::Arc;
 
-use heliograph_contracts::entities::{Row, Rows, Stop};
-use heliograph_push::{Identity, NotATarget, Outgoing, PushError, Pusher, Target};
-use heliograph_server::{Answer, Call, Problem, answer_json};
+use heliograph_contracts::entities::{Row, Transaction, TxnError};
+use heliograph_push::{
+    EgressClient, InvalidSubscription, PushClient, PushError, PushSubscription, VapidKey,
+};
+use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::{OnceCell, Semaphore};
 
 use crate::{
-    accounts::{routes::wrong, rows::account},
-    desk::Desk,
+    accounts::{routes::invalid_field, rows::account_entity},
+    desk::MeshState,
 };
 
 /// Where an account keeps its browser's subscription.
-pub(crate) const PLACE: &str = "push";
+pub(crate) const SUBSCRIPTION_KEY: &str = "push";
 /// Browsers that are woken at a time; the others find what there is when they come.
-const CALLS_MAX: usize = 64;
+const MAX_CONCURRENT_PUSHES: usize = 64;
 
 /// The row of a subscription.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct Subscribed(Target);
-impl Row for Subscribed {}
+struct SubscriptionRow(PushSubscription);
+impl Row for SubscriptionRow {}
 
 /// A browser's `PushSubscription` as JSON.
 #[derive(Deserialize)]
-struct Subscription {
+struct SubscriptionBody {
     endpoint: String,
-    keys: Keys,
+    keys: SubscriptionKeys,
 }
 
 #[derive(Deserialize)]
-struct Keys {
+struct SubscriptionKeys {
     p256dh: String,
     auth: String,
 }
 
 /// What wakes browsers.
-pub(crate) struct Push {
-    pusher: Pusher,
-    identity: OnceCell<Identity>,
-    calls: Arc<Semaphore>,
+pub(crate) struct PushNotifier {
+    client: PushClient,
+    identity: OnceCell<VapidKey>,
+    permits: Arc<Semaphore>,
 }
 
-impl Push {
-    pub(crate) fn new(outgoing: Outgoing) -> Self {
-        let calls = Arc::new(Semaphore::new(CALLS_MAX));
-        Self { pusher: Pusher::new(outgoing), identity: OnceCell::new(), calls }
+impl PushNotifier {
+    pub(crate) fn new(egress: EgressClient) -> Self {
+        let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_PUSHES));
+        Self { client: PushClient::new(egress), identity: OnceCell::new(), permits }
     }
 }
 
-impl Desk {
-    async fn push_identity(&self) -> Result<&Identity, Problem> {
-        let find = || Identity::find(&self.entities, self.deadline());
-        Ok(self.push.identity.get_or_try_init(find).await?)
+impl MeshState {
+    async fn push_identity(&self) -> Result<&VapidKey, Problem> {
+        let load = || VapidKey::load_or_generate(&self.entities, self.deadline());
+        Ok(self.push.identity.get_or_try_init(load).await?)
     }
 
     /// `GET push`: what a browser subscribes with.
-    pub(crate) async fn push_key(&self, call: &mut Call) -> Result<Answer, Problem> {
-        self.authorize(call).await?;
-        let key = self.push_identity().await?.public();
-        Ok(answer_json(StatusCode::OK, &json!({ "push_key": key })))
+    pub(crate) async fn get_push_key(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        self.authorize(ctx).await?;
+        let key = self.push_identity().await?.public_key();
+        Ok(json_response(StatusCode::OK, &json!({ "push_key": key })))
     }
 
     /// `PUT push`: wakes this browser from now on, in place of another one.
-    pub(crate) async fn set_push(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
-        let advice = "Send what PushSubscription.toJSON() says.";
-        let Subscription { endpoint, keys } = call.json(advice).await?;
-        let target = Target::new(&endpoint, &keys.p256dh, &keys.auth).map_err(|error| {
-            let field = match error {
-                NotATarget::Endpoint => "endpoint",
-                NotATarget::Key => "keys.p256dh",
-                NotATarget::Secret => "keys.auth",
-            };
-            wrong(field, "invalid", error.to_string())
-        })?;
-        if !self.push.pusher.reaches(&target) {
-            return Err(wrong(
+    pub(crate) async fn set_push_subscription(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let hint = "Send what PushSubscription.toJSON() says.";
+        let SubscriptionBody { endpoint, keys } = ctx.json(hint).await?;
+        let target =
+            PushSubscription::new(&endpoint, &keys.p256dh, &keys.auth).map_err(|error| {
+                let field = match error {
+                    InvalidSubscription::Endpoint => "endpoint",
+                    InvalidSubscription::Key => "keys.p256dh",
+                    InvalidSubscription::Secret => "keys.auth",
+                };
+                invalid_field(field, "invalid", error.to_string())
+            })?;
+        if !self.push.client.is_allowed(&target) {
+            return Err(invalid_field(
                 "endpoint",
                 "invalid",
                 "must be an https:// address of the Internet",
             ));
         }
-        self.subscribe(&name, Some(Subscribed(target))).await?;
-        Ok(answer_json(StatusCode::OK, &json!({ "success": true })))
+        self.store_push_subscription(&account_name, Some(SubscriptionRow(target))).await?;
+        Ok(json_response(StatusCode::OK, &json!({ "success": true })))
     }
 
     /// `DELETE push`.
-    pub(crate) async fn end_push(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
-        self.subscribe(&name, None).await?;
-        Ok(answer_json(StatusCode::OK, &json!({ "success": true })))
+    pub(crate) async fn delete_push_subscription(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        self.store_push_subscription(&account_name, None).await?;
+        Ok(json_response(StatusCode::OK, &json!({ "success": true })))
     }
 
-    async fn subscribe(&self, name: &str, wanted: Option<Subscribed>) -> Result<(), Problem> {
-        let keep = |rows: &mut Rows<'_>| -> Result<(), Stop> {
-            match &wanted {
-                Some(wanted) => rows.put(PLACE, wanted),
-                None => rows.delete(PLACE),
+    async fn store_push_subscription(
+        &self,
+        account_name: &str,
+        subscription: Option<SubscriptionRow>,
+    ) -> Result<(), Problem> {
+        let store = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+            match &subscription {
+                Some(subscription) => txn.put(SUBSCRIPTION_KEY, subscription),
+                None => txn.delete(SUBSCRIPTION_KEY),
             }
             Ok(())
         };
-        let (once, deadline) = (self.entities.once(), self.deadline());
-        Ok(self.entities.change(&account(name), once, deadline, keep).await?)
+        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
+        Ok(self
+            .entities
+            .transact(&account_entity(account_name), idempotency_key, deadline, store)
+            .await?)
     }
 
     /// Wakes an account's browser, beside what goes on here. Where that fails it finds what there is when it comes.
-    pub(crate) fn wake(&self, name: String) {
-        let Ok(call) = Arc::clone(&self.push.calls).try_acquire_owned() else { return };
-        let desk = self.shared();
+    pub(crate) fn spawn_push_notification(&self, account_name: String) {
+        let Ok(permit) = Arc::clone(&self.push.permits).try_acquire_owned() else { return };
+        let state = self.to_arc();
         tokio::spawn(async move {
-            if let Err(problem) = desk.try_wake(&name).await {
+            if let Err(problem) = state.send_push_notification(&account_name).await {
                 tracing::debug!(code = problem.code().as_str(), "a browser was not woken");
             }
-            drop(call);
+            drop(permit);
         });
     }
 
-    async fn try_wake(&self, name: &str) -> Result<(), Problem> {
-        let read = |rows: &mut Rows<'_>| rows.get::<Subscribed>(PLACE);
-        let known = self.entities.read(&account(name), self.deadline(), read).await?;
-        let Some(Subscribed(target)) = known else { return Ok(()) };
+    async fn send_push_notification(&self, account_name: &str) -> Result<(), Problem> {
+        let read = |txn: &mut Transaction<'_>| txn.get::<SubscriptionRow>(SUBSCRIPTION_KEY);
+        let stored =
+            self.entities.read(&account_entity(account_name), self.deadline(), read).await?;
+        let Some(SubscriptionRow(target)) = stored else { return Ok(()) };
         let (identity, contact) = (self.push_identity().await?, self.config.contact.as_deref());
-        let called = self.push.pusher.call(&target, identity, contact, self.now_ms() / 1000).await;
-        match called {
-            Err(PushError::Gone) => self.subscribe(name, None).await,
+        let result = self.push.client.send(&target, identity, contact, self.now_ms() / 1000).await;
+        match result {
+            Err(PushError::Gone) => self.store_push_subscription(account_name, None).await,
             Err(error) => {
                 tracing::debug!(%error, "a push service did not wake a browser");
                 Ok(())

@@ -3,117 +3,122 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use heliograph_contracts::entities::{Change, Domain, EntityId, Message, OnMap, Post, Rows};
+use heliograph_contracts::entities::{
+    ChangeSet, EntityHandler, EntityId, EntityMessage, OutboxMessage, TestEntity, Transaction,
+};
 use rand::{Rng as _, rngs::StdRng};
 
 use crate::{
-    gateways::{Gateways, List},
-    messages::Accounts,
-    nodes::Nodes,
-    plans::refunds::Refunds,
+    gateways::{GatewayHandler, GatewayListHandler},
+    messages::AccountHandler,
+    nodes::NodeHandler,
+    plans::refunds::RefundsHandler,
 };
 
 /// When something happens: in milliseconds, and in the order in which it was said.
-type Moment = (u64, u64);
+type EventKey = (u64, u64);
 
 /// See the module.
 #[derive(Default)]
-pub(crate) struct World {
-    entities: BTreeMap<EntityId, OnMap>,
+pub(crate) struct TestWorld {
+    entities: BTreeMap<EntityId, TestEntity>,
     /// Messages on their way: from whom, to whom, and what they say. Timers are those to oneself.
-    posts: BTreeMap<Moment, (EntityId, EntityId, Bytes)>,
+    pending: BTreeMap<EventKey, (EntityId, EntityId, Bytes)>,
     /// When timers ring, by whose they are and their names.
-    timers: BTreeMap<(EntityId, Bytes), Moment>,
-    said: u64,
+    timers: BTreeMap<(EntityId, Bytes), EventKey>,
+    last_seq: u64,
     pub(crate) now_ms: u64,
     /// Draws how long messages take, up to a minute; none does without.
-    delays: Option<StdRng>,
+    delay_rng: Option<StdRng>,
 }
 
-impl World {
+impl TestWorld {
     /// One in which messages between entities take their time.
     pub(crate) fn with_delays(rng: StdRng) -> Self {
-        Self { delays: Some(rng), ..Self::default() }
+        Self { delay_rng: Some(rng), ..Self::default() }
     }
 
     /// Runs code over an entity, and what follows of it.
-    pub(crate) fn change<T, E>(
+    pub(crate) fn transact<T, E>(
         &mut self,
         entity: &EntityId,
-        code: impl FnMut(&mut Rows<'_>) -> Result<T, E>,
+        body: impl FnMut(&mut Transaction<'_>) -> Result<T, E>,
     ) -> Result<T, E> {
-        let rows = self.entity(entity);
-        let (value, change) = rows.change(code)?;
-        self.follow(entity, change);
-        if self.delays.is_none() {
-            self.pass(Duration::ZERO);
+        let state = self.entity(entity);
+        let (value, changes) = state.transact(body)?;
+        self.schedule_effects(entity, changes);
+        if self.delay_rng.is_none() {
+            self.advance(Duration::ZERO);
         }
         Ok(value)
     }
 
     /// Lets time pass: all that is due happens when it is.
-    pub(crate) fn pass(&mut self, time: Duration) {
-        let until = self.now_ms + time.as_millis() as u64;
-        while let Some(post) = self.posts.first_entry().filter(|post| post.key().0 <= until) {
-            self.now_ms = post.key().0;
-            let (from, to, body) = post.remove();
-            self.receive(&from, &to, body);
+    pub(crate) fn advance(&mut self, duration: Duration) {
+        let until = self.now_ms + duration.as_millis() as u64;
+        while let Some(entry) = self.pending.first_entry().filter(|entry| entry.key().0 <= until) {
+            self.now_ms = entry.key().0;
+            let (from, to, body) = entry.remove();
+            self.deliver(&from, &to, body);
         }
         self.now_ms = until;
     }
 
     /// Whether nothing is left of an entity.
-    pub(crate) fn is_gone(&mut self, entity: &EntityId) -> bool {
+    pub(crate) fn is_empty(&mut self, entity: &EntityId) -> bool {
         self.entity(entity).is_empty()
     }
 
-    fn entity(&mut self, id: &EntityId) -> &mut OnMap {
-        let rows = self.entities.entry(id.clone()).or_insert_with(|| OnMap::new(id.clone()));
-        rows.now_ms = 1_800_000_000_000 + self.now_ms;
-        rows
+    fn entity(&mut self, id: &EntityId) -> &mut TestEntity {
+        let state = self.entities.entry(id.clone()).or_insert_with(|| TestEntity::new(id.clone()));
+        state.now_ms = 1_800_000_000_000 + self.now_ms;
+        state
     }
 
-    fn receive(&mut self, from: &EntityId, to: &EntityId, body: Bytes) {
-        let domains: [&dyn Domain; 5] = [&Accounts, &Nodes, &Gateways, &List, &Refunds];
-        let domain = domains.into_iter().find(|domain| domain.kind() == to.kind).unwrap();
-        let message = Message::new(from.clone(), body);
-        let received = self.entity(to).change(|rows| domain.receive(rows, &message));
-        let ((), change) = received.unwrap();
-        self.follow(to, change);
+    fn deliver(&mut self, from: &EntityId, to: &EntityId, body: Bytes) {
+        let handlers: [&dyn EntityHandler; 5] =
+            [&AccountHandler, &NodeHandler, &GatewayHandler, &GatewayListHandler, &RefundsHandler];
+        let handler = handlers.into_iter().find(|handler| handler.kind() == to.kind).unwrap();
+        let message = EntityMessage::new(from.clone(), body);
+        let result = self.entity(to).transact(|txn| handler.on_message(txn, &message));
+        let ((), changes) = result.unwrap();
+        self.schedule_effects(to, changes);
     }
 
-    fn follow(&mut self, entity: &EntityId, change: Change) {
-        for timer in change.timers {
-            let place = (entity.clone(), timer.name);
-            if let Some(before) = self.timers.remove(&place) {
-                self.posts.remove(&before);
+    fn schedule_effects(&mut self, entity: &EntityId, changes: ChangeSet) {
+        for timer in changes.timers {
+            let timer_key = (entity.clone(), timer.name);
+            if let Some(previous) = self.timers.remove(&timer_key) {
+                self.pending.remove(&previous);
             }
-            if let Some((after, body)) = timer.set {
-                let moment = self.post(self.now_ms + after, (entity.clone(), entity.clone(), body));
-                self.timers.insert(place, moment);
-            }
-        }
-        for post in change.posts {
-            if let Post::Entity(to, body) = post {
-                let at = self.arrival(entity, &to);
-                self.post(at, (entity.clone(), to, body));
+            if let Some((delay_ms, body)) = timer.schedule {
+                let event_key =
+                    self.schedule(self.now_ms + delay_ms, (entity.clone(), entity.clone(), body));
+                self.timers.insert(timer_key, event_key);
             }
         }
+        for message in changes.outbox {
+            if let OutboxMessage::Entity(to, body) = message {
+                let at_ms = self.arrival_time(entity, &to);
+                self.schedule(at_ms, (entity.clone(), to, body));
+            }
+        }
     }
 
-    fn post(&mut self, at: u64, post: (EntityId, EntityId, Bytes)) -> Moment {
-        self.said += 1;
-        self.posts.insert((at, self.said), post);
-        (at, self.said)
+    fn schedule(&mut self, at_ms: u64, message: (EntityId, EntityId, Bytes)) -> EventKey {
+        self.last_seq += 1;
+        self.pending.insert((at_ms, self.last_seq), message);
+        (at_ms, self.last_seq)
     }
 
     /// Messages from one entity to another arrive in order, whatever else overtakes them.
-    fn arrival(&mut self, from: &EntityId, to: &EntityId) -> u64 {
-        let Some(delays) = &mut self.delays else { return self.now_ms };
-        let at = self.now_ms + delays.random_range(0..60_000_u64);
+    fn arrival_time(&mut self, from: &EntityId, to: &EntityId) -> u64 {
+        let Some(delay_rng) = &mut self.delay_rng else { return self.now_ms };
+        let at_ms = self.now_ms + delay_rng.random_range(0..60_000_u64);
         // None takes longer than a minute.
-        let soon = self.posts.range(..=(self.now_ms + 60_000, u64::MAX));
-        let mut between = soon.rev().filter(|(_, (a, b, _))| from != to && (a, b) == (from, to));
-        between.next().map_or(at, |((before, _), _)| at.max(*before))
+        let upcoming = self.pending.range(..=(self.now_ms + 60_000, u64::MAX));
+        let mut same_route =
+            upcoming.rev().filter(|(_, (a, b, _))| from != to && (a, b) == (from, to));
+        same_route.next().map_or(at_ms, |((previous, _), _)| at_ms.max(*previous))
     }
 }

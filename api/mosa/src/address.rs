@@ -2,19 +2,19 @@
 
 use heliograph_server::{Origin, Scheme};
 
-use crate::config::Config;
+use crate::config::MosaConfig;
 
 /// As configured, else where the client found this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Address {
+pub(crate) struct PublicUrls {
     /// `https://host`, without a slash at its end.
     http: String,
     /// `wss://host/ws`.
     pub(crate) websocket: String,
 }
 
-impl Address {
-    pub(crate) fn new(config: &Config, origin: &Origin) -> Self {
+impl PublicUrls {
+    pub(crate) fn new(config: &MosaConfig, origin: &Origin) -> Self {
         let http = match (&config.public_url, &config.websocket_url) {
             (Some(url), _) => url.trim_end_matches('/').to_owned(),
             // Both begin as was checked.
@@ -25,7 +25,7 @@ impl Address {
             (None, None) => {
                 let scheme = match origin.scheme {
                     Scheme::Tls => "https",
-                    Scheme::Plain => "http",
+                    Scheme::Plaintext => "http",
                 };
                 format!("{scheme}://{}", origin.host)
             }
@@ -35,7 +35,7 @@ impl Address {
     }
 
     /// Where a file is.
-    pub(crate) fn file(&self, id: &str) -> String {
+    pub(crate) fn file_url(&self, id: &str) -> String {
         format!("{}/api/v1/files/{id}", self.http)
     }
 }

@@ -1,7 +1,7 @@
 //! What a recipient gets beside a message's content: fields of the sender's frame that this door does not know, where a
 //! file is, or what became of a message.
 //!
-//! The cluster keeps one opaque content for each message. With an annex that is [`MARK`] ‖ its length (u32,
+//! The cluster keeps one opaque content for each message. With an annex that is [`METADATA_MAGIC`] ‖ its length (u32,
 //! big-endian) ‖ the annex as positional MessagePack ‖ the sealed content. A content that begins with the mark by
 //! itself gets an empty annex, so that nobody can forge one.
 
@@ -16,78 +16,78 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 /// What contents with an annex begin with.
-const MARK: [u8; 16] = *b"\xffMOSA annex v1\r\n";
+const METADATA_MAGIC: [u8; 16] = *b"\xffMOSA annex v1\r\n";
 
 /// What copies for linked devices begin with. Then: the length of the id of the device that the message was for (a byte),
 /// the id, and what the cluster kept of the message.
-const COPY: [u8; 16] = *b"\xffMOSA copy v1\r\n\0";
+const COPY_MAGIC: [u8; 16] = *b"\xffMOSA copy v1\r\n\0";
 
 /// See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Annex<'a> {
+pub(crate) struct MessageMetadata<'a> {
     /// Members of a JSON object, as they were sent: `"a":1,"b":[2]`.
     #[serde(borrow)]
-    pub(crate) members: Cow<'a, str>,
+    pub(crate) extra_fields: Cow<'a, str>,
     /// The id of the file that the message is about.
     #[serde(borrow)]
-    pub(crate) file: Option<Cow<'a, str>>,
+    pub(crate) file_id: Option<Cow<'a, str>>,
     /// Whether the message tells what became of another one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_receipt: bool,
 }
 
-impl Annex<'_> {
+impl MessageMetadata<'_> {
     /// What the cluster keeps of a message, and how many bytes of it stand before the content.
-    pub(crate) fn join(&self, content: Bytes) -> (Bytes, u32) {
-        let is_empty = self.members.is_empty() && self.file.is_none() && !self.is_receipt;
-        if is_empty && !content.starts_with(&MARK) && !content.starts_with(&COPY) {
+    pub(crate) fn prepend_to(&self, content: Bytes) -> (Bytes, u32) {
+        let is_empty = self.extra_fields.is_empty() && self.file_id.is_none() && !self.is_receipt;
+        if is_empty && !content.starts_with(&METADATA_MAGIC) && !content.starts_with(&COPY_MAGIC) {
             return (content, 0);
         }
-        let annex = rmp_serde::to_vec(self).expect("an annex is plain data and memory takes it");
-        let length = u32::try_from(annex.len()).expect("requests are smaller").to_be_bytes();
-        let stored = [&MARK, &length[..], &annex, &content].concat();
-        let before = u32::try_from(stored.len() - content.len()).expect("requests are smaller");
-        (stored.into(), before)
+        let metadata = rmp_serde::to_vec(self).expect("an annex is plain data and memory takes it");
+        let length = u32::try_from(metadata.len()).expect("requests are smaller").to_be_bytes();
+        let stored = [&METADATA_MAGIC, &length[..], &metadata, &content].concat();
+        let prefix_len = u32::try_from(stored.len() - content.len()).expect("requests are smaller");
+        (stored.into(), prefix_len)
     }
 }
 
 /// What a sender is told of a message, whatever becomes of it.
-pub(crate) fn receipts(message_id: &MessageId) -> Box<Receipt> {
-    let told = |status| receipt(message_id, status);
-    Box::new(Receipt { acknowledged: told("acknowledged"), expired: told("expired") })
+pub(crate) fn build_receipts(message_id: &MessageId) -> Box<Receipt> {
+    let encode = |status| encode_receipt(message_id, status);
+    Box::new(Receipt { acknowledged: encode("acknowledged"), expired: encode("expired") })
 }
 
-fn receipt(message_id: &MessageId, status: &str) -> Bytes {
-    let members = json!({ "receipt_for": message_id.as_str(), "status": status }).to_string();
-    let members = members[1..members.len() - 1].into();
-    Annex { members, file: None, is_receipt: true }.join(Bytes::new()).0
+fn encode_receipt(message_id: &MessageId, status: &str) -> Bytes {
+    let extra_fields = json!({ "receipt_for": message_id.as_str(), "status": status }).to_string();
+    let extra_fields = extra_fields[1..extra_fields.len() - 1].into();
+    MessageMetadata { extra_fields, file_id: None, is_receipt: true }.prepend_to(Bytes::new()).0
 }
 
 /// What stands before the contents of copies of a device's messages.
-pub(crate) fn copy_for(device: &DeviceId) -> Bytes {
+pub(crate) fn copy_prefix(device: &DeviceId) -> Bytes {
     let id = device.as_str().as_bytes();
     let length = u8::try_from(id.len()).expect("ids are shorter");
-    [&COPY[..], &[length], id].concat().into()
+    [&COPY_MAGIC[..], &[length], id].concat().into()
 }
 
 /// For which other device a message was, and what the cluster kept of it.
-pub(crate) fn original(stored: &[u8]) -> (Option<&str>, &[u8]) {
-    let parts = || {
-        let (length, rest) = stored.strip_prefix(&COPY)?.split_first()?;
+pub(crate) fn strip_copy_prefix(stored: &[u8]) -> (Option<&str>, &[u8]) {
+    let parse = || {
+        let (length, rest) = stored.strip_prefix(&COPY_MAGIC)?.split_first()?;
         let (device, rest) = rest.split_at_checked(usize::from(*length))?;
         Some((Some(std::str::from_utf8(device).ok()?), rest))
     };
-    parts().unwrap_or((None, stored))
+    parse().unwrap_or((None, stored))
 }
 
 /// What the cluster kept of a message: its annex, and its content as it was sent.
-pub(crate) fn split(stored: &[u8]) -> (Annex<'_>, &[u8]) {
-    let parts = || {
-        let (length, rest) = stored.strip_prefix(&MARK)?.split_first_chunk()?;
-        let (annex, content) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
-        Some((rmp_serde::from_slice(annex).ok()?, content))
+pub(crate) fn split(stored: &[u8]) -> (MessageMetadata<'_>, &[u8]) {
+    let parse = || {
+        let (length, rest) = stored.strip_prefix(&METADATA_MAGIC)?.split_first_chunk()?;
+        let (metadata, content) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
+        Some((rmp_serde::from_slice(metadata).ok()?, content))
     };
-    parts().unwrap_or((Annex::default(), stored))
+    parse().unwrap_or((MessageMetadata::default(), stored))
 }
 
 #[cfg(test)]
@@ -95,31 +95,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_forges_a_copy() {
-        let preface = copy_for(&DeviceId::new("alice").unwrap());
-        let copy = [&preface[..], b"sealed"].concat();
-        assert_eq!(original(&copy), (Some("alice"), &b"sealed"[..]));
-        let forged = Annex::default().join(copy.clone().into()).0;
-        assert_eq!(original(&forged), (None, &forged[..]));
+    fn sender_cannot_forge_copy_prefix() {
+        let prefix = copy_prefix(&DeviceId::new("alice").unwrap());
+        let copy = [&prefix[..], b"sealed"].concat();
+        assert_eq!(strip_copy_prefix(&copy), (Some("alice"), &b"sealed"[..]));
+        let forged = MessageMetadata::default().prepend_to(copy.clone().into()).0;
+        assert_eq!(strip_copy_prefix(&forged), (None, &forged[..]));
         assert_eq!(split(&forged).1, copy);
-        assert_eq!(original(&copy[..18]), (None, &copy[..18]));
+        assert_eq!(strip_copy_prefix(&copy[..18]), (None, &copy[..18]));
     }
 
     #[test]
-    fn a_message_has_what_its_sender_gave_it_and_nothing_else() {
-        let plain = Bytes::from_static(b"sealed");
-        assert_eq!(Annex::default().join(plain.clone()), (plain.clone(), 0));
-        let annex =
-            Annex { members: "\"a\":1".into(), file: Some("ab12".into()), is_receipt: true };
-        let (stored, before) = annex.join(plain.clone());
-        assert_eq!(stored[before as usize..], plain);
-        assert_eq!(split(&stored), (annex, &plain[..]));
+    fn metadata_round_trips_and_cannot_be_forged() {
+        let content = Bytes::from_static(b"sealed");
+        assert_eq!(MessageMetadata::default().prepend_to(content.clone()), (content.clone(), 0));
+        let metadata = MessageMetadata {
+            extra_fields: "\"a\":1".into(),
+            file_id: Some("ab12".into()),
+            is_receipt: true,
+        };
+        let (stored, prefix_len) = metadata.prepend_to(content.clone());
+        assert_eq!(stored[prefix_len as usize..], content);
+        assert_eq!(split(&stored), (metadata, &content[..]));
         // Whoever sends what looks like an annex gets it back as it was.
-        let forged = Annex::default().join(stored.clone()).0;
-        assert_eq!(split(&forged), (Annex::default(), &stored[..]));
-        for cut in 0..stored.len() {
-            let part = Annex::default().join(stored.slice(..cut)).0;
-            assert_eq!(split(&part), (Annex::default(), &stored[..cut]));
+        let forged = MessageMetadata::default().prepend_to(stored.clone()).0;
+        assert_eq!(split(&forged), (MessageMetadata::default(), &stored[..]));
+        for len in 0..stored.len() {
+            let truncated = MessageMetadata::default().prepend_to(stored.slice(..len)).0;
+            assert_eq!(split(&truncated), (MessageMetadata::default(), &stored[..len]));
         }
     }
 }

@@ -4,167 +4,192 @@
 use std::time::Duration;
 
 use heliograph_contracts::{
-    Feature, Terms,
-    entities::{Domain, EntityId, EntityKind, Failure, Message, Row, Rows, Stop},
+    ClientPolicy, Feature,
+    entities::{
+        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction,
+        TxnError,
+    },
     model::DeviceId,
 };
-use heliograph_server::{Call, Limit, Problem, Source};
+use heliograph_server::{ClientAddr, LimitPolicy, Problem, RequestContext};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::{codes, gateway::Gateway};
 
 /// What is counted of an address: an entity each, under a name that says nothing of it.
-const ARRIVALS: EntityKind = EntityKind(16);
+const REGISTRATION_LIMIT_KIND: EntityKind = EntityKind(16);
 const HOUR_MS: u64 = 60 * 60 * 1000;
 
 /// Until when, in milliseconds since the Unix epoch, those who came take what an address is allowed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct UsedUntil(u64);
-impl Row for UsedUntil {}
+struct ResetTime(u64);
+impl Row for ResetTime {}
 
 /// How many may come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Allowed {
+struct RegistrationRate {
     per_hour: u32,
     burst: u32,
 }
 
 /// Why one more does not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Refusal {
+enum LimitError {
     /// So many seconds too early for what is allowed.
-    Early(u32, Allowed),
-    Stop(Stop),
+    Exceeded(u32, RegistrationRate),
+    Txn(TxnError),
 }
 
-impl From<Stop> for Refusal {
-    fn from(stop: Stop) -> Self {
-        Self::Stop(stop)
+impl From<TxnError> for LimitError {
+    fn from(error: TxnError) -> Self {
+        Self::Txn(error)
     }
 }
 
-impl From<Refusal> for Problem {
-    fn from(refusal: Refusal) -> Self {
-        match refusal {
-            Refusal::Early(seconds, Allowed { per_hour, burst }) => {
+impl From<LimitError> for Problem {
+    fn from(rejection: LimitError) -> Self {
+        match rejection {
+            LimitError::Exceeded(seconds, RegistrationRate { per_hour, burst }) => {
                 let window = (u64::from(burst) * HOUR_MS / 1000).div_ceil(per_hour.max(1).into());
-                let seconds_max = u32::try_from(window).unwrap_or(u32::MAX);
-                let limit =
-                    Limit { name: "registrations", most: burst, seconds: Some(seconds_max) };
-                Self::from(codes::REGISTRATIONS_MAX).retry_after(seconds.max(1)).over(limit)
+                let window_secs = u32::try_from(window).unwrap_or(u32::MAX);
+                let limit = LimitPolicy {
+                    name: "registrations",
+                    quota: burst,
+                    window_secs: Some(window_secs),
+                };
+                Self::from(codes::REGISTRATIONS_MAX)
+                    .retry_after(seconds.max(1))
+                    .limit_exceeded(limit)
             }
-            Refusal::Stop(stop) => stop.into(),
+            LimitError::Txn(error) => error.into(),
         }
     }
 }
 
 /// Until when it is used once one more has come, and for how long that is.
-fn after_one_more(rows: &mut Rows<'_>, allowed: Allowed) -> Result<(u64, u64), Refusal> {
-    let Allowed { per_hour, burst } = allowed;
-    let now_ms = rows.now()?;
+fn next_reset_time(
+    txn: &mut Transaction<'_>,
+    rate: RegistrationRate,
+) -> Result<(u64, u64), LimitError> {
+    let RegistrationRate { per_hour, burst } = rate;
+    let now_ms = txn.now()?;
     let interval_ms = HOUR_MS / u64::from(per_hour.max(1));
-    let used_ms = rows.get::<UsedUntil>("")?.map_or(now_ms, |used| used.0.max(now_ms));
-    let (next_ms, latest_ms) = (used_ms + interval_ms, now_ms + interval_ms * u64::from(burst));
+    let reset_ms = txn.get::<ResetTime>("")?.map_or(now_ms, |reset| reset.0.max(now_ms));
+    let (next_ms, latest_ms) = (reset_ms + interval_ms, now_ms + interval_ms * u64::from(burst));
     if next_ms > latest_ms {
-        let early = (next_ms - latest_ms).div_ceil(1000);
-        return Err(Refusal::Early(u32::try_from(early).unwrap_or(u32::MAX), allowed));
+        let retry_after_secs = (next_ms - latest_ms).div_ceil(1000);
+        return Err(LimitError::Exceeded(
+            u32::try_from(retry_after_secs).unwrap_or(u32::MAX),
+            rate,
+        ));
     }
     Ok((next_ms, next_ms - now_ms))
 }
 
-fn take(rows: &mut Rows<'_>, allowed: Allowed) -> Result<(), Refusal> {
-    let (next_ms, left_ms) = after_one_more(rows, allowed)?;
-    rows.put("", &UsedUntil(next_ms));
+fn consume(txn: &mut Transaction<'_>, rate: RegistrationRate) -> Result<(), LimitError> {
+    let (next_ms, remaining_ms) = next_reset_time(txn, rate)?;
+    txn.put("", &ResetTime(next_ms));
     // Then all of it is allowed again, and nothing is left to be kept.
-    rows.later("", Duration::from_millis(left_ms), &UsedUntil(next_ms));
+    txn.set_timer("", Duration::from_millis(remaining_ms), &ResetTime(next_ms));
     Ok(())
 }
 
 /// See the module.
-pub(crate) struct Arrivals;
+pub(crate) struct RegistrationLimiter;
 
-impl Domain for Arrivals {
+impl EntityHandler for RegistrationLimiter {
     fn kind(&self) -> EntityKind {
-        ARRIVALS
+        REGISTRATION_LIMIT_KIND
     }
 
-    fn receive(&self, rows: &mut Rows<'_>, message: &Message) -> Result<(), Failure> {
-        let UsedUntil(_) = message.read()?;
-        rows.delete("");
+    fn on_message(
+        &self,
+        txn: &mut Transaction<'_>,
+        message: &EntityMessage,
+    ) -> Result<(), HandlerError> {
+        let ResetTime(_) = message.decode()?;
+        txn.delete("");
         Ok(())
     }
 }
 
 impl Gateway {
     /// Counts a device that nobody registered before, and refuses it where too many came from its address.
-    pub(crate) async fn arrive(
+    pub(crate) async fn check_registration_limit(
         &self,
-        call: &Call,
+        ctx: &RequestContext,
         device: &DeviceId,
-        terms: &Terms,
+        policy: &ClientPolicy,
         deadline: Instant,
     ) -> Result<(), Problem> {
-        let bounded = call.source().filter(|_| terms.registrations_per_hour > 0);
-        let Some(source) = bounded else { return Ok(()) };
-        let allowed = Allowed {
-            per_hour: source.times(terms.registrations_per_hour),
-            burst: source.times(terms.registrations_burst),
+        let limited_addr = ctx.client_addr().filter(|_| policy.registrations_per_hour > 0);
+        let Some(client_addr) = limited_addr else { return Ok(()) };
+        let rate = RegistrationRate {
+            per_hour: client_addr.scale_limit(policy.registrations_per_hour),
+            burst: client_addr.scale_limit(policy.registrations_burst),
         };
-        if !self.entities.has(Feature::Shaping)
+        if !self.entities.has_feature(Feature::RuntimeSettings)
             || self.relay.device(device, deadline).await?.is_some()
         {
             return Ok(());
         }
-        self.count(&self.entity_of(&source)?, allowed, deadline).await.inspect_err(|problem| {
-            if problem.code() == codes::REGISTRATIONS_MAX {
-                call.note_refused();
-            }
-        })
+        self.record_registration(&self.registration_limit_entity(&client_addr)?, rate, deadline)
+            .await
+            .inspect_err(|problem| {
+                if problem.code() == codes::REGISTRATIONS_MAX {
+                    ctx.record_rejection();
+                }
+            })
     }
 
-    async fn count(
+    async fn record_registration(
         &self,
         entity: &EntityId,
-        allowed: Allowed,
+        rate: RegistrationRate,
         deadline: Instant,
     ) -> Result<(), Problem> {
         // Whoever is refused costs the log nothing.
-        let look = |rows: &mut Rows<'_>| after_one_more(rows, allowed).map(drop);
-        self.entities.read(entity, deadline, look).await?;
-        let count = |rows: &mut Rows<'_>| take(rows, allowed);
-        Ok(self.entities.change(entity, self.entities.once(), deadline, count).await?)
+        let check_op = |txn: &mut Transaction<'_>| next_reset_time(txn, rate).map(drop);
+        self.entities.read(entity, deadline, check_op).await?;
+        let consume_op = |txn: &mut Transaction<'_>| consume(txn, rate);
+        Ok(self
+            .entities
+            .transact(entity, self.entities.new_idempotency_key(), deadline, consume_op)
+            .await?)
     }
 
-    fn entity_of(&self, source: &Source) -> Result<EntityId, Problem> {
-        let name = self.entities.named(&source.name(), "arrivals")?;
-        Ok(EntityId::new(ARRIVALS, &hex::encode(name.0)).expect("it is short"))
+    fn registration_limit_entity(&self, client_addr: &ClientAddr) -> Result<EntityId, Problem> {
+        let name = self.entities.derive_idempotency_key(&client_addr.limit_key(), "arrivals")?;
+        Ok(EntityId::new(REGISTRATION_LIMIT_KIND, &hex::encode(name.0)).expect("it is short"))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::{OnMap, encode};
+    use heliograph_contracts::entities::{TestEntity, encode};
 
     use super::*;
 
     #[test]
-    fn some_come_at_once_and_then_one_after_the_other() {
-        let entity = EntityId::new(ARRIVALS, "somewhere").unwrap();
-        let (mut rows, allowed) = (OnMap::new(entity.clone()), Allowed { per_hour: 20, burst: 10 });
-        rows.now_ms = 1_000_000;
-        let come = |rows: &mut OnMap| rows.change(|rows| take(rows, allowed)).map(drop);
+    fn limiter_allows_burst_then_enforces_hourly_rate() {
+        let entity = EntityId::new(REGISTRATION_LIMIT_KIND, "somewhere").unwrap();
+        let (mut state, rate) =
+            (TestEntity::new(entity.clone()), RegistrationRate { per_hour: 20, burst: 10 });
+        state.now_ms = 1_000_000;
+        let register =
+            |state: &mut TestEntity| state.transact(|state| consume(state, rate)).map(drop);
         for _ in 0..10 {
-            assert_eq!(come(&mut rows), Ok(()));
+            assert_eq!(register(&mut state), Ok(()));
         }
-        assert_eq!(come(&mut rows), Err(Refusal::Early(180, allowed)), "twenty an hour");
-        rows.now_ms += 179_000;
-        assert_eq!(come(&mut rows), Err(Refusal::Early(1, allowed)));
-        rows.now_ms += 1_000;
-        assert_eq!(come(&mut rows), Ok(()));
-        assert!(come(&mut rows).is_err());
-        let over = Message::new(entity, encode(&UsedUntil(0)));
-        rows.change(|rows| Arrivals.receive(rows, &over)).unwrap();
-        assert_eq!(come(&mut rows), Ok(()), "nothing is left of it");
+        assert_eq!(register(&mut state), Err(LimitError::Exceeded(180, rate)), "twenty an hour");
+        state.now_ms += 179_000;
+        assert_eq!(register(&mut state), Err(LimitError::Exceeded(1, rate)));
+        state.now_ms += 1_000;
+        assert_eq!(register(&mut state), Ok(()));
+        assert!(register(&mut state).is_err());
+        let expiry = EntityMessage::new(entity, encode(&ResetTime(0)));
+        state.transact(|state| RegistrationLimiter.on_message(state, &expiry)).unwrap();
+        assert_eq!(register(&mut state), Ok(()), "nothing is left of it");
     }
 }

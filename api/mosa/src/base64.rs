@@ -16,7 +16,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn encoding_appends() {
+    fn encode_into_appends_to_buffer() {
         let mut out = b"x".to_vec();
         encode_into(&[0xFB, 0xFF], &mut out);
         assert_eq!(out, b"x+/8=");

@@ -9,11 +9,11 @@ use serde_json::{Value, json};
 use crate::base64;
 
 /// How long a device's name and password for TURN are good.
-const TIME: Duration = Duration::from_secs(24 * 60 * 60);
+const TURN_CREDENTIAL_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The servers that an operator has.
 #[derive(Debug, Default)]
-pub(crate) struct CallServers<'a> {
+pub(crate) struct IceServers<'a> {
     /// `stun:host:port`.
     pub(crate) stun_urls: Vec<String>,
     /// `turn:host:port`, `turns:host:port`.
@@ -34,9 +34,9 @@ impl TurnSecret {
 
     /// The password of a name that begins with the end of its time, in Unix seconds (draft-uberti-behave-turn-rest-00,
     /// which coturn calls `use-auth-secret`).
-    fn password(&self, name: &str) -> String {
+    fn password(&self, username: &str) -> String {
         let mut password = Vec::new();
-        base64::encode_into(hmac::sign(&self.0, name.as_bytes()).as_ref(), &mut password);
+        base64::encode_into(hmac::sign(&self.0, username.as_bytes()).as_ref(), &mut password);
         String::from_utf8(password).expect("Base64 is text")
     }
 }
@@ -47,7 +47,7 @@ impl fmt::Debug for TurnSecret {
     }
 }
 
-impl CallServers<'_> {
+impl IceServers<'_> {
     /// Whether devices are told of TURN servers.
     pub(crate) fn has_turn(&self) -> bool {
         self.turn_secret.is_some() && !self.turn_urls.is_empty()
@@ -55,18 +55,18 @@ impl CallServers<'_> {
 
     /// What status tells of them. TURN servers carry what they are given, so they are for devices alone: `device` is a
     /// name that tells this one from others, and nobody who it is.
-    pub(crate) fn describe(&self, device: Option<&str>, now_ms: u64) -> Vec<Value> {
+    pub(crate) fn to_json(&self, pseudonym: Option<&str>, now_ms: u64) -> Vec<Value> {
         let mut servers = Vec::new();
         if !self.stun_urls.is_empty() {
             servers.push(json!({ "urls": self.stun_urls }));
         }
         if self.has_turn()
-            && let (Some(device), Some(secret)) = (device, self.turn_secret)
+            && let (Some(pseudonym), Some(secret)) = (pseudonym, self.turn_secret)
         {
-            let name = format!("{}:{device}", now_ms / 1000 + TIME.as_secs());
-            let credential = secret.password(&name);
+            let username = format!("{}:{pseudonym}", now_ms / 1000 + TURN_CREDENTIAL_TTL.as_secs());
+            let credential = secret.password(&username);
             let urls = &self.turn_urls;
-            servers.push(json!({ "urls": urls, "username": name, "credential": credential }));
+            servers.push(json!({ "urls": urls, "username": username, "credential": credential }));
         }
         servers
     }
@@ -77,18 +77,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn passwords_are_those_that_coturn_knows() {
+    fn turn_credentials_match_coturn_test_vector() {
         // printf 1800086400:ab | openssl dgst -sha1 -hmac north -binary | base64
         let secret = TurnSecret::from_text("north\n");
-        let servers = CallServers {
+        let servers = IceServers {
             stun_urls: vec!["stun:t:1".into()],
             turn_urls: vec!["turn:t:1".into()],
             turn_secret: Some(&secret),
         };
-        let told = servers.describe(Some("ab"), 1_800_000_000_000);
-        assert_eq!(told[1]["username"], "1800086400:ab");
-        assert_eq!(told[1]["credential"], "cZnKjRyzNRgcjMzFB3QchTgYy+8=");
-        assert_eq!(servers.describe(None, 0), [json!({ "urls": ["stun:t:1"] })]);
-        assert_eq!(CallServers::default().describe(Some("ab"), 0), [] as [Value; 0]);
+        let entries = servers.to_json(Some("ab"), 1_800_000_000_000);
+        assert_eq!(entries[1]["username"], "1800086400:ab");
+        assert_eq!(entries[1]["credential"], "cZnKjRyzNRgcjMzFB3QchTgYy+8=");
+        assert_eq!(servers.to_json(None, 0), [json!({ "urls": ["stun:t:1"] })]);
+        assert_eq!(IceServers::default().to_json(Some("ab"), 0), [] as [Value; 0]);
     }
 }

@@ -7,10 +7,13 @@
 use std::time::Duration;
 
 use heliograph_contracts::{
-    entities::{Domain, EntityId, EntityKind, Failure, Message, Row, Rows, Stop},
+    entities::{
+        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction,
+        TxnError,
+    },
     model::DeviceId,
 };
-use heliograph_server::{Answer, Call, Problem, answer_json};
+use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::{StatusCode, Uri, uri::Authority};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -23,97 +26,107 @@ use crate::{
 };
 
 /// How long a device may take to sign.
-const TIME: Duration = Duration::from_secs(5 * 60);
+const CHALLENGE_TTL: Duration = Duration::from_secs(5 * 60);
 /// Between two looks for the cluster.
-const PAUSE: Duration = Duration::from_millis(50);
+const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Digits of a challenge before its host.
-const HOST_AT: usize = 64;
+const HOST_OFFSET: usize = 64;
 /// A challenge that was answered; its key is the challenge.
-const ANSWERED: EntityKind = EntityKind(6);
+const USED_CHALLENGE_KIND: EntityKind = EntityKind(6);
 
 /// The row of an answered challenge, and the message that its time is over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Over;
-impl Row for Over {}
+struct UsedMarker;
+impl Row for UsedMarker {}
 
 /// Answered challenges, which are remembered as long as they could be shown again.
-pub(crate) struct Answered;
+pub(crate) struct UsedChallengeHandler;
 
-impl Domain for Answered {
+impl EntityHandler for UsedChallengeHandler {
     fn kind(&self) -> EntityKind {
-        ANSWERED
+        USED_CHALLENGE_KIND
     }
 
-    fn receive(&self, rows: &mut Rows<'_>, message: &Message) -> Result<(), Failure> {
-        let Over = message.read()?;
-        rows.delete("");
+    fn on_message(
+        &self,
+        txn: &mut Transaction<'_>,
+        message: &EntityMessage,
+    ) -> Result<(), HandlerError> {
+        let UsedMarker = message.decode()?;
+        txn.delete("");
         Ok(())
     }
 }
 
 /// Takes a challenge; answers whether it is the first time.
-fn take(rows: &mut Rows<'_>) -> Result<bool, Stop> {
-    let is_first = rows.get::<Over>("")?.is_none();
-    if is_first {
-        rows.put("", &Over);
+fn mark_used(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
+    let is_first_use = txn.get::<UsedMarker>("")?.is_none();
+    if is_first_use {
+        txn.put("", &UsedMarker);
         // Clocks of nodes differ.
-        rows.later("over", 2 * TIME, &Over);
+        txn.set_timer("over", 2 * CHALLENGE_TTL, &UsedMarker);
     }
-    Ok(is_first)
+    Ok(is_first_use)
 }
 
 /// The key that a query names.
-fn key_of(text: &str) -> Result<PublicKey, Problem> {
+fn parse_query_key(text: &str) -> Result<PublicKey, Problem> {
     // Who does not encode the plus signs of Base64 sends blanks.
     let key = PublicKey::parse(text).or_else(|| PublicKey::parse(&text.replace(' ', "+")));
-    let wrong = || vec![fields::field("public_key", "invalid", key::WRONG)].into();
-    key.ok_or_else(wrong)
+    let invalid =
+        || vec![fields::field_error("public_key", "invalid", key::INVALID_KEY_DETAIL)].into();
+    key.ok_or_else(invalid)
 }
 
 impl Gateway {
-    pub(crate) async fn challenge(&self, call: &mut Call) -> Result<Answer, Problem> {
-        self.check_headers(call, 0)?;
-        let query = call.parts.uri.query().unwrap_or_default().as_bytes();
-        let asked = |wanted: &str| form_urlencoded::parse(query).find(|(name, _)| name == wanted);
-        let device = asked("device_id").ok_or_else(|| vec![fields::missing("device_id")])?.1;
-        let device = fields::device("device_id", &device).map_err(|error| vec![error])?;
-        let key = asked("public_key").map(|(_, text)| key_of(&text)).transpose()?;
+    pub(crate) async fn get_challenge(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        self.check_headers(ctx, 0)?;
+        let query = ctx.parts.uri.query().unwrap_or_default().as_bytes();
+        let query_param =
+            |param: &str| form_urlencoded::parse(query).find(|(name, _)| name == param);
+        let device =
+            query_param("device_id").ok_or_else(|| vec![fields::missing_field("device_id")])?.1;
+        let device = fields::parse_device_id("device_id", &device).map_err(|error| vec![error])?;
+        let key = query_param("public_key").map(|(_, text)| parse_query_key(&text)).transpose()?;
         // A node that just started has no cluster yet.
         let deadline = self.deadline();
         while self.gateway_name().is_err() && Instant::now() < deadline {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(CLUSTER_POLL_INTERVAL).await;
         }
-        let mut drawn = [0; 8];
-        self.surroundings.entropy.fill(&mut drawn);
-        let drawn = format!("{:016x}{}", self.now_ms(), hex::encode(drawn));
-        let host = self.own_host(call).map(hex::encode).unwrap_or_default();
-        let challenge = self.challenge_of(&device, &drawn, &host)?;
+        let mut nonce = [0; 8];
+        self.env.entropy.fill(&mut nonce);
+        let nonce = format!("{:016x}{}", self.now_ms(), hex::encode(nonce));
+        let host = self.verified_host(ctx).map(hex::encode).unwrap_or_default();
+        let challenge = self.build_challenge(&device, &nonce, &host)?;
         let mut body = json!({
             "text": self.text_to_sign(&device, &challenge)?,
             "challenge": challenge,
-            "expires_in": TIME.as_secs(),
+            "expires_in": CHALLENGE_TTL.as_secs(),
         });
         if let Some(PublicKey::Raw(key)) = key
-            && let Some(sealed) = self.seal_challenge(&device, &key, &challenge)?
+            && let Some(encrypted) = self.encrypt_challenge(&device, &key, &challenge)?
         {
-            body["sealed"] = sealed.into();
+            body["sealed"] = encrypted.into();
         }
-        Ok(answer_json(StatusCode::OK, &body))
+        Ok(json_response(StatusCode::OK, &body))
     }
 
     /// What is to be signed for a challenge of ours; `None` for another one, or one whose time is over.
-    pub(crate) fn challenged(
+    pub(crate) fn validate_challenge(
         &self,
         device: &DeviceId,
         challenge: &str,
     ) -> Result<Option<String>, Problem> {
-        let (Some(drawn), Some(made_ms)) = (challenge.get(..32), challenge.get(..16)) else {
+        let (Some(nonce), Some(issued_ms)) = (challenge.get(..32), challenge.get(..16)) else {
             return Ok(None);
         };
-        let made_ms = u64::from_str_radix(made_ms, 16).unwrap_or_default();
-        let is_fresh = self.now_ms().abs_diff(made_ms) <= TIME.as_millis() as u64;
-        let host = challenge.get(HOST_AT..).unwrap_or_default();
-        if !is_fresh || self.challenge_of(device, drawn, host)? != challenge {
+        let issued_ms = u64::from_str_radix(issued_ms, 16).unwrap_or_default();
+        let is_unexpired = self.now_ms().abs_diff(issued_ms) <= CHALLENGE_TTL.as_millis() as u64;
+        let host = challenge.get(HOST_OFFSET..).unwrap_or_default();
+        if !is_unexpired || self.build_challenge(device, nonce, host)? != challenge {
             return Ok(None);
         }
         self.text_to_sign(device, challenge).map(Some)
@@ -123,27 +136,39 @@ impl Gateway {
     ///
     /// # Errors
     /// 401 where it was taken before.
-    pub(crate) async fn take_challenge(&self, challenge: &str) -> Result<(), Problem> {
-        let challenge = challenge.get(..HOST_AT).unwrap_or(challenge);
-        let entity = EntityId::new(ANSWERED, challenge).expect("digits are a key");
-        match self.entities.change(&entity, self.entities.once(), self.deadline(), take).await? {
+    pub(crate) async fn consume_challenge(&self, challenge: &str) -> Result<(), Problem> {
+        let challenge = challenge.get(..HOST_OFFSET).unwrap_or(challenge);
+        let entity = EntityId::new(USED_CHALLENGE_KIND, challenge).expect("digits are a key");
+        match self
+            .entities
+            .transact(&entity, self.entities.new_idempotency_key(), self.deadline(), mark_used)
+            .await?
+        {
             true => Ok(()),
             false => Err(codes::SIGNATURE_INVALID.into()),
         }
     }
 
     /// The host that the client asked for, if it is ours: another gateway would ask for its own.
-    fn own_host(&self, call: &Call) -> Option<String> {
-        let asked: Authority = call.origin().host.parse().ok()?;
-        let bare = asked.host().trim_matches(['[', ']']);
-        let is_ours = self.config.hosts.iter().any(|own| own.eq_ignore_ascii_case(bare));
-        (is_ours && self.config.public_url.is_none()).then(|| asked.host().to_owned())
+    fn verified_host(&self, ctx: &RequestContext) -> Option<String> {
+        let authority: Authority = ctx.origin().host.parse().ok()?;
+        let hostname = authority.host().trim_matches(['[', ']']);
+        let is_configured =
+            self.config.hosts.iter().any(|configured| configured.eq_ignore_ascii_case(hostname));
+        (is_configured && self.config.public_url.is_none()).then(|| authority.host().to_owned())
     }
 
     /// What was drawn, and a proof that we drew it for this device and host.
-    fn challenge_of(&self, device: &DeviceId, drawn: &str, host: &str) -> Result<String, Problem> {
-        let proof = self.entities.named(device.as_str(), &format!("challenge\n{drawn}{host}"))?;
-        Ok(format!("{drawn}{}{host}", hex::encode(proof.0)))
+    fn build_challenge(
+        &self,
+        device: &DeviceId,
+        nonce: &str,
+        host: &str,
+    ) -> Result<String, Problem> {
+        let mac = self
+            .entities
+            .derive_idempotency_key(device.as_str(), &format!("challenge\n{nonce}{host}"))?;
+        Ok(format!("{nonce}{}{host}", hex::encode(mac.0)))
     }
 
     pub(crate) fn text_to_sign(
@@ -151,7 +176,7 @@ impl Gateway {
         device: &DeviceId,
         challenge: &str,
     ) -> Result<String, Problem> {
-        let name = match challenge.get(HOST_AT..).map(hex::decode) {
+        let name = match challenge.get(HOST_OFFSET..).map(hex::decode) {
             Some(Ok(host)) if !host.is_empty() => String::from_utf8_lossy(&host).into_owned(),
             _ => self.gateway_name()?,
         };
@@ -160,9 +185,9 @@ impl Gateway {
 
     fn gateway_name(&self) -> Result<String, Problem> {
         // Without a cluster nothing can be promised in its name.
-        let name = self.entities.named("gateway", "name")?.0;
-        let public = self.config.public_url.as_ref().and_then(|url| url.parse::<Uri>().ok());
-        Ok(match public.as_ref().and_then(Uri::host) {
+        let name = self.entities.derive_idempotency_key("gateway", "name")?.0;
+        let public_uri = self.config.public_url.as_ref().and_then(|url| url.parse::<Uri>().ok());
+        Ok(match public_uri.as_ref().and_then(Uri::host) {
             Some(host) => host.to_owned(),
             // Told apart from other gateways, by clients that were told it.
             None => format!("heliograph-{}", hex::encode(&name[..8])),

@@ -9,7 +9,7 @@ use crate::calls::TurnSecret;
 
 /// The MOSA gateway.
 #[derive(Debug, Clone)]
-pub struct Config {
+pub struct MosaConfig {
     /// What clients may sign that ask for no challenge: texts with `{device_id}`, `{public_key}` and `{timestamp}`.
     pub signature_texts: Vec<String>,
     /// How long the cluster may take over a request.
@@ -30,7 +30,7 @@ pub struct Config {
     pub socket: SocketConfig,
 }
 
-impl Default for Config {
+impl Default for MosaConfig {
     fn default() -> Self {
         Self {
             signature_texts: Vec::new(),
@@ -59,14 +59,14 @@ pub struct PushConfig {
 #[derive(Debug, Clone)]
 pub struct SocketConfig {
     /// How all WebSockets are kept.
-    pub websocket: websocket::Config,
+    pub websocket: websocket::WebSocketConfig,
     /// How long a client may take to send `auth`.
     pub auth_timeout: Duration,
     /// The time after authentication in which the application may not be listening yet. A Pong is
     /// final only for messages that were accepted later. Earlier messages are retained.
     pub pong_grace: Duration,
     /// Messages and live frames of one connection under way at once; more wait in its socket.
-    pub in_flight_max: usize,
+    pub max_in_flight: usize,
     /// Messages the cluster may push ahead of the socket. On busy nodes it hears some 10 ms later that
     /// they were written: with 256 one mailbox could be written to faster than it was read, and filled.
     pub window_messages: u32,
@@ -77,11 +77,11 @@ pub struct SocketConfig {
 impl Default for SocketConfig {
     fn default() -> Self {
         Self {
-            websocket: websocket::Config::default(),
+            websocket: websocket::WebSocketConfig::default(),
             auth_timeout: Duration::from_secs(10),
             // An app subscribes within milliseconds, or within seconds during a cold start.
             pong_grace: Duration::from_secs(10),
-            in_flight_max: 256,
+            max_in_flight: 256,
             window_messages: 1024,
             window_bytes: 1024 * 1024,
         }
@@ -91,7 +91,7 @@ impl Default for SocketConfig {
 /// Why a setting cannot be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum ConfigError {
+pub enum MosaConfigError {
     /// A public URL that is none.
     #[error("public-url must be an address such as https://relay.example.org")]
     PublicUrl,
@@ -100,26 +100,26 @@ pub enum ConfigError {
     WebSocketUrl,
 }
 
-impl Config {
+impl MosaConfig {
     /// Judges the addresses.
     ///
     /// # Errors
     /// With the first that is none.
-    pub fn check(&self) -> Result<(), ConfigError> {
-        let has = |url: &Option<String>, schemes: [&str; 2]| {
-            let is_one = |url: &String| {
+    pub fn validate(&self) -> Result<(), MosaConfigError> {
+        let is_valid_url = |url: &Option<String>, schemes: [&str; 2]| {
+            let has_scheme = |url: &String| {
                 let uri = url.parse::<http::Uri>().ok();
                 let uri = uri.filter(|uri| uri.host().is_some() && uri.query().is_none());
                 uri.and_then(|uri| uri.scheme_str().map(|scheme| schemes.contains(&scheme)))
             };
-            url.as_ref().is_none_or(|url| is_one(url) == Some(true))
+            url.as_ref().is_none_or(|url| has_scheme(url) == Some(true))
         };
-        if !has(&self.public_url, ["http", "https"]) {
-            return Err(ConfigError::PublicUrl);
+        if !is_valid_url(&self.public_url, ["http", "https"]) {
+            return Err(MosaConfigError::PublicUrl);
         }
-        match has(&self.websocket_url, ["ws", "wss"]) {
+        match is_valid_url(&self.websocket_url, ["ws", "wss"]) {
             true => Ok(()),
-            false => Err(ConfigError::WebSocketUrl),
+            false => Err(MosaConfigError::WebSocketUrl),
         }
     }
 }

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use heliograph_contracts::entities::{Domain, Untold};
-use heliograph_server::{Answers, Door, House, Port, Routes};
+use heliograph_contracts::entities::{EntityHandler, NoopHandler};
+use heliograph_server::{Frontend, FrontendContext, Port, Routes, ServerBuilder};
 use http::Method;
 
 use crate::{
-    PACKED_SUBPROTOCOL, SUBPROTOCOL, arrivals, challenge,
-    config::{Config, ConfigError},
+    JSON_SUBPROTOCOL, MSGPACK_SUBPROTOCOL, arrivals, challenge,
+    config::{MosaConfig, MosaConfigError},
     files,
     gateway::Gateway,
     invitations, linked, looks, metrics, push, socket, waiting,
@@ -16,131 +16,180 @@ use crate::{
 
 /// The door, before it is opened.
 #[derive(Debug)]
-pub struct Mosa(Config);
+pub struct MosaFrontend(MosaConfig);
 
-impl Mosa {
+impl MosaFrontend {
     /// A gateway with these settings.
     ///
     /// # Errors
     /// When one cannot be used.
-    pub fn new(config: Config) -> Result<Self, ConfigError> {
-        config.check()?;
+    pub fn new(config: MosaConfig) -> Result<Self, MosaConfigError> {
+        config.validate()?;
         Ok(Self(config))
     }
 }
 
-impl Door for Mosa {
+impl Frontend for MosaFrontend {
     fn name(&self) -> &'static str {
         "mosa"
     }
 
-    fn domains(&self) -> Vec<Arc<dyn Domain>> {
+    fn entity_handlers(&self) -> Vec<Arc<dyn EntityHandler>> {
         vec![
-            Arc::new(arrivals::Arrivals),
-            Arc::new(invitations::Invitations),
-            Arc::new(invitations::List),
-            Arc::new(files::Awaited),
-            Arc::new(files::Files),
-            Arc::new(files::Stored),
-            Arc::new(files::Uploads),
-            Arc::new(files::Senders),
-            Arc::new(challenge::Answered),
-            Arc::new(waiting::Waiting),
-            Arc::new(linked::Offers),
-            Arc::new(Untold(push::TARGET)),
-            Arc::new(Untold(heliograph_push::IDENTITY)),
-            Arc::new(Untold(looks::LOOK)),
+            Arc::new(arrivals::RegistrationLimiter),
+            Arc::new(invitations::InvitationHandler),
+            Arc::new(invitations::InvitationListHandler),
+            Arc::new(files::UnregisteredQuota),
+            Arc::new(files::FileHandler),
+            Arc::new(files::FileUsageHandler),
+            Arc::new(files::SenderUploadsHandler),
+            Arc::new(files::SenderListHandler),
+            Arc::new(challenge::UsedChallengeHandler),
+            Arc::new(waiting::TakeoverListHandler),
+            Arc::new(linked::LinkOfferHandler),
+            Arc::new(NoopHandler(push::PUSH_SUBSCRIPTION_KIND)),
+            Arc::new(NoopHandler(heliograph_push::VAPID_KEY)),
+            Arc::new(NoopHandler(looks::SKELETON_KIND)),
         ]
     }
 
-    fn open(self: Box<Self>, house: &House, answers: &mut Answers<'_>) {
-        answers.measure(metrics::METRICS);
-        answers.describe(include_str!("../openapi/devices.json"));
-        answers.describe(include_str!("../openapi/messages.json"));
-        answers.describe(include_str!("../openapi/schemas.json"));
+    fn register(self: Box<Self>, context: &FrontendContext, builder: &mut ServerBuilder<'_>) {
+        builder.register_metrics(metrics::METRICS);
+        builder.add_openapi(include_str!("../openapi/devices.json"));
+        builder.add_openapi(include_str!("../openapi/messages.json"));
+        builder.add_openapi(include_str!("../openapi/schemas.json"));
         let websocket = self.0.socket.websocket.clone();
-        let gateway = Arc::new(Gateway::new(self.0, house));
-        gateway.follow_lists(house);
-        house.run(Arc::clone(&gateway).wake_devices());
-        house.run(Arc::clone(&gateway).follow_rates());
-        let mut clients = answers.on(Port::Clients);
+        let gateway = Arc::new(Gateway::new(self.0, context));
+        gateway.watch_entity_lists(context);
+        context.spawn(Arc::clone(&gateway).run_push_notifier());
+        context.spawn(Arc::clone(&gateway).watch_bandwidth_policy());
+        let mut clients = builder.routes(Port::Client);
         // The second is what an invited person types in.
         for base in ["", "/invited/{invite}"] {
-            let at = |path: &str| format!("{base}/api/v1{path}");
+            let api_path = |path: &str| format!("{base}/api/v1{path}");
             clients
-                .get(&at("/gateway/status"), "status", &gateway, Gateway::status)
-                .post(&at("/auth/register"), "register", &gateway, Gateway::register)
-                .get(&at("/auth/challenge"), "challenge", &gateway, Gateway::challenge)
-                .post(&at("/auth/rotate"), "rotate", &gateway, Gateway::rotate)
-                .post(&at("/auth/revoke"), "revoke", &gateway, Gateway::revoke)
-                .post(&at("/messages/send"), "send", &gateway, Gateway::send)
-                .get(&at("/messages/receive/{user}"), "receive", &gateway, Gateway::receive)
-                .get(&at("/messages/stream"), "stream", &gateway, Gateway::stream)
-                .post(&at("/messages/acknowledge"), "acknowledge", &gateway, Gateway::acknowledge)
-                .get(&at("/messages/{message}/status"), "message", &gateway, Gateway::fate)
-                .route(
-                    Method::DELETE,
-                    &at("/messages/{message}"),
+                .get(&api_path("/gateway/status"), "status", &gateway, Gateway::get_status)
+                .post(&api_path("/auth/register"), "register", &gateway, Gateway::register)
+                .get(&api_path("/auth/challenge"), "challenge", &gateway, Gateway::get_challenge)
+                .post(&api_path("/auth/rotate"), "rotate", &gateway, Gateway::rotate_key)
+                .post(&api_path("/auth/revoke"), "revoke", &gateway, Gateway::revoke_keys)
+                .post(&api_path("/messages/send"), "send", &gateway, Gateway::send_message)
+                .get(
+                    &api_path("/messages/receive/{user}"),
+                    "receive",
+                    &gateway,
+                    Gateway::receive_messages,
+                )
+                .get(&api_path("/messages/stream"), "stream", &gateway, Gateway::stream_messages)
+                .post(
+                    &api_path("/messages/acknowledge"),
+                    "acknowledge",
+                    &gateway,
+                    Gateway::acknowledge_messages,
+                )
+                .get(
+                    &api_path("/messages/{message}/status"),
                     "message",
                     &gateway,
-                    Gateway::cancel,
+                    Gateway::get_message_status,
                 )
-                .get(&at("/contacts/{device}"), "contacts", &gateway, Gateway::contact)
+                .route(
+                    Method::DELETE,
+                    &api_path("/messages/{message}"),
+                    "message",
+                    &gateway,
+                    Gateway::cancel_message,
+                )
+                .get(&api_path("/contacts/{device}"), "contacts", &gateway, Gateway::get_contact)
                 .route(
                     Method::PUT,
-                    &at("/contacts/{device}"),
+                    &api_path("/contacts/{device}"),
                     "contacts",
                     &gateway,
                     Gateway::set_contact,
                 )
                 .route(
                     Method::DELETE,
-                    &at("/contacts/{device}"),
+                    &api_path("/contacts/{device}"),
                     "contacts",
                     &gateway,
-                    Gateway::forget_contact,
+                    Gateway::delete_contact,
                 )
-                .route(Method::GET, &at("/push"), "push", &gateway, Gateway::push_key)
-                .route(Method::PUT, &at("/push"), "push", &gateway, Gateway::set_push)
-                .route(Method::DELETE, &at("/push"), "push", &gateway, Gateway::end_push)
-                .post(&at("/files/send"), "file_send", &gateway, Gateway::send_file)
-                .post(&at("/files/chunk"), "file_chunk", &gateway, Gateway::send_chunk)
-                .get(&at("/files/{file}"), "file", &gateway, Gateway::fetch_file);
-            for_persons(&mut clients, at, &gateway);
+                .route(
+                    Method::GET,
+                    &api_path("/push"),
+                    "push",
+                    &gateway,
+                    Gateway::get_push_subscription,
+                )
+                .route(
+                    Method::PUT,
+                    &api_path("/push"),
+                    "push",
+                    &gateway,
+                    Gateway::set_push_subscription,
+                )
+                .route(
+                    Method::DELETE,
+                    &api_path("/push"),
+                    "push",
+                    &gateway,
+                    Gateway::delete_push_subscription,
+                )
+                .post(&api_path("/files/send"), "file_send", &gateway, Gateway::upload_file)
+                .post(&api_path("/files/chunk"), "file_chunk", &gateway, Gateway::upload_chunk)
+                .get(&api_path("/files/{file}"), "file", &gateway, Gateway::download_file);
+            add_link_and_recovery_routes(&mut clients, api_path, &gateway);
             let (path, config) = (format!("{base}/ws"), websocket.clone());
             clients
-                .websocket(&path, SUBPROTOCOL, config.clone(), &gateway, socket::accept)
-                .websocket(&path, PACKED_SUBPROTOCOL, config, &gateway, socket::accept_packed);
+                .websocket(&path, JSON_SUBPROTOCOL, config.clone(), &gateway, socket::accept_json)
+                .websocket(&path, MSGPACK_SUBPROTOCOL, config, &gateway, socket::accept_msgpack);
         }
-        for_operators(answers, &gateway);
+        add_admin_routes(builder, &gateway);
     }
 }
 
 /// For those with several phones, or a new one.
-fn for_persons(routes: &mut Routes<'_>, at: impl Fn(&str) -> String, gateway: &Arc<Gateway>) {
+fn add_link_and_recovery_routes(
+    routes: &mut Routes<'_>,
+    api_path: impl Fn(&str) -> String,
+    gateway: &Arc<Gateway>,
+) {
     routes
-        .post(&at("/devices/link"), "link", gateway, Gateway::link)
-        .get(&at("/devices/link"), "link", gateway, Gateway::links)
-        .route(Method::DELETE, &at("/devices/link/{device}"), "link", gateway, Gateway::unlink)
-        .route(Method::PUT, &at("/auth/recovery"), "recovery", gateway, Gateway::set_recovery);
+        .post(&api_path("/devices/link"), "link", gateway, Gateway::link_device)
+        .get(&api_path("/devices/link"), "link", gateway, Gateway::list_links)
+        .route(
+            Method::DELETE,
+            &api_path("/devices/link/{device}"),
+            "link",
+            gateway,
+            Gateway::unlink_device,
+        )
+        .route(
+            Method::PUT,
+            &api_path("/auth/recovery"),
+            "recovery",
+            gateway,
+            Gateway::set_recovery_code,
+        );
 }
 
-fn for_operators(answers: &mut Answers<'_>, gateway: &Arc<Gateway>) {
-    answers
-        .on(Port::Operators)
-        .get("/admin/v1/invitations", "admin_invitations", gateway, Gateway::invitations)
-        .post("/admin/v1/invitations", "admin_invitations", gateway, Gateway::invite)
+fn add_admin_routes(builder: &mut ServerBuilder<'_>, gateway: &Arc<Gateway>) {
+    builder
+        .routes(Port::Admin)
+        .get("/admin/v1/invitations", "admin_invitations", gateway, Gateway::list_invitations)
+        .post("/admin/v1/invitations", "admin_invitations", gateway, Gateway::create_invitation)
         .route(
             Method::DELETE,
             "/admin/v1/invitations/{id}",
             "admin_invitation",
             gateway,
-            Gateway::withdraw,
+            Gateway::revoke_invitation,
         )
-        .get("/admin/v1/devices", "admin_devices", gateway, Gateway::devices)
-        .get("/admin/v1/devices/by-id/{device}", "admin_device", gateway, Gateway::device)
-        .post("/admin/v1/devices/ban", "admin_ban", gateway, Gateway::ban)
-        .post("/admin/v1/devices/import", "admin_import", gateway, Gateway::import)
-        .get("/admin/v1/devices/waiting", "admin_waiting", gateway, Gateway::waiting)
-        .post("/admin/v1/devices/release", "admin_release", gateway, Gateway::release);
+        .get("/admin/v1/devices", "admin_devices", gateway, Gateway::list_devices)
+        .get("/admin/v1/devices/by-id/{device}", "admin_device", gateway, Gateway::get_device)
+        .post("/admin/v1/devices/ban", "admin_ban", gateway, Gateway::ban_device)
+        .post("/admin/v1/devices/import", "admin_import", gateway, Gateway::import_devices)
+        .get("/admin/v1/devices/waiting", "admin_waiting", gateway, Gateway::list_takeover_requests)
+        .post("/admin/v1/devices/release", "admin_release", gateway, Gateway::release_device);
 }

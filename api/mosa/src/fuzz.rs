@@ -1,38 +1,38 @@
 //! What fuzzers feed: any bytes as a client would send them; it panics where a promise is broken. `fuzz/` runs it
 //! under libFuzzer, the test below on a kept corpus.
 
-use heliograph_contracts::Terms;
+use heliograph_contracts::ClientPolicy;
 
-use crate::{auth, fields::Object, wire};
+use crate::{auth, fields::JsonObject, wire};
 
 /// Judges the input as every request that has a body; what is good obeys the limits, and fields
 /// written again read the same.
 pub fn request(input: &[u8]) {
-    let Ok(object) = Object::parse(input) else { return };
-    let terms = Terms::default();
-    if let Ok(request) = wire::MessageRequest::parse(&object, &terms) {
-        assert!(!request.content.is_empty() && request.content.len() <= terms.content_bytes_max);
-        assert!(request.ttl.is_none_or(|ttl| !ttl.is_zero() && ttl <= terms.ttl_max));
+    let Ok(object) = JsonObject::parse(input) else { return };
+    let policy = ClientPolicy::default();
+    if let Ok(request) = wire::MessageRequest::parse(&object, &policy) {
+        assert!(!request.content.is_empty() && request.content.len() <= policy.max_content_bytes);
+        assert!(request.ttl.is_none_or(|ttl| !ttl.is_zero() && ttl <= policy.max_ttl));
     }
     if let Ok(items) = wire::parse_acknowledgement(&object) {
-        assert!(items.len() <= wire::ACK_ITEMS_MAX);
+        assert!(items.len() <= wire::MAX_ACK_ITEMS);
     }
     auth::fuzz(&object);
-    let mut again = vec![b'{'];
+    let mut encoded = vec![b'{'];
     for (index, (name, value)) in object.fields().enumerate() {
         if index > 0 {
-            again.push(b',');
+            encoded.push(b',');
         }
-        wire::write_text(&mut again, name);
-        again.push(b':');
-        again.extend_from_slice(value.get().as_bytes());
+        wire::write_json_string(&mut encoded, name);
+        encoded.push(b':');
+        encoded.extend_from_slice(value.get().as_bytes());
     }
-    again.push(b'}');
-    let read = Object::parse(&again).expect("what was read is written");
-    let pairs = |object: &Object<'_>| -> Vec<(String, String)> {
+    encoded.push(b'}');
+    let reparsed = JsonObject::parse(&encoded).expect("what was read is written");
+    let pairs = |object: &JsonObject<'_>| -> Vec<(String, String)> {
         object.fields().map(|(name, value)| (name.to_owned(), value.get().to_owned())).collect()
     };
-    assert_eq!(pairs(&read), pairs(&object));
+    assert_eq!(pairs(&reparsed), pairs(&object));
 }
 
 #[cfg(test)]
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_corpus_passes() {
+    fn fuzz_corpus_passes() {
         corpus::run("mosa", request);
     }
 }

@@ -4,99 +4,100 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use heliograph_contracts::{
-    Feature, Outgoing, Principal, Relay, Surroundings,
+    Env, Feature, NewMessage, Principal, Relay,
     entities::Entities,
     model::{DeviceId, MessageId},
 };
 use heliograph_server::{
-    Allowance, Call, Departures, House, Origin, Problem, Rate, RateLimiter, Source,
+    ClientAddr, DrainController, FrontendContext, Origin, Problem, Rate, RateLimitStatus,
+    RateLimiter, RequestContext,
 };
 use http::Method;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
-    address::Address,
-    annex::{self, Annex},
+    address::PublicUrls,
+    annex::{self, MessageMetadata},
     codes,
-    config::Config,
-    files::{self, Claims, Store},
+    config::MosaConfig,
+    files::{self, FileStore, UploadMatcher},
     headers,
-    pace::Paces,
-    push::Push,
+    pace::DeviceBandwidth,
+    push::PushNotifier,
     waiting,
     wire::MessageRequest,
 };
 
 /// Registrations from one source: a village behind one address comes in at once, and whoever wants all names
 /// takes years.
-const REGISTRATIONS: Rate = Rate { per_second: 1, burst: 200 };
+const REGISTRATION_REQUEST_RATE: Rate = Rate { per_second: 1, burst: 200 };
 
 /// The MOSA gateway of one node.
 pub(crate) struct Gateway {
-    pub(crate) config: Config,
+    pub(crate) config: MosaConfig,
     pub(crate) relay: Arc<dyn Relay>,
     pub(crate) entities: Entities,
-    pub(crate) store: Store,
-    pub(crate) departures: Arc<Departures>,
-    pub(crate) surroundings: Surroundings,
-    limiter: RateLimiter<DeviceId>,
-    registrations: RateLimiter<Source>,
+    pub(crate) file_store: FileStore,
+    pub(crate) drain: Arc<DrainController>,
+    pub(crate) env: Env,
+    request_limiter: RateLimiter<DeviceId>,
+    registration_request_limiter: RateLimiter<ClientAddr>,
     /// Recovery codes that were tried, by device and where that came from.
-    pub(crate) guesses: RateLimiter<(DeviceId, Source)>,
+    pub(crate) code_attempt_limiter: RateLimiter<(DeviceId, ClientAddr)>,
     /// Phones that have begun to wait for an operator.
-    pub(crate) waits: RateLimiter<Source>,
-    pub(crate) claims: Claims,
-    pub(crate) paces: Arc<Paces>,
-    pub(crate) push: Push,
+    pub(crate) takeover_limiter: RateLimiter<ClientAddr>,
+    pub(crate) upload_matcher: UploadMatcher,
+    pub(crate) bandwidth: Arc<DeviceBandwidth>,
+    pub(crate) push: PushNotifier,
     /// The last one that somebody was told: most are told the same.
-    address: Mutex<Arc<Address>>,
+    public_urls: Mutex<Arc<PublicUrls>>,
 }
 
 impl Gateway {
-    pub(crate) fn new(config: Config, house: &House) -> Self {
-        let store = Store {
-            entities: house.cluster.entities.clone(),
-            blobs: Arc::clone(&house.cluster.blobs),
-            relay: Arc::clone(&house.cluster.relay),
-            surroundings: house.cluster.surroundings.clone(),
+    pub(crate) fn new(config: MosaConfig, context: &FrontendContext) -> Self {
+        let file_store = FileStore {
+            entities: context.cluster.entities.clone(),
+            blobs: Arc::clone(&context.cluster.blobs),
+            relay: Arc::clone(&context.cluster.relay),
+            env: context.cluster.env.clone(),
             step_timeout: config.request_timeout,
-            fetched: Arc::default(),
-            lost: Arc::default(),
+            blob_list_cache: Arc::default(),
+            lost_chunks: Arc::default(),
         };
-        let push = Push::new(&config.push);
+        let push = PushNotifier::new(&config.push);
         Self {
             config,
             push,
-            relay: Arc::clone(&house.cluster.relay),
-            entities: house.cluster.entities.clone(),
-            store,
-            departures: Arc::clone(&house.departures),
-            surroundings: house.cluster.surroundings.clone(),
-            limiter: RateLimiter::new(),
-            registrations: RateLimiter::new(),
-            guesses: RateLimiter::new(),
-            waits: RateLimiter::new(),
-            claims: Claims::default(),
-            paces: Paces::new(),
-            address: Mutex::default(),
+            relay: Arc::clone(&context.cluster.relay),
+            entities: context.cluster.entities.clone(),
+            file_store,
+            drain: Arc::clone(&context.drain),
+            env: context.cluster.env.clone(),
+            request_limiter: RateLimiter::new(),
+            registration_request_limiter: RateLimiter::new(),
+            code_attempt_limiter: RateLimiter::new(),
+            takeover_limiter: RateLimiter::new(),
+            upload_matcher: UploadMatcher::default(),
+            bandwidth: DeviceBandwidth::new(),
+            public_urls: Mutex::default(),
         }
     }
 
     /// Follows the lists that each node has to know.
-    pub(crate) fn follow_lists(self: &Arc<Self>, house: &House) {
+    pub(crate) fn watch_entity_lists(self: &Arc<Self>, context: &FrontendContext) {
         let gateway = Arc::clone(self);
-        let look = move || {
+        let refresh_senders = move || {
             let gateway = Arc::clone(&gateway);
-            async move { gateway.claims.look(&gateway.store).await }
+            async move { gateway.upload_matcher.refresh_senders(&gateway.file_store).await }
         };
-        house.follow(files::senders(), look);
+        context.watch_entity(files::sender_list_entity(), refresh_senders);
         let gateway = Arc::clone(self);
-        let count = move || {
+        let update_gauge = move || {
             let gateway = Arc::clone(&gateway);
-            async move { gateway.count_waiting().await }
+            async move { gateway.update_takeover_gauge().await }
         };
-        house.follow(waiting::list(), count);
+        context.watch_entity(waiting::list_entity(), update_gauge);
     }
 
     /// When the cluster must have answered a request that begins now.
@@ -106,38 +107,42 @@ impl Gateway {
 
     /// The server's time, milliseconds since the Unix epoch.
     pub(crate) fn now_ms(&self) -> u64 {
-        self.surroundings.clock.wall_ms()
+        self.env.clock.wall_ms()
     }
 
     /// The header rules of every call but status: timestamp, and the body's type and length where
     /// there is one, at most `bytes_max`. Answers the timestamp's text.
     pub(crate) fn check_headers<'a>(
         &self,
-        call: &'a Call,
-        bytes_max: usize,
+        ctx: &'a RequestContext,
+        max_bytes: usize,
     ) -> Result<&'a str, Problem> {
-        let fields = &call.parts.headers;
-        headers::check_accept(fields)?;
-        call.check_declared(bytes_max)?;
-        if call.parts.method != Method::GET && call.has_body() {
-            headers::check_content_type(fields)?;
+        let request_headers = &ctx.parts.headers;
+        headers::check_accept(request_headers)?;
+        ctx.check_content_length(max_bytes)?;
+        if ctx.parts.method != Method::GET && ctx.has_body() {
+            headers::check_content_type(request_headers)?;
         }
-        headers::check_timestamp(fields, self.now_ms(), self.relay.terms().timestamp_skew)
+        headers::check_timestamp(
+            request_headers,
+            self.now_ms(),
+            self.relay.client_policy().max_timestamp_skew,
+        )
     }
 
     /// The header rules and the API key; takes one request from the device's allowance.
-    pub(crate) async fn authorize(&self, call: &mut Call) -> Result<Principal, Problem> {
-        self.check_headers(call, call.body_bytes_max())?;
-        self.identify(call).await
+    pub(crate) async fn authorize(&self, ctx: &mut RequestContext) -> Result<Principal, Problem> {
+        self.check_headers(ctx, ctx.max_body_bytes())?;
+        self.authenticate(ctx).await
     }
 
     /// Authorizes a request that has a body, and returns the caller and the body.
     pub(crate) async fn authorize_body(
         &self,
-        call: &mut Call,
+        ctx: &mut RequestContext,
     ) -> Result<(Principal, Bytes), Problem> {
-        self.authorize(call).await?;
-        self.read_body(call, call.body_bytes_max()).await
+        self.authorize(ctx).await?;
+        self.read_body(ctx, ctx.max_body_bytes()).await
     }
 
     /// Reads the body of an authorized request, then checks the API key again.
@@ -146,93 +151,103 @@ impl Gateway {
     /// headers arrived. Every route that requires an API key must read its body here.
     async fn read_body(
         &self,
-        call: &mut Call,
-        bytes_max: usize,
+        ctx: &mut RequestContext,
+        max_bytes: usize,
     ) -> Result<(Principal, Bytes), Problem> {
-        let body = call.body(bytes_max).await?;
-        let principal = self.relay.authenticate(&call.bearer()?, self.deadline()).await?;
+        let body = ctx.body(max_bytes).await?;
+        let principal = self.relay.authenticate(&ctx.bearer_token()?, self.deadline()).await?;
         Ok((principal, body))
     }
 
     /// Like [`Self::authorize_body`], for a file upload, which has its own size limit.
     pub(crate) async fn authorize_upload(
         &self,
-        call: &mut Call,
-        bytes_max: usize,
+        ctx: &mut RequestContext,
+        max_bytes: usize,
     ) -> Result<(Principal, Bytes), Problem> {
-        self.check_headers(call, bytes_max)?;
-        self.identify(call).await?;
-        if !self.relay.terms().files {
+        self.check_headers(ctx, max_bytes)?;
+        self.authenticate(ctx).await?;
+        if !self.relay.client_policy().files_enabled {
             let detail = "This gateway takes no files: send messages.";
             return Err(Problem::from(codes::SWITCHED_OFF).detail(detail));
         }
-        match self.entities.has(Feature::Annexes) {
-            true => self.read_body(call, bytes_max).await,
+        match self.entities.has_feature(Feature::MessageMetadata) {
+            true => self.read_body(ctx, max_bytes).await,
             false => Err(Problem::from(codes::UNAVAILABLE)
                 .detail("The gateway takes files once all its nodes are upgraded.")),
         }
     }
 
     /// The API key alone; takes one request from the device's allowance.
-    pub(crate) async fn identify(&self, call: &mut Call) -> Result<Principal, Problem> {
-        let principal = self.relay.authenticate(&call.bearer()?, self.deadline()).await?;
-        let allowance = self.take(&principal.device);
-        allowance.write(&mut call.answer);
-        allowance.check()?;
-        self.pace(call, &principal.device);
+    pub(crate) async fn authenticate(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<Principal, Problem> {
+        let principal = self.relay.authenticate(&ctx.bearer_token()?, self.deadline()).await?;
+        let rate_limit = self.consume_rate_limit(&principal.device);
+        rate_limit.write_headers(&mut ctx.response_headers);
+        rate_limit.check()?;
+        self.apply_throttle(ctx, &principal.device);
         Ok(principal)
     }
 
     /// Where a client reaches us that found us there.
-    pub(crate) fn address(&self, origin: &Origin) -> Arc<Address> {
-        let address = Address::new(&self.config, origin);
-        let mut last = self.address.lock();
-        if **last != address {
-            *last = Arc::new(address);
+    pub(crate) fn public_urls(&self, origin: &Origin) -> Arc<PublicUrls> {
+        let urls = PublicUrls::new(&self.config, origin);
+        let mut cached = self.public_urls.lock();
+        if **cached != urls {
+            *cached = Arc::new(urls);
         }
-        Arc::clone(&last)
+        Arc::clone(&cached)
     }
 
     /// What the cluster is to store for a client.
-    pub(crate) fn outgoing(
+    pub(crate) fn build_message(
         &self,
         sender: &Principal,
         message_id: MessageId,
         request: MessageRequest,
-    ) -> Outgoing {
-        self.claims.note(&self.store, &sender.device, (&message_id, &request.recipient));
-        let mut annex = Annex::default();
+    ) -> NewMessage {
+        self.upload_matcher.on_message_sent(
+            &self.file_store,
+            &sender.device,
+            (&message_id, &request.recipient),
+        );
+        let mut metadata = MessageMetadata::default();
         // Nodes of the release before would take it for a part of the content.
-        if !request.members.is_empty() && self.entities.has(Feature::Annexes) {
-            annex.members = request.members.into();
+        if !request.extra_fields.is_empty() && self.entities.has_feature(Feature::MessageMetadata) {
+            metadata.extra_fields = request.extra_fields.into();
         }
-        let (content, annex_bytes) = annex.join(request.content);
-        let receipt = request.wants_receipt.then(|| annex::receipts(&message_id));
-        Outgoing {
+        let (content, metadata_bytes) = metadata.prepend_to(request.content);
+        let receipt = request.wants_receipt.then(|| annex::build_receipts(&message_id));
+        NewMessage {
             sender: sender.device.clone(),
-            is_newcomer: sender.is_newcomer(self.now_ms()),
-            notes_contacts: sender.notes_contacts,
+            is_new_device: sender.is_new_device(self.now_ms()),
+            auto_approves_contacts: sender.auto_approves_contacts,
             recipient: request.recipient,
             message_id,
             priority: request.priority,
             ttl: request.ttl,
             content,
-            annex_bytes,
+            metadata_bytes,
             receipt,
         }
     }
 
     /// Takes one request from the device's allowance.
-    pub(crate) fn take(&self, device: &DeviceId) -> Allowance {
-        self.limiter.take(device, self.relay.terms().into(), Instant::now())
+    pub(crate) fn consume_rate_limit(&self, device: &DeviceId) -> RateLimitStatus {
+        self.request_limiter.acquire(device, self.relay.client_policy().into(), Instant::now())
     }
 
     /// Takes one registration from the allowance of where it comes from.
-    pub(crate) fn take_registration(&self, call: &Call) -> Result<(), Problem> {
-        let is_bounded = self.relay.terms().registrations_per_hour > 0;
-        let Some(source) = call.source().filter(|_| is_bounded) else { return Ok(()) };
-        let allowance =
-            self.registrations.take(&source, source.rate(REGISTRATIONS), Instant::now());
-        allowance.check().inspect_err(|_| call.note_refused())
+    pub(crate) fn check_registration_rate(&self, ctx: &RequestContext) -> Result<(), Problem> {
+        let is_limited = self.relay.client_policy().registrations_per_hour > 0;
+        let Some(client_addr) = ctx.client_addr().filter(|_| is_limited) else { return Ok(()) };
+        let rate_limit = self.registration_request_limiter.acquire(
+            &client_addr,
+            client_addr.scale_rate(REGISTRATION_REQUEST_RATE),
+            Instant::now(),
+        );
+        rate_limit.check().inspect_err(|_| ctx.record_rejection())
     }
 }

@@ -9,22 +9,23 @@ use heliograph_server::Problem;
 use crate::codes;
 
 /// The request's own time, in Unix seconds.
-pub(crate) const TIMESTAMP: &str = "x-mosa-timestamp";
+pub(crate) const TIMESTAMP_HEADER: &str = "x-mosa-timestamp";
 
-/// 406 unless `Accept` admits `application/json`.
+/// 406 unless `AcceptFn` admits `application/json`.
 pub(crate) fn check_accept(headers: &HeaderMap) -> Result<(), Problem> {
     let mut fields = headers.get_all(header::ACCEPT).iter().peekable();
     if fields.peek().is_none() {
         return Ok(());
     }
-    let mut admitted = fields.filter_map(|field| field.to_str().ok()).flat_map(|f| f.split(','));
-    if admitted.any(admits_json) { Ok(()) } else { Err(codes::NOT_ACCEPTABLE.into()) }
+    let mut media_ranges =
+        fields.filter_map(|field| field.to_str().ok()).flat_map(|f| f.split(','));
+    if media_ranges.any(accepts_json) { Ok(()) } else { Err(codes::NOT_ACCEPTABLE.into()) }
 }
 
-fn admits_json(range: &str) -> bool {
+fn accepts_json(range: &str) -> bool {
     let mut parts = range.split(';').map(str::trim);
     let media = parts.next().unwrap_or("");
-    let refused = parts.any(|parameter| {
+    let is_excluded = parts.any(|parameter| {
         parameter.split_once('=').is_some_and(|(name, q)| {
             name.trim().eq_ignore_ascii_case("q") && q.trim().parse::<f32>().is_ok_and(|q| q <= 0.0)
         })
@@ -32,8 +33,8 @@ fn admits_json(range: &str) -> bool {
     // An empty field says nothing about what is wanted.
     let matches = ["", "*/*", "application/*", "application/json"]
         .iter()
-        .any(|known| media.eq_ignore_ascii_case(known));
-    matches && !refused
+        .any(|candidate| media.eq_ignore_ascii_case(candidate));
+    matches && !is_excluded
 }
 
 /// 415 unless the body is JSON in UTF-8.
@@ -56,12 +57,13 @@ pub(crate) fn check_content_type(headers: &HeaderMap) -> Result<(), Problem> {
 pub(crate) fn check_timestamp(
     headers: &HeaderMap,
     now_ms: u64,
-    skew: Duration,
+    max_skew: Duration,
 ) -> Result<&str, Problem> {
     let now = now_ms / 1000;
-    let refuse = |code: heliograph_server::Code| Problem::from(code).with("server_time", now);
-    let value = headers.get(TIMESTAMP).ok_or_else(|| refuse(codes::TIMESTAMP_MISSING))?;
-    let invalid = || refuse(codes::TIMESTAMP_INVALID);
+    let reject =
+        |code: heliograph_server::ProblemCode| Problem::from(code).extension("server_time", now);
+    let value = headers.get(TIMESTAMP_HEADER).ok_or_else(|| reject(codes::TIMESTAMP_MISSING))?;
+    let invalid = || reject(codes::TIMESTAMP_INVALID);
     let text = value.to_str().map_err(|_| invalid())?;
     if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(invalid());
@@ -69,8 +71,8 @@ pub(crate) fn check_timestamp(
     let seconds: u64 = text.parse().map_err(|_| invalid())?;
     // Some clocks count milliseconds.
     let seconds = if text.len() == 13 { seconds / 1000 } else { seconds };
-    if seconds.abs_diff(now) > skew.as_secs() {
-        return Err(refuse(codes::TIMESTAMP_SKEWED));
+    if seconds.abs_diff(now) > max_skew.as_secs() {
+        return Err(reject(codes::TIMESTAMP_SKEWED));
     }
     Ok(text)
 }
@@ -81,42 +83,45 @@ mod tests {
 
     use super::*;
 
-    fn with(name: &'static str, value: &str) -> HeaderMap {
+    fn headers_with(name: &'static str, value: &str) -> HeaderMap {
         let mut headers = HeaderMap::new();
         headers.insert(name, HeaderValue::from_str(value).unwrap());
         headers
     }
 
     #[test]
-    fn accept_must_admit_json() {
+    fn accept_header_must_allow_json() {
         assert!(check_accept(&HeaderMap::new()).is_ok());
-        for fine in
+        for valid in
             ["*/*", "application/json", "text/html, application/*;q=0.1", "Application/JSON"]
         {
-            assert!(check_accept(&with("accept", fine)).is_ok(), "{fine}");
+            assert!(check_accept(&headers_with("accept", valid)).is_ok(), "{valid}");
         }
-        for bad in ["text/html", "application/json;q=0", "image/*", "application/jsonp"] {
-            let problem = check_accept(&with("accept", bad)).unwrap_err();
-            assert_eq!(problem.code(), codes::NOT_ACCEPTABLE, "{bad}");
+        for invalid in ["text/html", "application/json;q=0", "image/*", "application/jsonp"] {
+            let problem = check_accept(&headers_with("accept", invalid)).unwrap_err();
+            assert_eq!(problem.code(), codes::NOT_ACCEPTABLE, "{invalid}");
         }
     }
 
     #[test]
     fn content_type_must_be_json_in_utf8() {
-        for fine in ["application/json", "application/json; charset=UTF-8", "APPLICATION/JSON"] {
-            assert!(check_content_type(&with("content-type", fine)).is_ok(), "{fine}");
+        for valid in ["application/json", "application/json; charset=UTF-8", "APPLICATION/JSON"] {
+            assert!(check_content_type(&headers_with("content-type", valid)).is_ok(), "{valid}");
         }
-        for bad in ["text/plain", "application/json; charset=latin1", "application/jsonx", ""] {
-            assert!(check_content_type(&with("content-type", bad)).is_err(), "{bad}");
+        for invalid in ["text/plain", "application/json; charset=latin1", "application/jsonx", ""] {
+            assert!(
+                check_content_type(&headers_with("content-type", invalid)).is_err(),
+                "{invalid}"
+            );
         }
         assert!(check_content_type(&HeaderMap::new()).is_err());
     }
 
     #[test]
-    fn timestamp_must_be_within_the_skew() {
-        let skew = Duration::from_secs(300);
+    fn timestamp_must_be_within_max_skew() {
+        let max_skew = Duration::from_secs(300);
         let check = |text: &str| {
-            check_timestamp(&with(TIMESTAMP, text), 1_000_000, skew)
+            check_timestamp(&headers_with(TIMESTAMP_HEADER, text), 1_000_000, max_skew)
                 .map(str::to_owned)
                 .map_err(|problem| problem.code())
         };
@@ -125,10 +130,10 @@ mod tests {
         assert_eq!(check("0000001000999"), Ok("0000001000999".to_owned()), "milliseconds");
         assert_eq!(check("1301"), Err(codes::TIMESTAMP_SKEWED));
         assert_eq!(check("699"), Err(codes::TIMESTAMP_SKEWED));
-        for bad in ["", "abc", "-5", "1e3", "99999999999999999999999", "1000.5", "+1000"] {
-            assert_eq!(check(bad), Err(codes::TIMESTAMP_INVALID), "{bad}");
+        for invalid in ["", "abc", "-5", "1e3", "99999999999999999999999", "1000.5", "+1000"] {
+            assert_eq!(check(invalid), Err(codes::TIMESTAMP_INVALID), "{invalid}");
         }
-        let missing = check_timestamp(&HeaderMap::new(), 0, skew).unwrap_err();
+        let missing = check_timestamp(&HeaderMap::new(), 0, max_skew).unwrap_err();
         assert_eq!(missing.code(), codes::TIMESTAMP_MISSING);
     }
 }

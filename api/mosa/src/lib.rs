@@ -46,10 +46,10 @@ mod waiting;
 mod wire;
 
 pub use calls::TurnSecret;
-pub use config::{Config, ConfigError, PushConfig, SocketConfig};
-pub use door::Mosa;
+pub use config::{MosaConfig, MosaConfigError, PushConfig, SocketConfig};
+pub use door::MosaFrontend;
 
 /// The sub-protocol of WebSocket, and the default where a client names none.
-pub const SUBPROTOCOL: &str = "mosa.v1.json";
+pub const JSON_SUBPROTOCOL: &str = "mosa.v1.json";
 /// The same frames as MessagePack.
-pub const PACKED_SUBPROTOCOL: &str = "mosa.v1.msgpack";
+pub const MSGPACK_SUBPROTOCOL: &str = "mosa.v1.msgpack";

@@ -3,33 +3,33 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use heliograph_contracts::{
-    entities::{Row, Rows, Stop},
+    entities::{Row, Transaction, TxnError},
     model::DeviceId,
 };
 
 /// The first entries between two names, which are text, by name.
-pub(crate) fn listed<T: Row>(
-    rows: &mut Rows<'_>,
+pub(crate) fn scan_list<T: Row>(
+    txn: &mut Transaction<'_>,
     [from, to]: [&str; 2],
-    most: usize,
-) -> Result<Vec<(String, T)>, Stop> {
-    let found = rows.scan(from, to, most)?.into_iter();
-    Ok(found.map(|(name, one)| (String::from_utf8_lossy(&name).into_owned(), one)).collect())
+    limit: usize,
+) -> Result<Vec<(String, T)>, TxnError> {
+    let found = txn.scan(from, to, limit)?.into_iter();
+    Ok(found.map(|(name, entry)| (String::from_utf8_lossy(&name).into_owned(), entry)).collect())
 }
 
 /// What goes when a full list that strangers fill takes one more: the oldest of those about the device that most are about, so that nobody
 /// pushes out others. `about` tells an entry's device, and since when it is there.
-pub(crate) fn most_expendable<T>(
-    listed: &[(String, T)],
-    about: impl Fn(&T) -> (&DeviceId, u64),
+pub(crate) fn eviction_candidate<T>(
+    entries: &[(String, T)],
+    device_and_time: impl Fn(&T) -> (&DeviceId, u64),
 ) -> Option<&str> {
-    let mut of_device: BTreeMap<&DeviceId, usize> = BTreeMap::new();
-    for (_, one) in listed {
-        *of_device.entry(about(one).0).or_default() += 1;
+    let mut counts: BTreeMap<&DeviceId, usize> = BTreeMap::new();
+    for (_, entry) in entries {
+        *counts.entry(device_and_time(entry).0).or_default() += 1;
     }
-    let rank = |one: &T| {
-        let (device, since_ms) = about(one);
-        (of_device[device], Reverse(since_ms))
+    let rank = |entry: &T| {
+        let (device, since_ms) = device_and_time(entry);
+        (counts[device], Reverse(since_ms))
     };
-    listed.iter().max_by_key(|(_, one)| rank(one)).map(|(name, _)| name.as_str())
+    entries.iter().max_by_key(|(_, entry)| rank(entry)).map(|(name, _)| name.as_str())
 }

@@ -1,11 +1,11 @@
-//! Ids that look alike: whoever comes first under `alice` is no longer passed for by `Alice`, `a1ice` or letters of
+//! Ids that look alike: whoever comes first under `alice` is no longer passed for by `Fixture`, `a1ice` or letters of
 //! other scripts. Each look is an entity that knows whose it is.
 
 use std::iter::once;
 
 use heliograph_contracts::{
     Feature,
-    entities::{EntityId, EntityKind, Row, Rows, Stop, time_until},
+    entities::{EntityId, EntityKind, Row, Transaction, TxnError, time_until},
     model::DeviceId,
 };
 use heliograph_server::Problem;
@@ -14,12 +14,12 @@ use tokio::time::Instant;
 use unicode_normalization::UnicodeNormalization as _;
 use unicode_security::skeleton;
 
-use crate::{fields::field, gateway::Gateway};
+use crate::{fields::field_error, gateway::Gateway};
 
 /// A look; its key is how an id looks.
-pub(crate) const LOOK: EntityKind = EntityKind(15);
+pub(crate) const SKELETON_KIND: EntityKind = EntityKind(15);
 /// For so long a look stays with a device that has not registered: many times what a registration may take.
-const HELD_MS: u64 = 60_000;
+const RESERVATION_MS: u64 = 60_000;
 /// Small capitals and the letters that readers take them for. UTS 39 treats most of them as
 /// distinct from ASCII, and uses them as the prototypes of many Cyrillic, Greek and Cherokee
 /// letters.
@@ -30,58 +30,64 @@ const ENCLOSED_ALPHABETS: [char; 3] = ['\u{1f150}', '\u{1f170}', '\u{1f1e6}'];
 
 /// The device that has a look.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Has(DeviceId);
-impl Row for Has {}
+struct Owner(DeviceId);
+impl Row for Owner {}
 
 /// When it got it, in milliseconds since the Unix epoch; the row `since`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Since(u64);
-impl Row for Since {}
+struct ReservedAt(u64);
+impl Row for ReservedAt {}
 
 /// Gives a look to a device, unless another one has it that is not `gone`, or that may be registering right now. Answers
 /// whether it is the device's.
-fn keep(
-    rows: &mut Rows<'_>,
+fn reserve(
+    txn: &mut Transaction<'_>,
     device: &DeviceId,
-    gone: &[DeviceId],
+    stale_owners: &[DeviceId],
     now_ms: u64,
-) -> Result<bool, Stop> {
-    let hold = std::time::Duration::from_millis(HELD_MS);
-    let since = rows.get::<Since>("since")?;
-    let is_held = since.is_some_and(|since| time_until(since.0 + HELD_MS, now_ms, hold) > 0);
-    match rows.get::<Has>("")? {
-        Some(Has(other)) if other != *device && (is_held || !gone.contains(&other)) => Ok(false),
+) -> Result<bool, TxnError> {
+    let reservation = std::time::Duration::from_millis(RESERVATION_MS);
+    let reserved_at = txn.get::<ReservedAt>("since")?;
+    let is_reserved = reserved_at.is_some_and(|reserved_at| {
+        time_until(reserved_at.0 + RESERVATION_MS, now_ms, reservation) > 0
+    });
+    match txn.get::<Owner>("")? {
+        Some(Owner(other))
+            if other != *device && (is_reserved || !stale_owners.contains(&other)) =>
+        {
+            Ok(false)
+        }
         _ => {
-            rows.put("", &Has(device.clone()));
-            rows.put("since", &Since(now_ms));
+            txn.put("", &Owner(device.clone()));
+            txn.put("since", &ReservedAt(now_ms));
             Ok(true)
         }
     }
 }
 
 /// What a new id is told that passes for another.
-pub(crate) fn taken() -> Problem {
+pub(crate) fn confusable_id_error() -> Problem {
     let detail = "looks like the id of another device: choose another one";
-    vec![field("device_id", "invalid", detail)].into()
+    vec![field_error("device_id", "invalid", detail)].into()
 }
 
 /// A new device, and those that had its looks and are gone.
 #[derive(Debug, Default)]
-pub(crate) struct Newcomer {
-    gone: Vec<DeviceId>,
+pub(crate) struct ConfusableCheck {
+    stale_owners: Vec<DeviceId>,
     /// Whether it is refused unless it gets all; one that has its id already takes those that it can.
-    needs_all: bool,
+    require_all: bool,
 }
 
 /// The id with Latin letters for all that look like some (Unicode technical standard 39).
-fn in_latin(device: &DeviceId) -> String {
+fn to_latin(device: &DeviceId) -> String {
     let latin = |character: char| {
         let mut bytes = [0; 4];
-        let mut looks = skeleton(character.encode_utf8(&mut bytes));
-        match (character.is_ascii(), looks.next(), looks.next()) {
+        let mut prototype = skeleton(character.encode_utf8(&mut bytes));
+        match (character.is_ascii(), prototype.next(), prototype.next()) {
             // The standard has one letter for both.
             (false, Some('l'), None) if character.is_uppercase() => 'I',
-            (false, Some(one), None) if one.is_ascii() => one,
+            (false, Some(ascii), None) if ascii.is_ascii() => ascii,
             _ => character,
         }
     };
@@ -92,7 +98,7 @@ fn in_latin(device: &DeviceId) -> String {
 
 /// Returns the id with every character replaced by the ASCII text that it resembles, if any.
 ///
-/// This catches more than [`in_latin`]: compatibility forms (superscripts, ligatures, circled
+/// This catches more than [`to_latin`]: compatibility forms (superscripts, ligatures, circled
 /// letters), small capitals, and look-alikes that carry an accent. Accents themselves are kept.
 fn fold_to_ascii(device: &DeviceId) -> String {
     let mut folded = String::new();
@@ -135,44 +141,47 @@ fn plain_letter(character: char) -> Option<char> {
 
 /// Returns the spellings under which an id is compared with other ids.
 ///
-/// Release 0.2 stored only the looks of [`in_latin`]. They are still used, so that the ids that it
+/// Release 0.2 stored only the looks of [`to_latin`]. They are still used, so that the ids that it
 /// registered stay protected.
 fn spellings(device: &DeviceId) -> [String; 2] {
-    [in_latin(device), fold_to_ascii(device)]
+    [to_latin(device), fold_to_ascii(device)]
 }
 
 /// How an id looks to somebody who reads it in a hurry: in small letters, digits as the letters that they are taken for.
 /// Numbers, and what programs draw in hexadecimal, stay as different as they are.
-fn look(latin: &str) -> String {
-    let small = latin.to_lowercase();
+fn normalize(latin: &str) -> String {
+    let lowercase = latin.to_lowercase();
     let letter = |character| match character {
         '0' => 'o',
         '1' | '|' => 'l',
         other => other,
     };
-    small.chars().map(letter).collect()
+    lowercase.chars().map(letter).collect()
 }
 
 /// Where the looks of an id are kept. With a capital I it has two: that is read as i and as l, which nobody takes for
 /// each other. What is longer than a key can be is no name that somebody knows by heart.
-fn entities(device: &DeviceId) -> Vec<EntityId> {
-    let readings = |latin: String| [look(&latin), look(&latin.replace('I', "l"))];
-    let mut looks: Vec<_> = spellings(device).into_iter().flat_map(readings).collect();
+fn skeleton_entities(device: &DeviceId) -> Vec<EntityId> {
+    let readings = |latin: String| [normalize(&latin), normalize(&latin.replace('I', "l"))];
+    let mut skeletons: Vec<_> = spellings(device).into_iter().flat_map(readings).collect();
     // All take them in one order: else two could get one each.
-    looks.sort();
-    looks.dedup();
-    looks.iter().filter_map(|look| EntityId::new(LOOK, look).ok()).collect()
+    skeletons.sort();
+    skeletons.dedup();
+    skeletons
+        .iter()
+        .filter_map(|skeleton_key| EntityId::new(SKELETON_KIND, skeleton_key).ok())
+        .collect()
 }
 
 impl Gateway {
-    /// Refuses a new id that passes for that of another device. Answers what [`Self::keep_looks`] is to be told once the
+    /// Refuses a new id that passes for that of another device. Answers what [`Self::reserve_skeletons`] is to be told once the
     /// device is let in: others are to leave nothing.
-    pub(crate) async fn check_look(
+    pub(crate) async fn check_confusable(
         &self,
         device: &DeviceId,
         deadline: Instant,
-    ) -> Result<Option<Newcomer>, Problem> {
-        if !self.entities.has(Feature::Senders)
+    ) -> Result<Option<ConfusableCheck>, Problem> {
+        if !self.entities.has_feature(Feature::SenderControls)
             || self.relay.device(device, deadline).await?.is_some()
         {
             return Ok(None);
@@ -182,38 +191,41 @@ impl Gateway {
             if let Some(plain) = DeviceId::new(&spelling).ok().filter(|plain| plain != device)
                 && self.relay.device(&plain, deadline).await?.is_some()
             {
-                return Err(taken());
+                return Err(confusable_id_error());
             }
         }
-        let mut gone = Vec::new();
-        for entity in entities(device) {
-            let read = |rows: &mut Rows<'_>| rows.get::<Has>("");
-            let has = self.entities.read(&entity, deadline, read).await?.map(|Has(other)| other);
-            let Some(other) = has.filter(|other| other != device) else { continue };
+        let mut stale_owners = Vec::new();
+        for entity in skeleton_entities(device) {
+            let read = |txn: &mut Transaction<'_>| txn.get::<Owner>("");
+            let owner =
+                self.entities.read(&entity, deadline, read).await?.map(|Owner(other)| other);
+            let Some(other) = owner.filter(|other| other != device) else { continue };
             if self.relay.device(&other, deadline).await?.is_some() {
-                return Err(taken());
+                return Err(confusable_id_error());
             }
-            gone.push(other);
+            stale_owners.push(other);
         }
-        Ok(Some(Newcomer { gone, needs_all: true }))
+        Ok(Some(ConfusableCheck { stale_owners, require_all: true }))
     }
 
     /// From now on nobody passes for this device. Answers whether it may register: of those who come at the same time
     /// one may.
-    pub(crate) async fn keep_looks(
+    pub(crate) async fn reserve_skeletons(
         &self,
         device: &DeviceId,
-        Newcomer { gone, needs_all }: Newcomer,
+        ConfusableCheck { stale_owners, require_all }: ConfusableCheck,
         deadline: Instant,
     ) -> Result<bool, Problem> {
-        for entity in entities(device) {
-            let code = |rows: &mut Rows<'_>| {
-                let now_ms = rows.now()?;
-                keep(rows, device, &gone, now_ms)
+        for entity in skeleton_entities(device) {
+            let op = |txn: &mut Transaction<'_>| {
+                let now_ms = txn.now()?;
+                reserve(txn, device, &stale_owners, now_ms)
             };
-            let is_its =
-                self.entities.change(&entity, self.entities.once(), deadline, code).await?;
-            if !is_its && needs_all {
+            let is_owner = self
+                .entities
+                .transact(&entity, self.entities.new_idempotency_key(), deadline, op)
+                .await?;
+            if !is_owner && require_all {
                 return Ok(false);
             }
         }
@@ -223,7 +235,7 @@ impl Gateway {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::OnMap;
+    use heliograph_contracts::entities::TestEntity;
 
     use super::*;
 
@@ -231,13 +243,15 @@ mod tests {
         DeviceId::new(text).unwrap()
     }
 
-    fn are_alike(one: &str, other: &str) -> bool {
-        entities(&id(one)).iter().any(|look| entities(&id(other)).contains(look))
+    fn are_confusable(first: &str, other: &str) -> bool {
+        skeleton_entities(&id(first))
+            .iter()
+            .any(|entity| skeleton_entities(&id(other)).contains(entity))
     }
 
     #[test]
-    fn ids_look_alike_that_people_take_for_one_another_and_no_others() {
-        for alike in [
+    fn confusable_ids_match_and_distinct_ids_do_not() {
+        for imitation in [
             "Alice",
             "ALICE",
             "aIice",
@@ -248,9 +262,9 @@ mod tests {
             "\u{430}lice",
             "\u{ff21}lice",
         ] {
-            assert!(are_alike(alike, "alice"), "{alike}");
+            assert!(are_confusable(imitation, "alice"), "{imitation}");
         }
-        for (one, other) in [
+        for (first, other) in [
             ("alice", "alicia"),
             ("mail", "mall"),
             ("modem", "modern"),
@@ -258,12 +272,12 @@ mod tests {
             ("3f0a1b", "3f1a0b"),
             ("Маша", "Миша"),
         ] {
-            assert!(!are_alike(one, other), "{one} {other}");
+            assert!(!are_confusable(first, other), "{first} {other}");
         }
     }
 
     #[test]
-    fn look_alikes_that_the_skeleton_misses_are_detected() {
+    fn confusables_beyond_uts_39_skeleton_are_detected() {
         for (imitation, original) in [
             ("ᴀlice", "alice"),
             ("ᴀʙᴄᴅᴇꜰɢʜɪᴊᴋʟᴍɴᴏᴘꞯʀꜱᴛᴜᴠᴡxʏᴢ", "abcdefghijklmnopqrstuvwxyz"),
@@ -282,37 +296,39 @@ mod tests {
             ("zo\u{451}", "zoë"),
             ("гриша", "Гриша"),
         ] {
-            assert!(are_alike(imitation, original), "{imitation} {original}");
+            assert!(are_confusable(imitation, original), "{imitation} {original}");
         }
-        for (one, other) in [("zoë", "zoe"), ("Вера", "Лера"), ("민수", "민서"), ("ガス", "カス")]
+        for (first, other) in [("zoë", "zoe"), ("Вера", "Лера"), ("민수", "민서"), ("ガス", "カス")]
         {
-            assert!(!are_alike(one, other), "{one} {other}");
+            assert!(!are_confusable(first, other), "{first} {other}");
         }
     }
 
     #[test]
-    fn looks_stored_by_release_0_2_are_still_checked() {
+    fn skeletons_stored_by_release_0_2_are_still_checked() {
         for (device, stored) in [("Alice", "alice"), ("ᴀlice", "ᴀlice"), ("Иван", "ивaн")]
         {
-            let stored = EntityId::new(LOOK, stored).unwrap();
-            assert!(entities(&id(device)).contains(&stored), "{device}");
+            let stored = EntityId::new(SKELETON_KIND, stored).unwrap();
+            assert!(skeleton_entities(&id(device)).contains(&stored), "{device}");
         }
     }
 
     #[test]
-    fn a_look_belongs_to_one_until_that_is_gone() {
+    fn skeleton_changes_owner_only_when_stale_and_unreserved() {
         let (alice, other) = (id("alice"), id("a1ice"));
-        let mut entity = OnMap::new(entities(&alice).remove(0));
-        let mut keep = |device: &DeviceId, gone: Option<&DeviceId>, now_ms| {
-            let code = |rows: &mut Rows<'_>| keep(rows, device, gone.cloned().as_slice(), now_ms);
-            let is_its = entity.change(code).unwrap().0;
-            assert_eq!(entity.get::<Has>("").unwrap().unwrap().0 == *device, is_its);
-            is_its
+        let mut entity = TestEntity::new(skeleton_entities(&alice).remove(0));
+        let mut try_reserve = |device: &DeviceId, stale_owners: Option<&DeviceId>, now_ms| {
+            let op = |txn: &mut Transaction<'_>| {
+                reserve(txn, device, stale_owners.cloned().as_slice(), now_ms)
+            };
+            let is_owner = entity.transact(op).unwrap().0;
+            assert_eq!(entity.get::<Owner>("").unwrap().unwrap().0 == *device, is_owner);
+            is_owner
         };
-        assert!(keep(&alice, None, 0) && keep(&alice, None, 0));
-        assert!(!keep(&other, Some(&alice), HELD_MS - 1), "she may be registering");
-        assert!(!keep(&other, None, HELD_MS));
-        assert!(!keep(&other, Some(&id("Alice")), HELD_MS));
-        assert!(keep(&other, Some(&alice), HELD_MS));
+        assert!(try_reserve(&alice, None, 0) && try_reserve(&alice, None, 0));
+        assert!(!try_reserve(&other, Some(&alice), RESERVATION_MS - 1), "she may be registering");
+        assert!(!try_reserve(&other, None, RESERVATION_MS));
+        assert!(!try_reserve(&other, Some(&id("Alice")), RESERVATION_MS));
+        assert!(try_reserve(&other, Some(&alice), RESERVATION_MS));
     }
 }

@@ -2,26 +2,26 @@
 
 use std::sync::LazyLock;
 
-use heliograph_server::Metrics;
+use heliograph_server::MetricSet;
 use metrics::{Counter, counter};
 
 /// Devices connected by WebSocket.
-pub(crate) const DEVICES: &str = "heliograph_mosa_devices";
+pub(crate) const CONNECTED_DEVICES: &str = "heliograph_mosa_devices";
 /// Phones that wait for an operator.
-pub(crate) const WAITING: &str = "heliograph_mosa_waiting_phones";
+pub(crate) const TAKEOVER_REQUESTS: &str = "heliograph_mosa_waiting_phones";
 /// Messages written to WebSocket connections.
 const DELIVERED: &str = "heliograph_mosa_messages_delivered_total";
 /// Pushes handed back because a connection's queue was full.
-pub(crate) const PUSHES_REFUSED: &str = "heliograph_mosa_pushes_refused_total";
+pub(crate) const PUSHES_REJECTED: &str = "heliograph_mosa_pushes_refused_total";
 
-pub(crate) const METRICS: Metrics = Metrics {
+pub(crate) const METRICS: MetricSet = MetricSet {
     counters: &[
         (DELIVERED, "Messages written to WebSocket connections"),
-        (PUSHES_REFUSED, "Pushes handed back because a connection's queue was full"),
+        (PUSHES_REJECTED, "Pushes handed back because a connection's queue was full"),
     ],
     gauges: &[
-        (DEVICES, "Devices connected by WebSocket"),
-        (WAITING, "Phones that wait until an operator releases their id"),
+        (CONNECTED_DEVICES, "Devices connected by WebSocket"),
+        (TAKEOVER_REQUESTS, "Phones that wait until an operator releases their id"),
     ],
     histograms: &[],
     labels: &[],
@@ -31,6 +31,6 @@ pub(crate) const METRICS: Metrics = Metrics {
 static MESSAGES_DELIVERED: LazyLock<Counter> = LazyLock::new(|| counter!(DELIVERED));
 
 /// A socket has taken so many messages.
-pub(crate) fn delivered(messages: usize) {
-    MESSAGES_DELIVERED.increment(messages as u64);
+pub(crate) fn record_delivered(count: usize) {
+    MESSAGES_DELIVERED.increment(count as u64);
 }

@@ -9,74 +9,75 @@ use std::{
     time::Duration,
 };
 
-use heliograph_contracts::{Relay, Terms, model::DeviceId};
-use heliograph_server::{Call, Pace, Pacer, Way};
+use heliograph_contracts::{ClientPolicy, Relay, model::DeviceId};
+use heliograph_server::{BandwidthLimiter, RequestContext, Throttle, TrafficDirection};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
 
 /// How often it is looked whether there are rates at all.
-const LOOK: Duration = Duration::from_millis(250);
+const POLICY_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What went of each device.
-pub(crate) struct Paces {
-    pub(crate) pacer: Pacer<DeviceId>,
+pub(crate) struct DeviceBandwidth {
+    pub(crate) limiter: BandwidthLimiter<DeviceId>,
     /// Whether there is a rate at all: most clusters have none, and then nothing is counted.
-    is_on: AtomicBool,
+    is_enabled: AtomicBool,
 }
 
-impl Paces {
+impl DeviceBandwidth {
     pub(crate) fn new() -> Arc<Self> {
-        Arc::new(Self { pacer: Pacer::new(), is_on: AtomicBool::new(false) })
+        Arc::new(Self { limiter: BandwidthLimiter::new(), is_enabled: AtomicBool::new(false) })
     }
 
-    /// See [`Paces::is_on`].
-    pub(crate) fn is_on(&self) -> bool {
-        self.is_on.load(Relaxed)
+    /// See [`DeviceBandwidth::is_enabled`].
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.is_enabled.load(Relaxed)
     }
 }
 
 /// The pace of one device.
-pub(crate) struct DevicePace {
-    paces: Arc<Paces>,
+pub(crate) struct DeviceThrottle {
+    bandwidth: Arc<DeviceBandwidth>,
     relay: Arc<dyn Relay>,
     device: DeviceId,
 }
 
-impl Pace for DevicePace {
-    fn may(&self, way: Way) -> Result<usize, Instant> {
-        let rate = rate_of(&*self.relay, &self.device, &self.relay.terms());
-        self.paces.pacer.may(&self.device, way, rate, Instant::now())
+impl Throttle for DeviceThrottle {
+    fn available(&self, direction: TrafficDirection) -> Result<usize, Instant> {
+        let rate = device_rate(&*self.relay, &self.device, &self.relay.client_policy());
+        self.bandwidth.limiter.available(&self.device, direction, rate, Instant::now())
     }
 
-    fn went(&self, way: Way, bytes: usize) {
-        let rate = rate_of(&*self.relay, &self.device, &self.relay.terms());
-        self.paces.pacer.went(&self.device, way, bytes, rate, Instant::now());
+    fn consume(&self, direction: TrafficDirection, bytes: usize) {
+        let rate = device_rate(&*self.relay, &self.device, &self.relay.client_policy());
+        self.bandwidth.limiter.consume(&self.device, direction, bytes, rate, Instant::now());
     }
 }
 
 /// Bytes a second that a device has; 0 for no bound.
-pub(crate) fn rate_of(relay: &dyn Relay, device: &DeviceId, terms: &Terms) -> u64 {
-    let own = if terms.has_quotas { relay.quota(device).rate } else { None };
-    own.unwrap_or(terms.device_rate)
+pub(crate) fn device_rate(relay: &dyn Relay, device: &DeviceId, policy: &ClientPolicy) -> u64 {
+    let rate_override = if policy.has_quota_overrides { relay.quota(device).rate } else { None };
+    rate_override.unwrap_or(policy.device_rate)
 }
 
 impl Gateway {
     /// Has a call's body and its answer keep to the device's rate.
-    pub(crate) fn pace(&self, call: &mut Call, device: &DeviceId) {
-        if self.paces.is_on() {
-            let (paces, relay) = (Arc::clone(&self.paces), Arc::clone(&self.relay));
-            call.pace(Arc::new(DevicePace { paces, relay, device: device.clone() }));
+    pub(crate) fn apply_throttle(&self, ctx: &mut RequestContext, device: &DeviceId) {
+        if self.bandwidth.is_enabled() {
+            let (bandwidth, relay) = (Arc::clone(&self.bandwidth), Arc::clone(&self.relay));
+            ctx.throttle(Arc::new(DeviceThrottle { bandwidth, relay, device: device.clone() }));
         }
     }
 
     /// Looks whether there are rates, for ever.
-    pub(crate) async fn follow_rates(self: Arc<Self>) {
+    pub(crate) async fn watch_bandwidth_policy(self: Arc<Self>) {
         loop {
-            let terms = self.relay.terms();
-            let has_any = terms.device_rate > 0 || terms.link_rate > 0 || terms.has_quotas;
-            self.paces.is_on.store(has_any, Relaxed);
-            tokio::time::sleep(LOOK).await;
+            let policy = self.relay.client_policy();
+            let has_limits =
+                policy.device_rate > 0 || policy.link_rate > 0 || policy.has_quota_overrides;
+            self.bandwidth.is_enabled.store(has_limits, Relaxed);
+            tokio::time::sleep(POLICY_POLL_INTERVAL).await;
         }
     }
 }

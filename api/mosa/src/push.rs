@@ -4,11 +4,14 @@ use std::{sync::Arc, time::Duration};
 
 use heliograph_contracts::{
     ContactChange, Feature,
-    entities::{EntityId, EntityKind, Row, Rows, Stop},
+    entities::{EntityId, EntityKind, Row, Transaction, TxnError},
     model::DeviceId,
 };
-use heliograph_push::{Identity, May, NotATarget, Outgoing, PushError, Pusher, Target};
-use heliograph_server::{Answer, Call, Problem, answer_json};
+use heliograph_push::{
+    EgressClient, EgressPolicy, InvalidSubscription, PushClient, PushError, PushSubscription,
+    VapidKey,
+};
+use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -17,53 +20,56 @@ use tokio::sync::{OnceCell, Semaphore};
 use crate::{
     codes,
     config::PushConfig,
-    fields::{Gather, Object, field},
+    fields::{FieldErrors, JsonObject, field_error},
     gateway::Gateway,
 };
 
 /// How a device is woken: an entity of its own, beside its mailbox.
-pub(crate) const TARGET: EntityKind = EntityKind(9);
+pub(crate) const PUSH_SUBSCRIPTION_KIND: EntityKind = EntityKind(9);
 /// Devices that are woken at a time.
-const CALLS_MAX: usize = 128;
+const MAX_CONCURRENT_PUSHES: usize = 128;
 /// Between attempts at a push service that does not take a call now.
-const RETRIES: [Duration; 3] =
+const RETRY_BACKOFFS: [Duration; 3] =
     [Duration::from_secs(5), Duration::from_secs(30), Duration::from_secs(5 * 60)];
 
-impl Row for Wakened {}
+impl Row for SubscriptionRow {}
 /// The row of a device.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct Wakened(Target);
+struct SubscriptionRow(PushSubscription);
 
-fn target(device: &DeviceId) -> EntityId {
-    EntityId::of_device(TARGET, device)
+fn subscription_entity(device: &DeviceId) -> EntityId {
+    EntityId::for_device(PUSH_SUBSCRIPTION_KIND, device)
 }
 
 /// What wakes devices.
-pub(crate) struct Push {
-    pusher: Pusher,
+pub(crate) struct PushNotifier {
+    client: PushClient,
     contact: Option<String>,
-    identity: OnceCell<Identity>,
-    calls: Semaphore,
+    vapid_key: OnceCell<VapidKey>,
+    permits: Semaphore,
 }
 
-impl Push {
+impl PushNotifier {
     pub(crate) fn new(config: &PushConfig) -> Self {
         let networks = config.networks.clone();
-        let may = May::call(move |address| networks.iter().any(|one| one.contains(address)));
-        let (pusher, contact) = (Pusher::new(Outgoing::new(may)), config.contact.clone());
-        let calls = Semaphore::new(CALLS_MAX);
-        Self { pusher, contact, identity: OnceCell::new(), calls }
+        let egress_policy = EgressPolicy::new(move |address| {
+            networks.iter().any(|network| network.contains(address))
+        });
+        let (client, contact) =
+            (PushClient::new(EgressClient::new(egress_policy)), config.contact.clone());
+        let permits = Semaphore::new(MAX_CONCURRENT_PUSHES);
+        Self { client, contact, vapid_key: OnceCell::new(), permits }
     }
 }
 
 impl Gateway {
-    async fn identity<'a>(&self, push: &'a Push) -> Result<&'a Identity, Problem> {
-        let find = || Identity::find(&self.entities, self.deadline());
-        Ok(push.identity.get_or_try_init(find).await?)
+    async fn vapid_key<'a>(&self, push: &'a PushNotifier) -> Result<&'a VapidKey, Problem> {
+        let load = || VapidKey::load_or_generate(&self.entities, self.deadline());
+        Ok(push.vapid_key.get_or_try_init(load).await?)
     }
 
-    fn wakes(&self) -> Result<&Push, Problem> {
-        match self.relay.terms().push {
+    fn require_push_enabled(&self) -> Result<&PushNotifier, Problem> {
+        match self.relay.client_policy().push_enabled {
             true => Ok(&self.push),
             false => Err(Problem::from(codes::SWITCHED_OFF)
                 .detail("This gateway wakes no devices: connect now and then.")),
@@ -71,80 +77,95 @@ impl Gateway {
     }
 
     /// `GET push`: what the device has to subscribe with, and where it has.
-    pub(crate) async fn push_key(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let device = self.authorize(call).await?.device;
-        let key = self.identity(self.wakes()?).await?.public();
-        let read = |rows: &mut Rows<'_>| rows.get::<Wakened>("");
-        let mut known = self.entities.read(&target(&device), self.deadline(), read).await?;
-        if known.is_some() && self.entities.has(Feature::NewOwners) {
+    pub(crate) async fn get_push_subscription(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let device = self.authorize(ctx).await?.device;
+        let key = self.vapid_key(self.require_push_enabled()?).await?.public_key();
+        let read = |txn: &mut Transaction<'_>| txn.get::<SubscriptionRow>("");
+        let mut stored =
+            self.entities.read(&subscription_entity(&device), self.deadline(), read).await?;
+        if stored.is_some() && self.entities.has_feature(Feature::OwnerChangeReset) {
             // That of a phone which had the id before is called no more.
-            let facts = self.relay.device(&device, self.deadline()).await?;
-            known = known.filter(|_| facts.is_some_and(|facts| facts.is_woken));
+            let info = self.relay.device(&device, self.deadline()).await?;
+            stored = stored.filter(|_| info.is_some_and(|info| info.is_push_enabled));
         }
-        let endpoint = known.as_ref().map(|Wakened(target)| target.endpoint());
-        Ok(answer_json(StatusCode::OK, &json!({ "push_key": key, "endpoint": endpoint })))
+        let endpoint = stored.as_ref().map(|SubscriptionRow(subscription)| subscription.endpoint());
+        Ok(json_response(StatusCode::OK, &json!({ "push_key": key, "endpoint": endpoint })))
     }
 
     /// `PUT push`: wakes the device from now on.
-    pub(crate) async fn set_push(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let (owner, body) = self.authorize_body(call).await?;
-        let push = self.wakes()?;
-        let wanted = parse(&Object::parse(&body)?)?;
-        if !push.pusher.reaches(&wanted) {
-            let text = "must be an https:// address of the Internet";
-            return Err(one(field("endpoint", "invalid", text)));
+    pub(crate) async fn set_push_subscription(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let (owner, body) = self.authorize_body(ctx).await?;
+        let push = self.require_push_enabled()?;
+        let subscription = parse_subscription(&JsonObject::parse(&body)?)?;
+        if !push.client.is_allowed(&subscription) {
+            let detail = "must be an https:// address of the Internet";
+            return Err(validation_problem(field_error("endpoint", "invalid", detail)));
         }
-        if !self.entities.has(Feature::Senders) {
+        if !self.entities.has_feature(Feature::SenderControls) {
             return Err(codes::UNAVAILABLE.into());
         }
-        let keep = |rows: &mut Rows<'_>| -> Result<(), Stop> {
-            rows.put("", &Wakened(wanted.clone()));
+        let store_op = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+            txn.put("", &SubscriptionRow(subscription.clone()));
             Ok(())
         };
-        let (once, deadline) = (self.entities.once(), self.deadline());
-        self.entities.change(&target(&owner.device), once, deadline, keep).await?;
-        self.change_contacts(&owner, ContactChange::Wake(true)).await?;
-        Ok(answer_json(StatusCode::OK, &json!({ "success": true })))
+        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
+        self.entities
+            .transact(&subscription_entity(&owner.device), idempotency_key, deadline, store_op)
+            .await?;
+        self.update_contacts(&owner, ContactChange::SetPushEnabled(true)).await?;
+        Ok(json_response(StatusCode::OK, &json!({ "success": true })))
     }
 
     /// `DELETE push`: lets it sleep.
-    pub(crate) async fn end_push(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let device = self.authorize(call).await?.device;
-        self.let_sleep(&device).await?;
-        Ok(answer_json(StatusCode::OK, &json!({ "success": true })))
+    pub(crate) async fn delete_push_subscription(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let device = self.authorize(ctx).await?.device;
+        self.disable_push(&device).await?;
+        Ok(json_response(StatusCode::OK, &json!({ "success": true })))
     }
 
-    pub(crate) async fn let_sleep(&self, device: &DeviceId) -> Result<(), Problem> {
+    pub(crate) async fn disable_push(&self, device: &DeviceId) -> Result<(), Problem> {
         self.relay
-            .change_contacts(device, ContactChange::Wake(false), None, self.deadline())
+            .update_contacts(device, ContactChange::SetPushEnabled(false), None, self.deadline())
             .await?;
-        let forget = |rows: &mut Rows<'_>| -> Result<(), Stop> {
-            rows.delete("");
+        let delete_op = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+            txn.delete("");
             Ok(())
         };
-        let once = self.entities.once();
-        Ok(self.entities.change(&target(device), once, self.deadline(), forget).await?)
+        let idempotency_key = self.entities.new_idempotency_key();
+        Ok(self
+            .entities
+            .transact(&subscription_entity(device), idempotency_key, self.deadline(), delete_op)
+            .await?)
     }
 
     /// Wakes whoever this node is to wake, for ever.
-    pub(crate) async fn wake_devices(self: Arc<Self>) {
+    pub(crate) async fn run_push_notifier(self: Arc<Self>) {
         loop {
-            let device = self.relay.next_asleep().await;
-            if !self.relay.terms().push {
+            let device = self.relay.next_device_to_wake().await;
+            if !self.relay.client_policy().push_enabled {
                 continue;
             }
             let gateway = Arc::clone(&self);
-            tokio::spawn(async move { gateway.wake(&device).await });
+            tokio::spawn(async move { gateway.notify_with_retries(&device).await });
         }
     }
 
-    async fn wake(&self, device: &DeviceId) {
+    async fn notify_with_retries(&self, device: &DeviceId) {
         let push = &self.push;
-        for pause in [Duration::ZERO].into_iter().chain(RETRIES) {
+        for backoff in [Duration::ZERO].into_iter().chain(RETRY_BACKOFFS) {
             // Others have their turns meanwhile.
-            tokio::time::sleep(pause).await;
-            let Ok(_call) = push.calls.acquire().await else { return };
-            match self.try_wake(push, device).await {
+            tokio::time::sleep(backoff).await;
+            let Ok(_permit) = push.permits.acquire().await else { return };
+            match self.try_notify(push, device).await {
                 Ok(true) => return,
                 Ok(false) => {}
                 // The cluster is away: so is what waits.
@@ -156,19 +177,20 @@ impl Gateway {
     }
 
     /// Answers whether it is settled.
-    async fn try_wake(&self, push: &Push, device: &DeviceId) -> Result<bool, Problem> {
-        let read = |rows: &mut Rows<'_>| rows.get::<Wakened>("");
-        let known = self.entities.read(&target(device), self.deadline(), read).await?;
-        let Some(Wakened(wanted)) = known else { return Ok(true) };
-        let identity = self.identity(push).await?;
+    async fn try_notify(&self, push: &PushNotifier, device: &DeviceId) -> Result<bool, Problem> {
+        let read = |txn: &mut Transaction<'_>| txn.get::<SubscriptionRow>("");
+        let stored =
+            self.entities.read(&subscription_entity(device), self.deadline(), read).await?;
+        let Some(SubscriptionRow(subscription)) = stored else { return Ok(true) };
+        let vapid_key = self.vapid_key(push).await?;
         match push
-            .pusher
-            .call(&wanted, identity, push.contact.as_deref(), self.now_ms() / 1000)
+            .client
+            .send(&subscription, vapid_key, push.contact.as_deref(), self.now_ms() / 1000)
             .await
         {
             Ok(()) => Ok(true),
-            Err(PushError::Gone) => self.let_sleep(device).await.map(|()| true),
-            Err(error @ PushError::Refused(_)) => {
+            Err(PushError::Gone) => self.disable_push(device).await.map(|()| true),
+            Err(error @ PushError::Rejected(_)) => {
                 tracing::info!(%error, "a push service refuses to wake a device");
                 Ok(true)
             }
@@ -178,27 +200,28 @@ impl Gateway {
 }
 
 /// Takes what a browser's `PushSubscription` is as JSON, or its three parts.
-fn parse(object: &Object<'_>) -> Result<Target, Problem> {
-    let mut errors = Gather::default();
-    let endpoint = errors.take(object.required_text("endpoint"));
-    let keys = errors.take(object.optional::<Object<'_>>("keys", "must be an object")).flatten();
+fn parse_subscription(object: &JsonObject<'_>) -> Result<PushSubscription, Problem> {
+    let mut errors = FieldErrors::default();
+    let endpoint = errors.check(object.required_string("endpoint"));
+    let keys =
+        errors.check(object.optional::<JsonObject<'_>>("keys", "must be an object")).flatten();
     let keys = keys.as_ref().unwrap_or(object);
-    let key = errors.take(keys.required_text("p256dh"));
-    let secret = errors.take(keys.required_text("auth"));
+    let key = errors.check(keys.required_string("p256dh"));
+    let secret = errors.check(keys.required_string("auth"));
     errors.finish()?;
     let (Some(endpoint), Some(key), Some(secret)) = (endpoint, key, secret) else {
         unreachable!("a missing value has noted an error")
     };
-    Target::new(&endpoint, &key, &secret).map_err(|error| {
+    PushSubscription::new(&endpoint, &key, &secret).map_err(|error| {
         let name = match error {
-            NotATarget::Endpoint => "endpoint",
-            NotATarget::Key => "p256dh",
-            NotATarget::Secret => "auth",
+            InvalidSubscription::Endpoint => "endpoint",
+            InvalidSubscription::Key => "p256dh",
+            InvalidSubscription::Secret => "auth",
         };
-        one(field(name, "invalid", error.to_string()))
+        validation_problem(field_error(name, "invalid", error.to_string()))
     })
 }
 
-fn one(error: heliograph_server::FieldError) -> Problem {
+fn validation_problem(error: heliograph_server::FieldError) -> Problem {
     vec![error].into()
 }

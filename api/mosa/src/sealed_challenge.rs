@@ -16,14 +16,14 @@ use rand10::{SeedableRng as _, rngs::StdRng};
 use crate::{codes, gateway::Gateway};
 
 /// What both sides must agree on beside the key.
-const INFO: &[u8] = b"heliograph challenge 1";
+const HPKE_INFO: &[u8] = b"heliograph challenge 1";
 /// In which line of the text the challenge stands.
 const CHALLENGE_LINE: usize = 2;
 
 impl Gateway {
     /// The challenge, sealed for a key: the encapsulated key and the ciphertext, in Base64. None where the key cannot be
     /// one of X25519.
-    pub(crate) fn seal_challenge(
+    pub(crate) fn encrypt_challenge(
         &self,
         device: &DeviceId,
         key: &[u8; 32],
@@ -32,19 +32,19 @@ impl Gateway {
         let Ok(recipient) = <X25519HkdfSha256 as Kem>::PublicKey::from_bytes(key) else {
             return Ok(None);
         };
-        let plain = self.hidden(device, key, challenge)?;
+        let plaintext = self.challenge_plaintext(device, key, challenge)?;
         let mut seed = [0; 32];
-        self.surroundings.entropy.fill(&mut seed);
-        let sealed = single_shot_seal_with_rng::<AesGcm256, HkdfSha256, X25519HkdfSha256>(
+        self.env.entropy.fill(&mut seed);
+        let encrypted = single_shot_seal_with_rng::<AesGcm256, HkdfSha256, X25519HkdfSha256>(
             &OpModeS::Base,
             &recipient,
-            INFO,
-            plain.as_bytes(),
+            HPKE_INFO,
+            plaintext.as_bytes(),
             b"",
             &mut StdRng::from_seed(seed),
         );
         // It fails for keys with which everybody agrees on the same secret.
-        Ok(sealed.ok().map(|(encapsulated, ciphertext)| {
+        Ok(encrypted.ok().map(|(encapsulated, ciphertext)| {
             STANDARD.encode([&encapsulated.to_bytes()[..], &ciphertext].concat())
         }))
     }
@@ -53,30 +53,30 @@ impl Gateway {
     ///
     /// # Errors
     /// 401 where it is something else, its time is over, or it was shown before.
-    pub(crate) async fn take_opened(
+    pub(crate) async fn verify_decrypted_challenge(
         &self,
         device: &DeviceId,
         key: &[u8; 32],
-        opened: &str,
+        decrypted: &str,
     ) -> Result<(), Problem> {
-        let challenge = opened.lines().nth(CHALLENGE_LINE).unwrap_or_default();
-        self.challenged(device, challenge)?.ok_or(codes::SIGNATURE_INVALID)?;
-        let expected = self.hidden(device, key, challenge)?;
+        let challenge = decrypted.lines().nth(CHALLENGE_LINE).unwrap_or_default();
+        self.validate_challenge(device, challenge)?.ok_or(codes::SIGNATURE_INVALID)?;
+        let expected = self.challenge_plaintext(device, key, challenge)?;
         // Hashes are compared in the same time wherever they differ.
-        if blake3::hash(opened.trim_end().as_bytes()) != blake3::hash(expected.as_bytes()) {
+        if blake3::hash(decrypted.trim_end().as_bytes()) != blake3::hash(expected.as_bytes()) {
             return Err(codes::SIGNATURE_INVALID.into());
         }
-        self.take_challenge(challenge).await
+        self.consume_challenge(challenge).await
     }
 
-    fn hidden(
+    fn challenge_plaintext(
         &self,
         device: &DeviceId,
         key: &[u8; 32],
         challenge: &str,
     ) -> Result<String, Problem> {
         let name = format!("opened\n{challenge}\n{}", hex::encode(key));
-        let answer = hex::encode(self.entities.named(device.as_str(), &name)?.0);
-        Ok(format!("{}\n{answer}", self.text_to_sign(device, challenge)?))
+        let secret = hex::encode(self.entities.derive_idempotency_key(device.as_str(), &name)?.0);
+        Ok(format!("{}\n{secret}", self.text_to_sign(device, challenge)?))
     }
 }

@@ -3,105 +3,108 @@
 use std::time::Duration;
 
 use heliograph_contracts::{
-    Terms,
-    model::{DEVICE_ID_BYTES_MAX, MESSAGE_ID_BYTES_MAX},
+    ClientPolicy,
+    model::{MAX_DEVICE_ID_BYTES, MAX_MESSAGE_ID_BYTES},
 };
-use heliograph_server::{Answer, Call, Problem, answer_json};
+use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::{
-    PACKED_SUBPROTOCOL, SUBPROTOCOL,
-    calls::CallServers,
+    JSON_SUBPROTOCOL, MSGPACK_SUBPROTOCOL,
+    calls::IceServers,
     files,
     gateway::Gateway,
     headers,
-    messages::{RECEIVE_LIMIT_MAX, RECEIVE_WAIT_MAX},
-    wire::ACK_ITEMS_MAX,
+    messages::{MAX_RECEIVE_LIMIT, MAX_RECEIVE_WAIT},
+    wire::MAX_ACK_ITEMS,
 };
 
 /// The version of the published contract.
-const VERSION: &str = "1.0";
+const API_VERSION: &str = "1.0";
 /// How long status waits to know who asks: it must answer while the cluster does not.
-const PATIENCE: Duration = Duration::from_secs(1);
+const AUTH_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Gateway {
-    pub(crate) async fn status(&self, call: &mut Call) -> Result<Answer, Problem> {
-        headers::check_accept(&call.parts.headers)?;
-        let (status, terms) = (self.relay.status(), self.relay.terms());
-        let condition = if self.departures.is_leaving() {
-            heliograph_contracts::Condition::Draining
+    pub(crate) async fn get_status(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        headers::check_accept(&ctx.parts.headers)?;
+        let (status, policy) = (self.relay.status(), self.relay.client_policy());
+        let health = if self.drain.is_draining() {
+            heliograph_contracts::RelayHealth::Draining
         } else {
-            status.condition
+            status.health
         };
         let now_ms = self.now_ms();
-        let address = self.address(&call.origin());
-        let [stun_urls, turn_urls] = self.relay.call_urls();
+        let urls = self.public_urls(&ctx.origin());
+        let [stun_urls, turn_urls] = self.relay.ice_server_urls();
         let turn_secret = self.config.turn_secret.as_ref();
-        let calls = CallServers { stun_urls, turn_urls, turn_secret };
-        let device = if calls.has_turn() { self.pseudonym(call).await } else { None };
+        let ice_servers = IceServers { stun_urls, turn_urls, turn_secret };
+        let pseudonym = if ice_servers.has_turn() { self.turn_pseudonym(ctx).await } else { None };
         let body = json!({
-            "status": condition,
-            "version": VERSION,
+            "status": health,
+            "version": API_VERSION,
             "capabilities": {
                 "websocket_enabled": true,
-                "websocket_url": address.websocket,
-                "nodes": self.relay.addresses(),
-                "ice_servers": calls.describe(device.as_deref(), now_ms),
-                "push_enabled": terms.push,
-                "files_enabled": terms.files,
-                "live_frames_enabled": terms.live_frames,
-                "websocket_subprotocols": [SUBPROTOCOL, PACKED_SUBPROTOCOL],
-                "registration": terms.registration,
+                "websocket_url": urls.websocket,
+                "nodes": self.relay.websocket_urls(),
+                "ice_servers": ice_servers.to_json(pseudonym.as_deref(), now_ms),
+                "push_enabled": policy.push_enabled,
+                "files_enabled": policy.files_enabled,
+                "live_frames_enabled": policy.ephemeral_frames_enabled,
+                "websocket_subprotocols": [JSON_SUBPROTOCOL, MSGPACK_SUBPROTOCOL],
+                "registration": policy.registration,
                 "durability": "majority",
                 "server_time": now_ms / 1000,
-                "timestamp_skew_seconds": terms.timestamp_skew.as_secs(),
+                "timestamp_skew_seconds": policy.max_timestamp_skew.as_secs(),
                 "shards_without_leader": status.shards_without_leader,
-                "dedup_window_seconds": terms.dedup_window.as_secs(),
-                "ttl_default_seconds": terms.ttl_default.as_secs(),
-                "ttl_max_seconds": terms.ttl_max.as_secs(),
-                "limits": self.limits(&terms, call.body_bytes_max()),
+                "dedup_window_seconds": policy.dedup_window.as_secs(),
+                "ttl_default_seconds": policy.default_ttl.as_secs(),
+                "ttl_max_seconds": policy.max_ttl.as_secs(),
+                "limits": self.limits_json(&policy, ctx.max_body_bytes()),
             },
         });
-        Ok(answer_json(StatusCode::OK, &body))
+        Ok(json_response(StatusCode::OK, &body))
     }
 
     /// What clients may do, as numbers.
-    fn limits(&self, terms: &Terms, body_bytes_max: usize) -> Value {
+    fn limits_json(&self, policy: &ClientPolicy, max_body_bytes: usize) -> Value {
         json!({
-            "body_bytes_max": body_bytes_max,
-            "content_bytes_max": terms.content_bytes_max,
-            "frame_bytes_max": self.config.socket.websocket.message_bytes_max,
-            "mailbox_messages_max": terms.mailbox_messages_max,
-            "mailbox_bytes_max": terms.mailbox_bytes_max,
-            "device_id_bytes_max": DEVICE_ID_BYTES_MAX,
-            "message_id_bytes_max": MESSAGE_ID_BYTES_MAX,
-            "receive_limit_max": RECEIVE_LIMIT_MAX,
-            "receive_wait_seconds_max": RECEIVE_WAIT_MAX.as_secs(),
-            "acknowledge_items_max": ACK_ITEMS_MAX,
-            "upload_bytes_max": files::UPLOAD_BYTES_MAX,
-            "file_bytes_max": files::FILE_BYTES_MAX,
-            "file_chunks_max": files::CHUNKS_MAX,
-            "files_bytes_max": terms.sender_file_bytes_max,
-            "in_flight_max": self.config.socket.in_flight_max,
-            "requests_per_second": terms.requests_per_second,
-            "requests_burst": terms.requests_burst,
-            "device_bytes_per_second": terms.device_rate,
-            "link_bytes_per_second": terms.link_rate,
-            "sender_messages_max": terms.sender_messages_max,
-            "sender_bytes_max": terms.sender_bytes_max,
-            "registrations_per_hour": terms.registrations_per_hour,
-            "registrations_burst": terms.registrations_burst,
-            "connections_by_address": terms.connections_by_address,
+            "body_bytes_max": max_body_bytes,
+            "content_bytes_max": policy.max_content_bytes,
+            "frame_bytes_max": self.config.socket.websocket.max_message_bytes,
+            "mailbox_messages_max": policy.max_mailbox_messages,
+            "mailbox_bytes_max": policy.max_mailbox_bytes,
+            "device_id_bytes_max": MAX_DEVICE_ID_BYTES,
+            "message_id_bytes_max": MAX_MESSAGE_ID_BYTES,
+            "receive_limit_max": MAX_RECEIVE_LIMIT,
+            "receive_wait_seconds_max": MAX_RECEIVE_WAIT.as_secs(),
+            "acknowledge_items_max": MAX_ACK_ITEMS,
+            "upload_bytes_max": files::MAX_UPLOAD_BYTES,
+            "file_bytes_max": files::MAX_FILE_BYTES,
+            "file_chunks_max": files::MAX_CHUNKS,
+            "files_bytes_max": policy.max_sender_file_bytes,
+            "in_flight_max": self.config.socket.max_in_flight,
+            "requests_per_second": policy.requests_per_second,
+            "requests_burst": policy.requests_burst,
+            "device_bytes_per_second": policy.device_rate,
+            "link_bytes_per_second": policy.link_rate,
+            "sender_messages_max": policy.max_sender_messages,
+            "sender_bytes_max": policy.max_sender_bytes,
+            "registrations_per_hour": policy.registrations_per_hour,
+            "registrations_burst": policy.registrations_burst,
+            "connections_by_address": policy.max_connections_per_address,
         })
     }
 
     /// A name for the device that asks, if one does: for those who are not to know who it is.
-    async fn pseudonym(&self, call: &Call) -> Option<String> {
-        let deadline = Instant::now() + PATIENCE;
-        let principal = self.relay.authenticate(&call.bearer().ok()?, deadline).await.ok()?;
-        let name = self.entities.named(principal.device.as_str(), "calls").ok()?;
+    async fn turn_pseudonym(&self, ctx: &RequestContext) -> Option<String> {
+        let deadline = Instant::now() + AUTH_TIMEOUT;
+        let principal = self.relay.authenticate(&ctx.bearer_token().ok()?, deadline).await.ok()?;
+        let name = self.entities.derive_idempotency_key(principal.device.as_str(), "calls").ok()?;
         Some(hex::encode(&name.0[..8]))
     }
 }

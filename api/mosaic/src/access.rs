@@ -2,107 +2,125 @@
 
 use std::collections::BTreeMap;
 
-use heliograph_contracts::entities::{Rows, Want};
+use heliograph_contracts::entities::{RowRange, Transaction};
 use heliograph_mosaic_wire::{PublicKey, Tag};
-use heliograph_server::Source;
+use heliograph_server::ClientAddr;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use crate::{
-    desk::Desk,
+    desk::MosaicState,
     records::{
-        rows::{AUTHOR, Audience, Subkey, attesting, author, revoked, subkey},
-        store::{Failed, Found},
+        rows::{
+            AUTHOR, Audience, SubkeyRow, attestation_prefix, author_entity, revocation_key,
+            subkey_key,
+        },
+        store::{MosaicError, StoredRecord},
     },
 };
 
 /// Keys of which a reader remembers whether they are revoked: a page has fewer.
-const KNOWN_MAX: usize = 64;
+const MAX_CACHED_REVOCATIONS: usize = 64;
 /// Key schedules that are looked at for the user of a key: an honest one is in those of one user.
-const SCHEDULES_MAX: usize = 4;
+const MAX_SCHEDULE_LOOKUPS: usize = 4;
 
 /// Who asks, for as long as one question takes: the next one meets what was revoked meanwhile.
-pub(crate) struct Reader<'a> {
+pub(crate) struct ReaderContext<'a> {
     /// The key that they have shown to have.
     pub(crate) key: Option<&'a PublicKey>,
     /// Who pays for looking.
-    pub(crate) source: &'a Source,
+    pub(crate) client_addr: &'a ClientAddr,
     /// Whose key that is, once somebody wanted to know.
     user: OnceCell<PublicKey>,
     /// Since when which user has revoked which key.
-    known: Mutex<BTreeMap<(PublicKey, PublicKey), Option<Subkey>>>,
+    revocations: Mutex<BTreeMap<(PublicKey, PublicKey), Option<SubkeyRow>>>,
 }
 
-impl<'a> Reader<'a> {
-    pub(crate) fn new(key: Option<&'a PublicKey>, source: &'a Source) -> Self {
-        Self { key, source, user: OnceCell::new(), known: Mutex::default() }
+impl<'a> ReaderContext<'a> {
+    pub(crate) fn new(key: Option<&'a PublicKey>, client_addr: &'a ClientAddr) -> Self {
+        Self { key, client_addr, user: OnceCell::new(), revocations: Mutex::default() }
     }
 }
 
-impl Desk {
+impl MosaicState {
     /// Whether the reader gets this record.
-    pub(crate) async fn gives(&self, reader: &Reader<'_>, found: &Found) -> Result<bool, Failed> {
-        let Found { record, received_ms, .. } = found;
-        if self.hidden.covers(record) || !self.is_for(reader, found).await? {
+    pub(crate) async fn can_read(
+        &self,
+        reader: &ReaderContext<'_>,
+        stored: &StoredRecord,
+    ) -> Result<bool, MosaicError> {
+        let StoredRecord { record, received_ms, .. } = stored;
+        if self.blocklist.blocks_record(record) || !self.is_in_audience(reader, stored).await? {
             return Ok(false);
         }
         if record.signer() == record.author() {
             return Ok(true);
         }
         // A key that is just listed no more was good when this came.
-        let signer = self.revocation(reader, record.author(), record.signer()).await?;
-        Ok(signer.is_none_or(|signer| signer.signs(record.timestamp(), *received_ms)))
+        let signer = self.load_revocation(reader, record.author(), record.signer()).await?;
+        Ok(signer.is_none_or(|signer| signer.is_valid_for(record.timestamp(), *received_ms)))
     }
 
     /// The user whom the reader's key acts for: where each of both says so of the other. Else it is a user itself.
-    pub(crate) async fn user(&self, reader: &Reader<'_>) -> Result<Option<PublicKey>, Failed> {
+    pub(crate) async fn resolve_user(
+        &self,
+        reader: &ReaderContext<'_>,
+    ) -> Result<Option<PublicKey>, MosaicError> {
         let Some(key) = reader.key else { return Ok(None) };
-        let find = || async {
-            self.charge_search(reader.source)?;
-            let schedules =
-                self.indexed(AUTHOR, &[Want::prefixed(&attesting(key), SCHEDULES_MAX)]).await?;
-            for (_, user) in schedules.iter().take(SCHEDULES_MAX) {
-                let read = |rows: &mut Rows<'_>| rows.get::<Subkey>(subkey(key));
-                let vouched = self.entities.read(user, self.deadline(), read).await?;
-                if vouched.is_some_and(|Subkey(until)| self.now().0 < until) {
+        let resolve = || async {
+            self.charge_index_lookup(reader.client_addr)?;
+            let schedules = self
+                .scan_indexes(
+                    AUTHOR,
+                    &[RowRange::with_prefix(&attestation_prefix(key), MAX_SCHEDULE_LOOKUPS)],
+                )
+                .await?;
+            for (_, user) in schedules.iter().take(MAX_SCHEDULE_LOOKUPS) {
+                let read = |txn: &mut Transaction<'_>| txn.get::<SubkeyRow>(subkey_key(key));
+                let authorization = self.entities.read(user, self.deadline(), read).await?;
+                if authorization.is_some_and(|SubkeyRow(valid_until)| self.now().0 < valid_until) {
                     return Ok(user.key.as_str().parse().unwrap_or(*key));
                 }
             }
-            Ok::<_, Failed>(*key)
+            Ok::<_, MosaicError>(*key)
         };
-        Ok(Some(*reader.user.get_or_try_init(find).await?))
+        Ok(Some(*reader.user.get_or_try_init(resolve).await?))
     }
 
-    async fn is_for(&self, reader: &Reader<'_>, found: &Found) -> Result<bool, Failed> {
-        let Found { record, audience, .. } = found;
-        let is_for = |key: Option<&PublicKey>| match audience {
-            Audience::OfKind => record.is_for(key),
-            Audience::Concerned | Audience::Unapproved => {
-                let mut concerned =
-                    record.tags().filter_map(Tag::notified).chain([record.author()]);
-                concerned.any(|user| key == Some(&user))
+    async fn is_in_audience(
+        &self,
+        reader: &ReaderContext<'_>,
+        stored: &StoredRecord,
+    ) -> Result<bool, MosaicError> {
+        let StoredRecord { record, audience, .. } = stored;
+        let includes = |key: Option<&PublicKey>| match audience {
+            Audience::ByKind => record.is_readable_by(key),
+            Audience::Participants | Audience::Unapproved => {
+                let mut participants =
+                    record.tags().filter_map(Tag::as_notify).chain([record.author()]);
+                participants.any(|user| key == Some(&user))
             }
         };
-        Ok(is_for(reader.key) || is_for(self.user(reader).await?.as_ref()))
+        Ok(includes(reader.key) || includes(self.resolve_user(reader).await?.as_ref()))
     }
 
-    async fn revocation(
+    async fn load_revocation(
         &self,
-        reader: &Reader<'_>,
+        reader: &ReaderContext<'_>,
         user: PublicKey,
         key: PublicKey,
-    ) -> Result<Option<Subkey>, Failed> {
-        if let Some(known) = reader.known.lock().get(&(user, key)) {
-            return Ok(*known);
+    ) -> Result<Option<SubkeyRow>, MosaicError> {
+        if let Some(cached) = reader.revocations.lock().get(&(user, key)) {
+            return Ok(*cached);
         }
-        self.charge(reader.source, 1)?;
-        let read = |rows: &mut Rows<'_>| rows.get::<Subkey>(revoked(&key));
-        let read = self.entities.read(&author(&user), self.deadline(), read).await?;
-        let mut known = reader.known.lock();
-        if known.len() >= KNOWN_MAX {
-            known.clear();
+        self.charge_reads(reader.client_addr, 1)?;
+        let read = |txn: &mut Transaction<'_>| txn.get::<SubkeyRow>(revocation_key(&key));
+        let read = self.entities.read(&author_entity(&user), self.deadline(), read).await?;
+        let mut cached = reader.revocations.lock();
+        if cached.len() >= MAX_CACHED_REVOCATIONS {
+            cached.clear();
         }
-        known.insert((user, key), read);
+        cached.insert((user, key), read);
         Ok(read)
     }
 }

@@ -2,43 +2,47 @@
 
 use std::{sync::Arc, time::Duration};
 
-use heliograph_contracts::entities::{EntityId, Want};
-use heliograph_server::{Answer, Call, Problem, answer_json, codes};
+use heliograph_contracts::entities::{EntityId, RowRange};
+use heliograph_server::{HttpResponse, Problem, RequestContext, codes, json_response};
 use http::StatusCode;
 use metrics::gauge;
 use serde_json::json;
 
 use crate::{
-    desk::Desk,
-    hidden::{Action, Name},
-    metrics::WAITING,
+    desk::MosaicState,
+    hidden::{ModerationAction, ModerationTarget},
+    metrics::UNAPPROVED_RECORDS,
     records::{
-        rows::{AUTHOR, Audience, Place, UNAPPROVED},
-        store::{Failed, Found},
+        rows::{AUTHOR, Audience, RecordPosition, UNAPPROVED_PREFIX},
+        store::{MosaicError, StoredRecord},
     },
 };
 
 /// Records that are shown at once, and counted.
-const PAGE: usize = 100;
+const PAGE_SIZE: usize = 100;
 /// Pages that are looked through for them: seconds. Of more that is hidden some has to be removed.
-const PAGES_MAX: usize = 1000;
+const MAX_SCANNED_PAGES: usize = 1000;
 /// What is shown of each: as much as the page would.
-const LETTERS_MAX: usize = 2000;
+const MAX_PREVIEW_CHARS: usize = 2000;
 /// Between two counts.
-const COUNT_EVERY: Duration = Duration::from_secs(60);
+const METRICS_INTERVAL: Duration = Duration::from_secs(60);
 
-impl Desk {
+impl MosaicState {
     /// `GET unapproved`: the newest of those that wait.
-    pub(crate) async fn list_unapproved(&self, _: &mut Call) -> Result<Answer, Problem> {
+    pub(crate) async fn list_unapproved(
+        &self,
+        _: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
         let mut records = Vec::new();
-        for (holder, place) in self.unapproved().await? {
-            let Some(Found { record, received_ms, .. }) = self.look_up(&holder, &place).await?
+        for (entity, position) in self.scan_unapproved().await? {
+            let Some(StoredRecord { record, received_ms, .. }) =
+                self.load_record(&entity, &position).await?
             else {
                 continue;
             };
             let is_text = record.kind().is_printable() && !record.is_compressed();
             let text: Option<String> = is_text.then(|| {
-                String::from_utf8_lossy(record.payload()).chars().take(LETTERS_MAX).collect()
+                String::from_utf8_lossy(record.payload()).chars().take(MAX_PREVIEW_CHARS).collect()
             });
             records.push(json!({
                 "id": record.id().to_string(),
@@ -48,67 +52,81 @@ impl Desk {
                 "text": text,
             }));
         }
-        Ok(answer_json(StatusCode::OK, &json!({ "records": records })))
+        Ok(json_response(StatusCode::OK, &json!({ "records": records })))
     }
 
     /// `POST unapproved/{key}/approve`: everybody gets it.
-    pub(crate) async fn approve(&self, call: &mut Call) -> Result<Answer, Problem> {
-        self.moderate(Name::of(call)?, Action::Approved, Audience::OfKind).await
+    pub(crate) async fn approve(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        self.moderate(
+            ModerationTarget::from_request(ctx)?,
+            ModerationAction::Approved,
+            Audience::ByKind,
+        )
+        .await
     }
 
     /// `POST unapproved/{key}/decline`: it stays with those whom it concerns.
-    pub(crate) async fn decline(&self, call: &mut Call) -> Result<Answer, Problem> {
-        self.moderate(Name::of(call)?, Action::Declined, Audience::Concerned).await
+    pub(crate) async fn decline(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        self.moderate(
+            ModerationTarget::from_request(ctx)?,
+            ModerationAction::Declined,
+            Audience::Participants,
+        )
+        .await
     }
 
     /// Keeps the gauge of those that wait.
-    pub(crate) async fn count_unapproved(self: Arc<Self>) {
+    pub(crate) async fn run_unapproved_gauge(self: Arc<Self>) {
         loop {
-            if let Ok(waiting) = self.unapproved().await {
-                gauge!(WAITING).set(waiting.len() as f64);
+            if let Ok(pending) = self.scan_unapproved().await {
+                gauge!(UNAPPROVED_RECORDS).set(pending.len() as f64);
             }
-            tokio::time::sleep(COUNT_EVERY).await;
+            tokio::time::sleep(METRICS_INTERVAL).await;
         }
     }
 
     /// Without what is hidden: that is how a moderator gets rid of a spammer's.
-    async fn unapproved(&self) -> Result<Vec<(EntityId, Place)>, Failed> {
-        let (mut waiting, mut range) = (Vec::new(), [Want::prefixed(UNAPPROVED, PAGE)]);
-        for _ in 0..PAGES_MAX {
-            let page = self.indexed(AUTHOR, &range).await?;
-            waiting.extend(page.iter().take(PAGE).filter_map(|(key, holder)| {
-                let (place, author) = (Place::within(key)?, holder.key.as_str().parse().ok()?);
-                (!self.hidden.has_record(&author, place.id())).then(|| (holder.clone(), place))
+    async fn scan_unapproved(&self) -> Result<Vec<(EntityId, RecordPosition)>, MosaicError> {
+        let (mut pending, mut range) =
+            (Vec::new(), [RowRange::with_prefix(UNAPPROVED_PREFIX, PAGE_SIZE)]);
+        for _ in 0..MAX_SCANNED_PAGES {
+            let page = self.scan_indexes(AUTHOR, &range).await?;
+            pending.extend(page.iter().take(PAGE_SIZE).filter_map(|(key, entity)| {
+                let (position, author) =
+                    (RecordPosition::from_key(key)?, entity.key.as_str().parse().ok()?);
+                (!self.blocklist.blocks_record_id(&author, position.id()))
+                    .then(|| (entity.clone(), position))
             }));
-            match page.get(PAGE - 1) {
-                Some((last, _)) if waiting.len() < PAGE => {
+            match page.get(PAGE_SIZE - 1) {
+                Some((last, _)) if pending.len() < PAGE_SIZE => {
                     range[0].from = [&last[..], &[0]].concat().into()
                 }
                 _ => break,
             }
         }
-        waiting.truncate(PAGE);
-        Ok(waiting)
+        pending.truncate(PAGE_SIZE);
+        Ok(pending)
     }
 
     async fn moderate(
         &self,
-        name: Name,
-        action: Action,
+        target: ModerationTarget,
+        action: ModerationAction,
         audience: Audience,
-    ) -> Result<Answer, Problem> {
-        let none = || Problem::from(codes::NOT_FOUND).detail("No such record waits for approval.");
-        let Name::Record(id) = name else { return Err(none()) };
-        let (holder, place) = self.find(&id).await?.pop().ok_or_else(none)?;
-        let found = self.look_up(&holder, &place).await?.ok_or_else(none)?;
-        if found.audience != audience {
-            if found.audience == Audience::OfKind {
-                return Err(none());
+    ) -> Result<HttpResponse, Problem> {
+        let not_found =
+            || Problem::from(codes::NOT_FOUND).detail("No such record waits for approval.");
+        let ModerationTarget::Record(id) = target else { return Err(not_found()) };
+        let (entity, position) = self.resolve_reference(&id).await?.pop().ok_or_else(not_found)?;
+        let stored = self.load_record(&entity, &position).await?.ok_or_else(not_found)?;
+        if stored.audience != audience {
+            if stored.audience == Audience::ByKind {
+                return Err(not_found());
             }
             // First, so that nothing is done that the log does not say.
-            self.note(action, &name, "").await?;
-            self.give_to(&found.record, audience).await?;
+            self.record_moderation(action, &target, "").await?;
+            self.set_audience(&stored.record, audience).await?;
         }
-        Ok(answer_json(StatusCode::OK, &json!({ "outcome": "done" })))
+        Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
     }
 }

@@ -15,22 +15,25 @@ use std::time::Duration;
 use bytes::Bytes;
 use heliograph_contracts::{
     blobs::Upload,
-    entities::{Domain, EntityId, EntityKind, Failure, Message, Rows, Stop, Want},
-    model::{Blob, Uploaded},
+    entities::{
+        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, RowRange, Transaction,
+        TxnError,
+    },
+    model::{Blob, UploadedBlob},
 };
-use heliograph_mosaic_wire::{Outcome, PublicKey, Role};
+use heliograph_mosaic_wire::{PublicKey, ResultCode, ServerRole};
 
 use crate::{
-    access::Reader,
-    config::{Inbox, Users},
+    access::ReaderContext,
+    config::{InboxPolicy, UserPolicy},
     connection::Client,
-    desk::Desk,
+    desk::MosaicState,
     records::{
-        rows::{AUTHOR, Mark, Place, naming},
-        store::Failed,
+        rows::{AUTHOR, MarkerRow, RecordPosition, blob_link_prefix},
+        store::MosaicError,
     },
     storage::{
-        Class,
+        DataClass,
         lease::{Expiry, Lease, blob_cost},
     },
 };
@@ -38,149 +41,159 @@ use crate::{
 /// See the module.
 pub(crate) const BLOB: EntityKind = EntityKind(35);
 /// Stands for those who showed no key, or came too late; nobody has this one.
-pub(crate) const ANYBODY: PublicKey = PublicKey([0; 32]);
+pub(crate) const ANONYMOUS_OWNER: PublicKey = PublicKey([0; 32]);
 /// Those who brought one blob and are told apart.
-const OWNERS_MAX: usize = 16;
+const MAX_OWNERS: usize = 16;
 /// What is asked of an index at once: the last records of an owner that name a blob, or some blobs of a user.
-const INDEXED_MAX: usize = 100;
-/// The key of the lease on [`ANYBODY`]'s claim. Without a lease, that claim is permanent.
-const LEASE: &[u8] = b"l";
+const INDEX_PAGE_SIZE: usize = 100;
+/// The key of the lease on [`ANONYMOUS_OWNER`]'s claim. Without a lease, that claim is permanent.
+const LEASE_KEY: &[u8] = b"l";
 
 /// The handler of the timers of anonymous blobs.
 pub(crate) struct BlobHandler;
 
-impl Domain for BlobHandler {
+impl EntityHandler for BlobHandler {
     fn kind(&self) -> EntityKind {
         BLOB
     }
 
-    fn receive(&self, rows: &mut Rows<'_>, message: &Message) -> Result<(), Failure> {
-        if message.read::<Expiry>()?.due(rows)?.is_some() {
-            disown(rows, Some(&ANYBODY))?;
+    fn on_message(
+        &self,
+        txn: &mut Transaction<'_>,
+        message: &EntityMessage,
+    ) -> Result<(), HandlerError> {
+        if message.decode::<Expiry>()?.check_expired(txn)?.is_some() {
+            remove_owners(txn, Some(&ANONYMOUS_OWNER))?;
         }
         Ok(())
     }
 }
 
 /// A blob that comes in.
-pub(crate) struct Incoming {
+pub(crate) struct BlobUpload {
     hash: [u8; 32],
-    holder: EntityId,
+    entity: EntityId,
     owner: PublicKey,
     /// The time after which the owner's claim expires. `None` unless the upload is anonymous.
     retention: Option<Duration>,
     /// None where it is there already: then it only shows that its sender has it.
     upload: Option<Upload>,
     hasher: blake3::Hasher,
-    pieces: u32,
+    chunks: u32,
     bytes: u64,
 }
 
-fn holder(hash: &[u8; 32]) -> EntityId {
+fn blob_entity(hash: &[u8; 32]) -> EntityId {
     EntityId::new(BLOB, &hex::encode(hash)).expect("64 digits are a key")
 }
 
-fn owners(rows: &mut Rows<'_>) -> Result<Vec<PublicKey>, Stop> {
-    let marks = rows.scan::<Mark>(b"o", b"p", usize::MAX)?;
-    Ok(marks.iter().filter_map(|(key, _)| key.last_chunk().copied().map(PublicKey)).collect())
+fn load_owners(txn: &mut Transaction<'_>) -> Result<Vec<PublicKey>, TxnError> {
+    let markers = txn.scan::<MarkerRow>(b"o", b"p", usize::MAX)?;
+    Ok(markers.iter().filter_map(|(key, _)| key.last_chunk().copied().map(PublicKey)).collect())
 }
 
 /// The keys of an owner: among the rows, and in the index.
-fn keys(rows: &Rows<'_>, PublicKey(owner): &PublicKey) -> (Vec<u8>, Vec<u8>) {
-    ([b"o", &owner[..]].concat(), [owner, rows.entity().key.as_str().as_bytes()].concat())
+fn owner_keys(txn: &Transaction<'_>, PublicKey(owner): &PublicKey) -> (Vec<u8>, Vec<u8>) {
+    ([b"o", &owner[..]].concat(), [owner, txn.entity().key.as_str().as_bytes()].concat())
 }
 
 /// Somebody has brought it. Answers whether it is new; `None` where it went while they showed that they have it.
-fn keep(
-    rows: &mut Rows<'_>,
+fn add_owner(
+    txn: &mut Transaction<'_>,
     owner: PublicKey,
     retention: Option<Duration>,
-    uploaded: Option<&Uploaded>,
-) -> Result<Option<bool>, Stop> {
-    let owners = owners(rows)?;
+    uploaded: Option<&UploadedBlob>,
+) -> Result<Option<bool>, TxnError> {
+    let owners = load_owners(txn)?;
     if owners.is_empty() {
         let Some(uploaded) = uploaded else { return Ok(None) };
-        rows.put_blob("", uploaded, |blob| blob);
+        txn.put_blob("", uploaded, |blob| blob);
     }
     if let Some(retention) = retention {
         // An anonymous upload must not cause a permanent claim to expire.
-        if !owners.contains(&ANYBODY) || rows.get::<Lease>(LEASE)?.is_some() {
-            let blob = rows.get::<Blob>("")?.ok_or(Stop::Malformed)?;
-            Lease::new(blob_cost(blob.bytes)).grant(rows, LEASE, retention)?;
+        if !owners.contains(&ANONYMOUS_OWNER) || txn.get::<Lease>(LEASE_KEY)?.is_some() {
+            let blob = txn.get::<Blob>("")?.ok_or(TxnError::Malformed)?;
+            Lease::new(blob_cost(blob.bytes)).grant(txn, LEASE_KEY, retention)?;
         }
-    } else if owners.len() >= OWNERS_MAX && !owners.contains(&owner) {
-        // This owner shares the claim of `ANYBODY`.
-        Lease::release(rows, LEASE)?;
+    } else if owners.len() >= MAX_OWNERS && !owners.contains(&owner) {
+        // This owner shares the claim of `ANONYMOUS_OWNER`.
+        Lease::release(txn, LEASE_KEY)?;
     }
     if !owners.contains(&owner) {
-        let (row, entry) = keys(rows, if owners.len() < OWNERS_MAX { &owner } else { &ANYBODY });
-        rows.put(row, &Mark(true));
-        rows.index(entry);
+        let (row_key, index_key) =
+            owner_keys(txn, if owners.len() < MAX_OWNERS { &owner } else { &ANONYMOUS_OWNER });
+        txn.put(row_key, &MarkerRow(true));
+        txn.index(index_key);
     }
     Ok(Some(owners.is_empty()))
 }
 
 /// It is no more that of one owner, or of any.
-fn disown(rows: &mut Rows<'_>, only: Option<&PublicKey>) -> Result<(), Stop> {
-    for owner in owners(rows)?.iter().filter(|owner| only.is_none_or(|only| only == *owner)) {
-        let (row, entry) = keys(rows, owner);
-        rows.delete(row);
-        rows.unindex(entry);
+fn remove_owners(txn: &mut Transaction<'_>, only: Option<&PublicKey>) -> Result<(), TxnError> {
+    for owner in load_owners(txn)?.iter().filter(|owner| only.is_none_or(|only| only == *owner)) {
+        let (row_key, index_key) = owner_keys(txn, owner);
+        txn.delete(row_key);
+        txn.unindex(index_key);
     }
-    if only.is_none_or(|only| *only == ANYBODY) {
-        Lease::release(rows, LEASE)?;
+    if only.is_none_or(|only| *only == ANONYMOUS_OWNER) {
+        Lease::release(txn, LEASE_KEY)?;
     }
-    if owners(rows)?.is_empty() {
-        rows.delete("");
+    if load_owners(txn)?.is_empty() {
+        txn.delete("");
     }
     Ok(())
 }
 
-impl Desk {
+impl MosaicState {
     /// The blob that has this hash, and who holds it, if the reader gets it.
     pub(crate) async fn find_blob(
         &self,
-        reader: &Reader<'_>,
+        reader: &ReaderContext<'_>,
         hash: &[u8; 32],
-    ) -> Result<Option<(EntityId, Blob)>, Failed> {
-        let holder = holder(hash);
-        let read = |rows: &mut Rows<'_>| -> Result<_, Stop> {
-            rows.prefetch([Want::all()])?;
-            Ok((rows.get::<Blob>("")?, owners(rows)?))
+    ) -> Result<Option<(EntityId, Blob)>, MosaicError> {
+        let entity = blob_entity(hash);
+        let read = |txn: &mut Transaction<'_>| -> Result<_, TxnError> {
+            txn.prefetch([RowRange::all()])?;
+            Ok((txn.get::<Blob>("")?, load_owners(txn)?))
         };
-        let (blob, mut owners) = self.entities.read(&holder, self.deadline(), read).await?;
-        owners.retain(|owner| !self.hidden.has(owner));
-        let is_given = !owners.is_empty()
-            && !self.hidden.has_blob(hash)
-            && (self.has_public_blobs() || self.is_named_to(reader, hash, &owners).await?);
-        Ok(blob.filter(|_| is_given).map(|blob| (holder, blob)))
+        let (blob, mut owners) = self.entities.read(&entity, self.deadline(), read).await?;
+        owners.retain(|owner| !self.blocklist.blocks_user(owner));
+        let is_visible = !owners.is_empty()
+            && !self.blocklist.blocks_blob(hash)
+            && (self.has_public_blobs()
+                || self.can_read_private_blob(reader, hash, &owners).await?);
+        Ok(blob.filter(|_| is_visible).map(|blob| (entity, blob)))
     }
 
     fn has_public_blobs(&self) -> bool {
-        self.roles.contains(&Role::Outbox)
-            || self.roles.contains(&Role::Inbox) && self.inbox == Inbox::Public
+        self.roles.contains(&ServerRole::Outbox)
+            || self.roles.contains(&ServerRole::Inbox) && self.inbox_policy == InboxPolicy::Public
     }
 
     /// Records of others do not count: anybody can write themselves one that names a hash.
-    async fn is_named_to(
+    async fn can_read_private_blob(
         &self,
-        reader: &Reader<'_>,
+        reader: &ReaderContext<'_>,
         hash: &[u8; 32],
         owners: &[PublicKey],
-    ) -> Result<bool, Failed> {
-        if self.user(reader).await?.is_some_and(|user| user != ANYBODY && owners.contains(&user)) {
+    ) -> Result<bool, MosaicError> {
+        if self
+            .resolve_user(reader)
+            .await?
+            .is_some_and(|user| user != ANONYMOUS_OWNER && owners.contains(&user))
+        {
             return Ok(true);
         }
         for owner in owners {
-            self.charge_search(reader.source)?;
-            let ranges = [Want::prefixed(&naming(hash, owner), INDEXED_MAX)];
-            for (key, author) in self.indexed(AUTHOR, &ranges).await? {
-                self.charge(reader.source, 1)?;
-                if let Some(place) = Place::within(&key)
-                    && let Some(found) = self.look_up(&author, &place).await?
+            self.charge_index_lookup(reader.client_addr)?;
+            let ranges = [RowRange::with_prefix(&blob_link_prefix(hash, owner), INDEX_PAGE_SIZE)];
+            for (key, author) in self.scan_indexes(AUTHOR, &ranges).await? {
+                self.charge_reads(reader.client_addr, 1)?;
+                if let Some(position) = RecordPosition::from_key(&key)
+                    && let Some(stored) = self.load_record(&author, &position).await?
                 {
-                    self.charge_bytes(reader.source, found.record.bytes().len());
-                    if self.gives(reader, &found).await? {
+                    self.charge_bytes(reader.client_addr, stored.record.bytes().len());
+                    if self.can_read(reader, &stored).await? {
                         return Ok(true);
                     }
                 }
@@ -190,125 +203,148 @@ impl Desk {
     }
 
     /// Removes a blob, whoever brought it.
-    pub(crate) async fn remove_blob(&self, hash: &[u8; 32]) -> Result<(), Failed> {
-        self.disown(&holder(hash), None).await
+    pub(crate) async fn remove_blob(&self, hash: &[u8; 32]) -> Result<(), MosaicError> {
+        self.remove_owners(&blob_entity(hash), None).await
     }
 
     /// Removes a blob unless another one brought it too. Answers whether this user had.
-    pub(crate) async fn take_blob_away(
+    pub(crate) async fn withdraw_blob(
         &self,
         hash: &[u8; 32],
         user: &PublicKey,
-    ) -> Result<bool, Failed> {
-        let holder = holder(hash);
-        let is_theirs = self.entities.read(&holder, self.deadline(), owners).await?.contains(user);
-        if is_theirs {
-            self.disown(&holder, Some(user)).await?;
+    ) -> Result<bool, MosaicError> {
+        let entity = blob_entity(hash);
+        let is_owner =
+            self.entities.read(&entity, self.deadline(), load_owners).await?.contains(user);
+        if is_owner {
+            self.remove_owners(&entity, Some(user)).await?;
         }
-        Ok(is_theirs)
+        Ok(is_owner)
     }
 
     /// Removes the blobs that nobody but this user brought. Answers whether they had brought any.
-    pub(crate) async fn erase_blobs(&self, user: &PublicKey) -> Result<bool, Failed> {
-        let mut had_some = false;
+    pub(crate) async fn remove_user_blobs(&self, user: &PublicKey) -> Result<bool, MosaicError> {
+        let mut removed_any = false;
         loop {
-            let some = self.indexed(BLOB, &[Want::prefixed(&user.0, INDEXED_MAX)]).await?;
-            if some.is_empty() {
-                return Ok(had_some);
+            let entries =
+                self.scan_indexes(BLOB, &[RowRange::with_prefix(&user.0, INDEX_PAGE_SIZE)]).await?;
+            if entries.is_empty() {
+                return Ok(removed_any);
             }
-            for (_, holder) in some {
-                self.disown(&holder, Some(user)).await?;
+            for (_, entity) in entries {
+                self.remove_owners(&entity, Some(user)).await?;
             }
-            had_some = true;
+            removed_any = true;
         }
     }
 
     /// Removes the claim of one owner, or of all owners. The blob is removed with its last claim.
-    pub(crate) async fn disown(
+    pub(crate) async fn remove_owners(
         &self,
-        holder: &EntityId,
+        entity: &EntityId,
         only: Option<&PublicKey>,
-    ) -> Result<(), Failed> {
-        let disown = |rows: &mut Rows<'_>| disown(rows, only);
-        Ok(self.entities.change(holder, self.entities.once(), self.deadline(), disown).await?)
+    ) -> Result<(), MosaicError> {
+        let remove_owners = |txn: &mut Transaction<'_>| remove_owners(txn, only);
+        Ok(self
+            .entities
+            .transact(entity, self.entities.new_idempotency_key(), self.deadline(), remove_owners)
+            .await?)
     }
 
     /// Begins to take a blob of so many bytes, or says why not.
-    pub(crate) async fn begin_blob(
+    pub(crate) async fn start_blob_upload(
         &self,
         client: &Client,
         hash: [u8; 32],
         bytes: usize,
-    ) -> Result<Incoming, Outcome> {
+    ) -> Result<BlobUpload, ResultCode> {
         if bytes == 0 {
-            return Err(Outcome::INVALID);
+            return Err(ResultCode::INVALID);
         }
-        if !self.may_submit(&client.source, bytes) {
-            return Err(Outcome::TOO_FAST);
+        if !self.try_charge_volume(&client.addr, bytes) {
+            return Err(ResultCode::TOO_FAST);
         }
-        let failed = |error: Failed| {
+        let to_outcome = |error: MosaicError| {
             tracing::debug!(%error, "a blob is not taken");
-            Outcome::TEMPORARY_ERROR
+            ResultCode::TEMPORARY_ERROR
         };
-        let owner = self.user(&client.reader()).await.map_err(failed)?.unwrap_or(ANYBODY);
-        if owner == ANYBODY && (self.users == Users::Added || !self.has_public_blobs()) {
-            return Err(Outcome::REQUIRES_AUTHENTICATION);
+        let owner = self
+            .resolve_user(&client.reader())
+            .await
+            .map_err(to_outcome)?
+            .unwrap_or(ANONYMOUS_OWNER);
+        if owner == ANONYMOUS_OWNER
+            && (self.user_policy == UserPolicy::Added || !self.has_public_blobs())
+        {
+            return Err(ResultCode::REQUIRES_AUTHENTICATION);
         }
-        if !self.hidden.is_known().await {
-            return Err(Outcome::TEMPORARY_ERROR);
+        if !self.blocklist.wait_until_loaded().await {
+            return Err(ResultCode::TEMPORARY_ERROR);
         }
-        if self.hidden.has(&owner) {
-            return Err(Outcome::BANNED_KEY);
+        if self.blocklist.blocks_user(&owner) {
+            return Err(ResultCode::BANNED_KEY);
         }
         // Whom it is for nobody can tell, so those take it who have users of their own.
-        if self.hidden.has_blob(&hash) || !self.serves(&[owner]).await.map_err(failed)? {
-            return Err(Outcome::UNAUTHORIZED);
+        if self.blocklist.blocks_blob(&hash)
+            || !self.serves_any(&[owner]).await.map_err(to_outcome)?
+        {
+            return Err(ResultCode::UNAUTHORIZED);
         }
-        let holder = holder(&hash);
-        let known = self.entities.read(&holder, self.deadline(), owners).await;
-        let known = known.map_err(|error| failed(error.into()))?;
-        let retention = self.anonymous_retention().filter(|_| owner == ANYBODY);
-        if !known.contains(&owner) {
-            self.check_relay_space(holder.key.as_str(), bytes).await?;
-            let user = (owner != ANYBODY).then_some(&owner);
-            if !self.has_disk_share(Class::Bulk, user).await.map_err(failed)? {
-                return Err(Outcome::TEMPORARY_ERROR);
+        let entity = blob_entity(&hash);
+        let current_owners = self.entities.read(&entity, self.deadline(), load_owners).await;
+        let current_owners = current_owners.map_err(|error| to_outcome(error.into()))?;
+        let retention = self.anonymous_retention().filter(|_| owner == ANONYMOUS_OWNER);
+        if !current_owners.contains(&owner) {
+            self.check_relay_space(entity.key.as_str(), bytes).await?;
+            let user = (owner != ANONYMOUS_OWNER).then_some(&owner);
+            if !self.has_disk_share(DataClass::Bulk, user).await.map_err(to_outcome)? {
+                return Err(ResultCode::TEMPORARY_ERROR);
             }
-            if owner == ANYBODY {
+            if owner == ANONYMOUS_OWNER {
                 self.check_anonymous_quota(blob_cost(bytes as u64)).await?;
             }
         } else if retention.is_none() {
             // An anonymous duplicate continues instead, and renews the lease once it is verified.
-            return Err(Outcome::DUPLICATE);
+            return Err(ResultCode::DUPLICATE);
         }
         // Their records would name it in vain.
-        if known.len() >= OWNERS_MAX && !self.has_public_blobs() {
-            return Err(Outcome::UNAUTHORIZED);
+        if current_owners.len() >= MAX_OWNERS && !self.has_public_blobs() {
+            return Err(ResultCode::UNAUTHORIZED);
         }
-        let upload = known.is_empty().then(|| self.blobs.begin(&holder)).transpose();
-        let upload = upload.map_err(|error| failed(error.into()))?;
-        let (hasher, pieces, bytes) = (blake3::Hasher::new(), 0, 0);
-        Ok(Incoming { hash, holder, owner, retention, upload, hasher, pieces, bytes })
+        let upload =
+            current_owners.is_empty().then(|| self.blobs.start_upload(&entity)).transpose();
+        let upload = upload.map_err(|error| to_outcome(error.into()))?;
+        let (hasher, chunks, bytes) = (blake3::Hasher::new(), 0, 0);
+        Ok(BlobUpload { hash, entity, owner, retention, upload, hasher, chunks, bytes })
     }
 
     /// Takes its next piece.
-    pub(crate) async fn add_piece(&self, to: &mut Incoming, piece: Bytes) -> Result<(), Failed> {
-        to.hasher.update(&piece);
-        to.bytes += piece.len() as u64;
-        if let Some(upload) = &to.upload {
-            self.blobs.write(&to.holder, upload, to.pieces, piece, self.deadline()).await?;
+    pub(crate) async fn write_blob_chunk(
+        &self,
+        incoming: &mut BlobUpload,
+        chunk: Bytes,
+    ) -> Result<(), MosaicError> {
+        incoming.hasher.update(&chunk);
+        incoming.bytes += chunk.len() as u64;
+        if let Some(upload) = &incoming.upload {
+            self.blobs
+                .write_chunk(&incoming.entity, upload, incoming.chunks, chunk, self.deadline())
+                .await?;
         }
-        to.pieces += 1;
+        incoming.chunks += 1;
         Ok(())
     }
 
     /// Keeps it, if it is what its hash says.
-    pub(crate) async fn end_blob(&self, came: Incoming) -> Result<Outcome, Failed> {
-        let Incoming { hash, holder, owner, retention, upload, hasher, bytes, .. } = came;
-        let said = |is_new| match is_new {
-            Some(true) => Outcome::ACCEPTED,
-            Some(false) => Outcome::DUPLICATE,
-            None => Outcome::TEMPORARY_ERROR,
+    pub(crate) async fn finish_blob_upload(
+        &self,
+        incoming: BlobUpload,
+    ) -> Result<ResultCode, MosaicError> {
+        let BlobUpload { hash, entity, owner, retention, upload, hasher, bytes, .. } = incoming;
+        let to_outcome = |is_new| match is_new {
+            Some(true) => ResultCode::ACCEPTED,
+            Some(false) => ResultCode::DUPLICATE,
+            None => ResultCode::TEMPORARY_ERROR,
         };
         // Many uploads may have passed the first check of the quota together.
         let quota = match (retention, &upload) {
@@ -316,26 +352,34 @@ impl Desk {
             _ => Ok(()),
         };
         let outcome = match (&upload, quota) {
-            _ if *hasher.finalize().as_bytes() != hash => Outcome::INVALID,
+            _ if *hasher.finalize().as_bytes() != hash => ResultCode::INVALID,
             // An upload may take longer than an operator.
-            _ if self.hidden.has_blob(&hash) || self.hidden.has(&owner) => Outcome::UNAUTHORIZED,
+            _ if self.blocklist.blocks_blob(&hash) || self.blocklist.blocks_user(&owner) => {
+                ResultCode::UNAUTHORIZED
+            }
             (_, Err(outcome)) => outcome,
             (Some(upload), Ok(())) => {
-                let keep =
-                    |rows: &mut Rows<'_>, blob: &Uploaded| keep(rows, owner, retention, Some(blob));
-                said(self.hold(&holder, upload, bytes, keep).await?)
+                let add_owner = |txn: &mut Transaction<'_>, blob: &UploadedBlob| {
+                    add_owner(txn, owner, retention, Some(blob))
+                };
+                to_outcome(self.commit_upload(&entity, upload, bytes, add_owner).await?)
             }
             (None, Ok(())) => {
-                let keep = |rows: &mut Rows<'_>| keep(rows, owner, retention, None);
-                said(
+                let add_owner = |txn: &mut Transaction<'_>| add_owner(txn, owner, retention, None);
+                to_outcome(
                     self.entities
-                        .change(&holder, self.entities.once(), self.deadline(), keep)
+                        .transact(
+                            &entity,
+                            self.entities.new_idempotency_key(),
+                            self.deadline(),
+                            add_owner,
+                        )
                         .await?,
                 )
             }
         };
-        if let Some(upload) = upload.filter(|_| outcome != Outcome::ACCEPTED) {
-            self.blobs.abandon(&holder, &upload, bytes, self.deadline()).await;
+        if let Some(upload) = upload.filter(|_| outcome != ResultCode::ACCEPTED) {
+            self.blobs.abort_upload(&entity, &upload, bytes, self.deadline()).await;
         }
         Ok(outcome)
     }
@@ -343,7 +387,7 @@ impl Desk {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::{Change, OnMap, Post, decode, encode};
+    use heliograph_contracts::entities::{ChangeSet, OutboxMessage, TestEntity, decode, encode};
 
     use super::*;
 
@@ -352,68 +396,71 @@ mod tests {
     const COST: i64 = 1_512;
 
     /// A blob of 1,000 bytes, and the total that its entity has sent to the ledger.
-    struct Stored(OnMap, i64);
+    struct TestBlob(TestEntity, i64);
 
-    impl Stored {
+    impl TestBlob {
         fn new() -> Self {
-            Self(OnMap::new(holder(&[1; 32])), 0)
+            Self(TestEntity::new(blob_entity(&[1; 32])), 0)
         }
 
-        fn note(&mut self, change: &Change) {
-            for post in &change.posts {
-                let Post::Entity(_, body) = post else { panic!("{post:?}") };
+        fn record_ledger_delta(&mut self, change: &ChangeSet) {
+            for message in &change.outbox {
+                let OutboxMessage::Entity(_, body) = message else { panic!("{message:?}") };
                 self.1 += decode::<i64>(body).unwrap();
             }
         }
 
         fn upload(&mut self, owner: PublicKey, retention: Option<Duration>) {
             let blob = Blob { id: [0; 16], key: [0; 32], bytes: 1_000 };
-            let blob = Uploaded { blob, root: [0; 32], on: Vec::new(), of_newcomer: false };
+            let blob =
+                UploadedBlob { blob, root: [0; 32], replicas: Vec::new(), from_new_device: false };
             let (_, change) =
-                self.0.change(|rows| keep(rows, owner, retention, Some(&blob))).unwrap();
-            assert!(change.timers.iter().all(|timer| timer.name == LEASE));
-            self.note(&change);
+                self.0.transact(|txn| add_owner(txn, owner, retention, Some(&blob))).unwrap();
+            assert!(change.timers.iter().all(|timer| timer.name == LEASE_KEY));
+            self.record_ledger_delta(&change);
         }
 
         /// Lets time pass, delivers the timer's message, and returns the remaining owners.
         fn owners_after(&mut self, ms: u64) -> Vec<PublicKey> {
             self.0.now_ms += ms;
-            let message = Message::new(holder(&[1; 32]), encode(&Expiry(LEASE.into())));
-            let ((), change) = self.0.change(|rows| BlobHandler.receive(rows, &message)).unwrap();
-            self.note(&change);
-            self.0.change(owners).unwrap().0
+            let message =
+                EntityMessage::new(blob_entity(&[1; 32]), encode(&Expiry(LEASE_KEY.into())));
+            let ((), change) =
+                self.0.transact(|txn| BlobHandler.on_message(txn, &message)).unwrap();
+            self.record_ledger_delta(&change);
+            self.0.transact(load_owners).unwrap().0
         }
     }
 
     #[test]
-    fn anonymous_blob_expires_one_retention_after_its_last_upload() {
-        let mut stored = Stored::new();
-        stored.upload(ANYBODY, Some(DAY));
-        assert_eq!(stored.owners_after(DAY_MS - 1), [ANYBODY]);
-        stored.upload(ANYBODY, Some(DAY));
-        assert_eq!((stored.owners_after(DAY_MS - 1), stored.1), (vec![ANYBODY], COST));
-        assert_eq!((stored.owners_after(1), stored.1), (vec![], 0));
-        assert!(stored.0.is_empty());
+    fn anonymous_blob_expires_one_retention_after_last_upload() {
+        let mut blob = TestBlob::new();
+        blob.upload(ANONYMOUS_OWNER, Some(DAY));
+        assert_eq!(blob.owners_after(DAY_MS - 1), [ANONYMOUS_OWNER]);
+        blob.upload(ANONYMOUS_OWNER, Some(DAY));
+        assert_eq!((blob.owners_after(DAY_MS - 1), blob.1), (vec![ANONYMOUS_OWNER], COST));
+        assert_eq!((blob.owners_after(1), blob.1), (vec![], 0));
+        assert!(blob.0.is_empty());
     }
 
     #[test]
     fn anonymous_upload_does_not_expire_other_claims() {
         let user = PublicKey([1; 32]);
         // Release 0.2 stored anonymous claims without a lease.
-        for owner in [user, ANYBODY] {
-            let mut stored = Stored::new();
-            stored.upload(owner, None);
-            stored.upload(ANYBODY, Some(DAY));
-            assert_eq!((stored.owners_after(DAY_MS), stored.1), (vec![owner], 0));
+        for owner in [user, ANONYMOUS_OWNER] {
+            let mut blob = TestBlob::new();
+            blob.upload(owner, None);
+            blob.upload(ANONYMOUS_OWNER, Some(DAY));
+            assert_eq!((blob.owners_after(DAY_MS), blob.1), (vec![owner], 0));
         }
     }
 
     #[test]
-    fn owner_beyond_the_limit_makes_the_shared_claim_permanent() {
-        let mut stored = Stored::new();
-        stored.upload(ANYBODY, Some(DAY));
-        (1..=16).for_each(|seed| stored.upload(PublicKey([seed; 32]), None));
-        assert!(stored.owners_after(DAY_MS).contains(&ANYBODY));
-        assert_eq!(stored.1, 0);
+    fn owner_beyond_limit_makes_shared_claim_permanent() {
+        let mut blob = TestBlob::new();
+        blob.upload(ANONYMOUS_OWNER, Some(DAY));
+        (1..=16).for_each(|seed| blob.upload(PublicKey([seed; 32]), None));
+        assert!(blob.owners_after(DAY_MS).contains(&ANONYMOUS_OWNER));
+        assert_eq!(blob.1, 0);
     }
 }

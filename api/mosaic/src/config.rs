@@ -2,26 +2,26 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
-use heliograph_mosaic_wire::Role;
+use heliograph_mosaic_wire::ServerRole;
 use serde::{Deserialize, Serialize};
 
 /// The Mosaic server of a node.
 #[derive(Clone, Debug)]
-pub struct Config {
+pub struct MosaicConfig {
     /// Where clients reach it by QUIC, and by TCP; 1320 is the protocol's own port.
     pub listen: SocketAddr,
     /// What it is to its users.
-    pub roles: BTreeSet<Role>,
+    pub roles: BTreeSet<ServerRole>,
     /// Who they are.
-    pub users: Users,
+    pub users: UserPolicy,
     /// Who reads what strangers answer them.
-    pub inbox: Inbox,
+    pub inbox: InboxPolicy,
     /// How clients reach the cluster from the Internet, the preferred way first.
     pub urls: Vec<String>,
     /// Through whom it gets into the DHT of BitTorrent, `host:port`; it stays out where there is nobody.
-    pub dht: Vec<String>,
+    pub dht_bootstrap_nodes: Vec<String>,
     /// How long the cluster may take for a step.
-    pub step_timeout: Duration,
+    pub cluster_timeout: Duration,
     /// Limits on stored data.
     pub storage: StorageLimits,
 }
@@ -53,7 +53,7 @@ impl Default for StorageLimits {
 /// Whose server it is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Users {
+pub enum UserPolicy {
     /// Whoever wants it to be theirs.
     #[default]
     Everybody,
@@ -64,7 +64,7 @@ pub enum Users {
 /// Who reads a record for everybody that is kept only because it notifies a user. That user always does, and its author.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Inbox {
+pub enum InboxPolicy {
     /// Everybody.
     #[default]
     Public,
@@ -74,12 +74,22 @@ pub enum Inbox {
     Private,
 }
 
-impl Config {
+impl MosaicConfig {
     /// A server that listens there, and is everything to everybody.
-    pub fn at(listen: SocketAddr) -> Self {
-        let (roles, users) = (Role::ALL.into(), Users::Everybody);
-        let (urls, dht, step_timeout) = (Vec::new(), Vec::new(), Duration::from_secs(10));
+    pub fn new(listen: SocketAddr) -> Self {
+        let (roles, users) = (ServerRole::ALL.into(), UserPolicy::Everybody);
+        let (urls, dht_bootstrap_nodes, cluster_timeout) =
+            (Vec::new(), Vec::new(), Duration::from_secs(10));
         let storage = StorageLimits::default();
-        Self { listen, roles, users, inbox: Inbox::Public, urls, dht, step_timeout, storage }
+        Self {
+            listen,
+            roles,
+            users,
+            inbox: InboxPolicy::Public,
+            urls,
+            dht_bootstrap_nodes,
+            cluster_timeout,
+            storage,
+        }
     }
 }

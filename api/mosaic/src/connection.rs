@@ -6,8 +6,8 @@ use std::{
     time::Duration,
 };
 
-use heliograph_mosaic_wire::{PublicKey, key_of};
-use heliograph_server::{Budget, Io, Session, Source, Visitor};
+use heliograph_mosaic_wire::{PublicKey, cert_public_key};
+use heliograph_server::{ClientAddr, ConnectionContext, Io, MemoryBudget, QuicConnection};
 use tokio::{
     sync::Semaphore,
     task::JoinSet,
@@ -15,105 +15,114 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{access::Reader, desk::Desk, stream, websocket::Challenge};
+use crate::{access::ReaderContext, desk::MosaicState, stream, websocket::AuthChallenge};
 
 /// Subscriptions of one connection.
-const SUBSCRIPTIONS_MAX: usize = 64;
+const MAX_SUBSCRIPTIONS: usize = 64;
 /// After which a connection without a stream ends.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a piece of a message may take: a line of 12 kbit/s needs 11 s.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
+pub(crate) const IO_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long its streams have for their last words, and those to arrive.
-const FAREWELL: Duration = Duration::from_secs(2);
+const CLOSE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Who is connected.
 pub(crate) struct Client {
     /// The key that it has shown to have, if it has shown one.
     pub(crate) key: OnceLock<PublicKey>,
     /// How it may still show one.
-    pub(crate) challenge: Option<Challenge>,
-    pub(crate) source: Source,
-    pub(crate) budget: Budget,
+    pub(crate) challenge: Option<AuthChallenge>,
+    pub(crate) addr: ClientAddr,
+    pub(crate) budget: MemoryBudget,
     /// Places for subscriptions.
-    pub(crate) subscriptions: Arc<Semaphore>,
+    pub(crate) subscription_permits: Arc<Semaphore>,
     /// Falls when it has to go to another node.
-    pub(crate) leaving: CancellationToken,
+    pub(crate) draining: CancellationToken,
     /// Whether it is gone once it says nothing more: a stream of QUIC can still be listened to.
-    pub(crate) has_one_stream: bool,
+    pub(crate) is_single_stream: bool,
 }
 
 impl Client {
     /// One that has shown no key, and has one stream.
-    pub(crate) fn new(source: Source, budget: Budget) -> Self {
+    pub(crate) fn new(addr: ClientAddr, budget: MemoryBudget) -> Self {
         Self {
             key: OnceLock::new(),
             challenge: None,
-            source,
+            addr,
             budget,
-            subscriptions: Arc::new(Semaphore::new(SUBSCRIPTIONS_MAX)),
-            leaving: CancellationToken::new(),
-            has_one_stream: true,
+            subscription_permits: Arc::new(Semaphore::new(MAX_SUBSCRIPTIONS)),
+            draining: CancellationToken::new(),
+            is_single_stream: true,
         }
     }
 
     /// Who comes with a certificate, or without one.
-    fn of(visitor: &Visitor, has_one_stream: bool) -> Self {
-        let key = visitor.certificate().and_then(key_of).map(OnceLock::from).unwrap_or_default();
-        Self { key, has_one_stream, ..Self::new(visitor.source(), visitor.budget().clone()) }
+    fn from_connection(conn: &ConnectionContext, is_single_stream: bool) -> Self {
+        let key =
+            conn.certificate().and_then(cert_public_key).map(OnceLock::from).unwrap_or_default();
+        Self { key, is_single_stream, ..Self::new(conn.client_addr(), conn.budget().clone()) }
     }
 
     /// As who it asks.
-    pub(crate) fn reader(&self) -> Reader<'_> {
-        Reader::new(self.key.get(), &self.source)
+    pub(crate) fn reader(&self) -> ReaderContext<'_> {
+        ReaderContext::new(self.key.get(), &self.addr)
     }
 
     /// Takes a signature of what it was to sign. Answers whether it is right.
     pub(crate) fn authenticate(&self, signature: &[u8; 64]) -> bool {
-        let signed = self
+        let verified = self
             .challenge
             .as_ref()
-            .filter(|challenge| challenge.key.has_signed(challenge.nonce.as_bytes(), signature));
-        signed.is_some_and(|challenge| self.key.set(challenge.key).is_ok())
+            .filter(|challenge| challenge.key.verify(challenge.nonce.as_bytes(), signature));
+        verified.is_some_and(|challenge| self.key.set(challenge.key).is_ok())
     }
 }
 
 /// Serves a client over TCP to its end.
-pub(crate) async fn serve_stream(stream: Box<dyn Io>, visitor: Visitor, desk: Arc<Desk>) {
-    let client = Arc::new(Client::of(&visitor, true));
-    let leaving = client.leaving.clone();
-    let mut served = pin!(stream::serve(stream, client, desk, PATIENCE));
+pub(crate) async fn serve_tcp(
+    stream: Box<dyn Io>,
+    conn: ConnectionContext,
+    state: Arc<MosaicState>,
+) {
+    let client = Arc::new(Client::from_connection(&conn, true));
+    let draining = client.draining.clone();
+    let mut task = pin!(stream::serve(stream, client, state, IO_TIMEOUT));
     tokio::select! {
         biased; // who is done needs no farewell
-        () = &mut served => return,
-        () = visitor.called() => leaving.cancel(),
+        () = &mut task => return,
+        () = conn.drain_requested() => draining.cancel(),
     }
-    let _ = timeout(FAREWELL, served).await;
+    let _ = timeout(CLOSE_GRACE_PERIOD, task).await;
 }
 
 /// Serves a connection to its end.
-pub(crate) async fn serve(session: Session, visitor: Visitor, desk: Arc<Desk>) {
-    let client = Arc::new(Client::of(&visitor, false));
+pub(crate) async fn serve_quic(
+    quic: QuicConnection,
+    conn: ConnectionContext,
+    state: Arc<MosaicState>,
+) {
+    let client = Arc::new(Client::from_connection(&conn, false));
     let mut streams = JoinSet::new();
-    let mut called = pin!(visitor.called());
+    let mut drain_requested = pin!(conn.drain_requested());
     loop {
         tokio::select! {
             biased; // whoever has to go begins nothing new
-            () = &mut called => break,
+            () = &mut drain_requested => break,
             Some(_) = streams.join_next() => {}
-            stream = session.accept() => {
+            stream = quic.accept_bi() => {
                 let Some(stream) = stream else { return };
-                let task = stream::serve(stream, Arc::clone(&client), Arc::clone(&desk), PATIENCE);
-                streams.spawn(desk.cpu.limit(client.source, Box::pin(task)));
+                let task = stream::serve(stream, Arc::clone(&client), Arc::clone(&state), IO_TIMEOUT);
+                streams.spawn(state.cpu.limit(client.addr, Box::pin(task)));
             }
-            () = sleep(IDLE), if streams.is_empty() => break,
+            () = sleep(IDLE_TIMEOUT), if streams.is_empty() => break,
         }
     }
-    client.leaving.cancel();
-    let last_words = async {
+    client.draining.cancel();
+    let graceful_close = async {
         while streams.join_next().await.is_some() {}
         // It closes the connection once it has read them.
-        while session.accept().await.is_some() {}
+        while quic.accept_bi().await.is_some() {}
     };
-    let _ = timeout(FAREWELL, last_words).await;
-    session.close(0, "");
+    let _ = timeout(CLOSE_GRACE_PERIOD, graceful_close).await;
+    quic.close(0, "");
 }

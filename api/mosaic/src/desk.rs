@@ -3,142 +3,163 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use heliograph_contracts::{
-    Cluster, Relay, Surroundings,
-    blobs::Blobs,
-    entities::{ChangeError, Entities, Stop},
+    Cluster, Env, Relay,
+    blobs::BlobService,
+    entities::{ChangeError, Entities, TxnError},
 };
-use heliograph_mosaic_wire::{PublicKey, Role, Timestamp};
-use heliograph_server::{CpuBudget, Rate, RateLimiter, Source};
+use heliograph_mosaic_wire::{PublicKey, ServerRole, Timestamp};
+use heliograph_server::{ClientAddr, CpuBudget, Rate, RateLimiter};
 use tokio::time::Instant;
 
 use crate::{
-    config::{Config, Inbox, StorageLimits, Users},
-    dht::Dht,
-    hidden::Hidden,
-    identity::Identity,
+    config::{InboxPolicy, MosaicConfig, StorageLimits, UserPolicy},
+    dht::DhtClient,
+    hidden::Blocklist,
+    identity::ServerIdentity,
     records::{
-        rows::{AUTHOR, timestamp},
-        store::Failed,
+        rows::{AUTHOR, timestamp_from_ms},
+        store::MosaicError,
     },
     verifier::Verifier,
-    watching::Watching,
+    watching::WatchQuota,
 };
 
 /// The cost of one read of a page of records, in work units. One unit is roughly the CPU time that
 /// reading 1 KiB from a shard takes.
-pub(crate) const READ_WORK: u32 = 64;
+pub(crate) const WORK_PER_READ: u32 = 64;
 /// The work that one address may cause: 100 reads per second, and 5,000 in a burst.
-const WORK: Rate = Rate { per_second: 100 * READ_WORK, burst: 5_000 * READ_WORK };
+const WORK_RATE: Rate = Rate { per_second: 100 * WORK_PER_READ, burst: 5_000 * WORK_PER_READ };
 /// Bytes read from a shard per work unit.
 const BYTES_PER_WORK: usize = 1024;
 /// Shards that are asked for one key at the cost of a page.
-pub(crate) const SHARDS_A_LOOK: usize = 8;
+pub(crate) const SHARD_LOOKUPS_PER_READ: usize = 8;
 
 /// The Mosaic server of one node.
-pub(crate) struct Desk {
+pub(crate) struct MosaicState {
     /// Some have a million records.
     pub(crate) entities: Entities,
-    pub(crate) blobs: Arc<dyn Blobs>,
+    pub(crate) blobs: Arc<dyn BlobService>,
     pub(crate) relay: Arc<dyn Relay>,
-    pub(crate) surroundings: Surroundings,
-    pub(crate) identity: Arc<Identity>,
+    pub(crate) env: Env,
+    pub(crate) identity: Arc<ServerIdentity>,
     /// What the server is to its users, …
-    pub(crate) roles: BTreeSet<Role>,
+    pub(crate) roles: BTreeSet<ServerRole>,
     /// … and who they are.
-    pub(crate) users: Users,
-    pub(crate) inbox: Inbox,
+    pub(crate) user_policy: UserPolicy,
+    pub(crate) inbox_policy: InboxPolicy,
     pub(crate) storage: StorageLimits,
     pub(crate) verifier: Verifier,
     /// What strangers submit.
-    pub(crate) submissions: RateLimiter<Source>,
+    pub(crate) record_limiter: RateLimiter<ClientAddr>,
     /// What those say of their keys whose server this is not.
-    pub(crate) schedules: RateLimiter<Source>,
+    pub(crate) schedule_limiter: RateLimiter<ClientAddr>,
     /// What it takes.
-    pub(crate) volume: RateLimiter<Source>,
+    pub(crate) volume_limiter: RateLimiter<ClientAddr>,
     /// What they ask for.
-    work: RateLimiter<Source>,
+    work_limiter: RateLimiter<ClientAddr>,
     /// The budget for the tasks that connections spawn.
     pub(crate) cpu: CpuBudget,
     /// What they follow.
-    pub(crate) watching: Arc<Watching>,
+    pub(crate) watch_quota: Arc<WatchQuota>,
     /// What nobody gets.
-    pub(crate) hidden: Hidden,
+    pub(crate) blocklist: Blocklist,
     /// How clients reach the cluster.
     pub(crate) urls: Vec<String>,
-    pub(crate) dht: Dht,
-    step_timeout: Duration,
+    pub(crate) dht: DhtClient,
+    cluster_timeout: Duration,
 }
 
-impl Desk {
+impl MosaicState {
     pub(crate) fn new(
-        config: &Config,
-        identity: Arc<Identity>,
+        config: &MosaicConfig,
+        identity: Arc<ServerIdentity>,
         cluster: Cluster,
         cpu: CpuBudget,
     ) -> Self {
         Self {
-            entities: cluster.entities.large(),
+            entities: cluster.entities.for_large_entities(),
             blobs: cluster.blobs,
             relay: cluster.relay,
-            surroundings: cluster.surroundings,
+            env: cluster.env,
             identity,
             roles: config.roles.clone(),
-            users: config.users,
-            inbox: config.inbox,
+            user_policy: config.users,
+            inbox_policy: config.inbox,
             storage: config.storage,
             verifier: Verifier::new(),
-            submissions: RateLimiter::new(),
-            schedules: RateLimiter::new(),
-            volume: RateLimiter::new(),
-            work: RateLimiter::new(),
+            record_limiter: RateLimiter::new(),
+            schedule_limiter: RateLimiter::new(),
+            volume_limiter: RateLimiter::new(),
+            work_limiter: RateLimiter::new(),
             cpu,
-            watching: Arc::default(),
-            hidden: Hidden::default(),
+            watch_quota: Arc::default(),
+            blocklist: Blocklist::default(),
             urls: config.urls.clone(),
-            dht: Dht::new(&config.dht),
-            step_timeout: config.step_timeout,
+            dht: DhtClient::new(&config.dht_bootstrap_nodes),
+            cluster_timeout: config.cluster_timeout,
         }
     }
 
     /// Takes so many looks at the cluster from the allowance of who asks.
-    pub(crate) fn charge(&self, asker: &Source, looks: usize) -> Result<(), Failed> {
-        self.charge_work(asker, looks.saturating_mul(READ_WORK as usize))
+    pub(crate) fn charge_reads(
+        &self,
+        client_addr: &ClientAddr,
+        reads: usize,
+    ) -> Result<(), MosaicError> {
+        self.charge_work(client_addr, reads.saturating_mul(WORK_PER_READ as usize))
     }
 
     /// Charges for work before it is done.
     ///
-    /// Fails with [`Failed::TooFast`] if the address cannot afford the work.
-    pub(crate) fn charge_work(&self, source: &Source, work: usize) -> Result<(), Failed> {
+    /// Fails with [`MosaicError::RateLimited`] if the address cannot afford the work.
+    pub(crate) fn charge_work(
+        &self,
+        client_addr: &ClientAddr,
+        work: usize,
+    ) -> Result<(), MosaicError> {
         let work = u32::try_from(work).unwrap_or(u32::MAX);
-        let allowance = self.work.take_some(source, work, source.rate(WORK), Instant::now());
-        allowance.check().map_err(|_| Failed::TooFast)
+        let status = self.work_limiter.acquire_many(
+            client_addr,
+            work,
+            client_addr.scale_rate(WORK_RATE),
+            Instant::now(),
+        );
+        status.check().map_err(|_| MosaicError::RateLimited)
     }
 
     /// Charges for bytes that were read. Their number is not known in advance, so this may put the
     /// address in debt, which makes its next read fail.
-    pub(crate) fn charge_bytes(&self, source: &Source, bytes: usize) {
+    pub(crate) fn charge_bytes(&self, client_addr: &ClientAddr, bytes: usize) {
         let work = u32::try_from(bytes / BYTES_PER_WORK).unwrap_or(u32::MAX);
         if work > 0 {
-            self.work.overdraw(source, work, source.rate(WORK), Instant::now());
+            self.work_limiter.overdraw(
+                client_addr,
+                work,
+                client_addr.scale_rate(WORK_RATE),
+                Instant::now(),
+            );
         }
     }
 
     /// Charges for looking up one key in the indexes of all shards.
-    pub(crate) fn charge_search(&self, asker: &Source) -> Result<(), Failed> {
-        self.charge(asker, self.entities.indexes(AUTHOR)?.len().div_ceil(SHARDS_A_LOOK))
+    pub(crate) fn charge_index_lookup(&self, client_addr: &ClientAddr) -> Result<(), MosaicError> {
+        self.charge_reads(
+            client_addr,
+            self.entities.indexes(AUTHOR)?.len().div_ceil(SHARD_LOOKUPS_PER_READ),
+        )
     }
 
     /// When the cluster must have done a step that begins now.
     pub(crate) fn deadline(&self) -> Instant {
-        Instant::now() + self.step_timeout
+        Instant::now() + self.cluster_timeout
     }
 
     pub(crate) fn now(&self) -> Timestamp {
-        timestamp(self.surroundings.clock.wall_ms())
+        timestamp_from_ms(self.env.clock.wall_ms())
     }
 
     /// The key of the cluster.
-    pub(crate) async fn key(&self) -> Result<PublicKey, ChangeError<Stop>> {
-        self.identity.find(&self.entities, &self.surroundings, self.deadline()).await
+    pub(crate) async fn server_key(&self) -> Result<PublicKey, ChangeError<TxnError>> {
+        self.identity.load_or_create(&self.entities, &self.env, self.deadline()).await
     }
 }

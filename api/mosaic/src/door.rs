@@ -2,133 +2,140 @@
 
 use std::{sync::Arc, time::Duration};
 
-use heliograph_contracts::entities::{Domain, Untold};
-use heliograph_server::{Answer, Answers, Call, Door, House, Port, Problem, Security, answer_json};
+use heliograph_contracts::entities::{EntityHandler, NoopHandler};
+use heliograph_server::{
+    Frontend, FrontendContext, HttpResponse, Port, Problem, RequestContext, Security,
+    ServerBuilder, json_response,
+};
 use http::{Method, StatusCode};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     blobs::BlobHandler,
-    config::{Config, Inbox},
+    config::{InboxPolicy, MosaicConfig},
     connection,
-    desk::Desk,
-    dht::{self, TOLD},
-    hidden::{self, HIDDEN},
-    identity::Identity,
+    desk::MosaicState,
+    dht::{self, DHT_PUBLICATIONS},
+    hidden::{self, MODERATION},
+    identity::ServerIdentity,
     metrics::METRICS,
-    records::{Authors, Tags, rows::SERVER},
+    records::{AuthorHandler, TagHandler, rows::SERVER},
     storage::{self, lease::LedgerHandler},
     users::USERS,
     websocket,
 };
 
 /// By which clients name the protocol.
-const PROTOCOL: &str = "mosaic";
+const ALPN_PROTOCOL: &str = "mosaic";
 /// Between two looks for the cluster.
-const PAUSE: Duration = Duration::from_millis(200);
+const KEY_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The door, before it is opened.
 #[derive(Debug)]
-pub struct Mosaic(pub Config);
+pub struct MosaicFrontend(pub MosaicConfig);
 
-impl Door for Mosaic {
+impl Frontend for MosaicFrontend {
     fn name(&self) -> &'static str {
         "mosaic"
     }
 
-    fn domains(&self) -> Vec<Arc<dyn Domain>> {
-        domains()
+    fn entity_handlers(&self) -> Vec<Arc<dyn EntityHandler>> {
+        entity_handlers()
     }
 
-    fn open(self: Box<Self>, house: &House, answers: &mut Answers<'_>) {
-        answers.measure(METRICS);
-        answers.describe(include_str!("../openapi.json"));
-        let identity = Arc::new(Identity::default());
-        let known = CancellationToken::new();
-        let security = Security::Keys(Arc::clone(&identity) as _, known.clone());
-        let desk =
-            Arc::new(Desk::new(&self.0, identity, house.cluster.clone(), answers.limit_cpu()));
-        dht::begin(house, &desk);
-        house.run(introduce(Arc::clone(&desk), known));
-        answers
-            .on(Port::Clients)
-            .get("/api/v1/mosaic", "mosaic", &desk, Desk::describe)
-            .get("/mosaic/{key}", "mosaic_page", &desk, Desk::page)
-            .get("/mosaic/style.css", "mosaic_page", &desk, Desk::style)
+    fn register(self: Box<Self>, context: &FrontendContext, builder: &mut ServerBuilder<'_>) {
+        builder.register_metrics(METRICS);
+        builder.add_openapi(include_str!("../openapi.json"));
+        let identity = Arc::new(ServerIdentity::default());
+        let key_ready = CancellationToken::new();
+        let security = Security::SelfSigned(Arc::clone(&identity) as _, key_ready.clone());
+        let state = Arc::new(MosaicState::new(
+            &self.0,
+            identity,
+            context.cluster.clone(),
+            builder.limit_cpu(),
+        ));
+        dht::spawn_publisher(context, &state);
+        context.spawn(load_server_key(Arc::clone(&state), key_ready));
+        builder
+            .routes(Port::Client)
+            .get("/api/v1/mosaic", "mosaic", &state, MosaicState::server_info)
+            .get("/mosaic/{key}", "mosaic_page", &state, MosaicState::serve_page)
+            .get("/mosaic/style.css", "mosaic_page", &state, MosaicState::serve_stylesheet)
             .websocket(
                 websocket::PATH,
                 websocket::SUBPROTOCOL,
                 websocket::config(),
-                &desk,
+                &state,
                 websocket::accept,
             );
-        let (hidden, one) = ("/admin/v1/mosaic/hidden", "/admin/v1/mosaic/hidden/{key}");
-        answers
-            .on(Port::Operators)
-            .get(hidden, "admin_mosaic", &desk, Desk::list_hidden)
-            .route(Method::PUT, one, "admin_mosaic", &desk, Desk::hide)
-            .route(Method::DELETE, one, "admin_mosaic", &desk, Desk::show);
-        let (users, one) = ("/admin/v1/mosaic/users", "/admin/v1/mosaic/users/{key}");
-        answers
-            .on(Port::Operators)
-            .get(users, "admin_mosaic", &desk, Desk::list_users)
-            .route(Method::PUT, one, "admin_mosaic", &desk, Desk::add_user)
-            .route(Method::DELETE, one, "admin_mosaic", &desk, Desk::remove_user);
-        let path = "/admin/v1/mosaic/unapproved";
-        let approve = "/admin/v1/mosaic/unapproved/{key}/approve";
-        let decline = "/admin/v1/mosaic/unapproved/{key}/decline";
-        answers
-            .on(Port::Operators)
-            .get("/admin/v1/mosaic/log", "admin_mosaic", &desk, Desk::list_log)
-            .get(path, "admin_mosaic", &desk, Desk::list_unapproved)
-            .route(Method::POST, approve, "admin_mosaic", &desk, Desk::approve)
-            .route(Method::POST, decline, "admin_mosaic", &desk, Desk::decline);
-        storage::start(house, answers, &desk);
-        if self.0.inbox == Inbox::Moderated {
-            house.run(Arc::clone(&desk).count_unapproved());
+        let (hidden_path, item_path) = ("/admin/v1/mosaic/hidden", "/admin/v1/mosaic/hidden/{key}");
+        builder
+            .routes(Port::Admin)
+            .get(hidden_path, "admin_mosaic", &state, MosaicState::list_hidden)
+            .route(Method::PUT, item_path, "admin_mosaic", &state, MosaicState::hide)
+            .route(Method::DELETE, item_path, "admin_mosaic", &state, MosaicState::unhide);
+        let (users_path, item_path) = ("/admin/v1/mosaic/users", "/admin/v1/mosaic/users/{key}");
+        builder
+            .routes(Port::Admin)
+            .get(users_path, "admin_mosaic", &state, MosaicState::list_users)
+            .route(Method::PUT, item_path, "admin_mosaic", &state, MosaicState::add_user)
+            .route(Method::DELETE, item_path, "admin_mosaic", &state, MosaicState::remove_user);
+        let unapproved_path = "/admin/v1/mosaic/unapproved";
+        let approve_path = "/admin/v1/mosaic/unapproved/{key}/approve";
+        let decline_path = "/admin/v1/mosaic/unapproved/{key}/decline";
+        builder
+            .routes(Port::Admin)
+            .get("/admin/v1/mosaic/log", "admin_mosaic", &state, MosaicState::list_moderation_log)
+            .get(unapproved_path, "admin_mosaic", &state, MosaicState::list_unapproved)
+            .route(Method::POST, approve_path, "admin_mosaic", &state, MosaicState::approve)
+            .route(Method::POST, decline_path, "admin_mosaic", &state, MosaicState::decline);
+        storage::start(context, builder, &state);
+        if self.0.inbox == InboxPolicy::Moderated {
+            context.spawn(Arc::clone(&state).run_unapproved_gauge());
         }
-        let following = Arc::clone(&desk);
-        house.follow(hidden::list(), move || {
-            let desk = Arc::clone(&following);
-            async move { desk.look_at_hidden().await }
+        let watch_state = Arc::clone(&state);
+        context.watch_entity(hidden::moderation_entity(), move || {
+            let state = Arc::clone(&watch_state);
+            async move { state.reload_blocklist().await }
         });
-        let (listen, shared) = (self.0.listen, Arc::clone(&desk));
-        answers.listen(PROTOCOL, listen, security.clone(), None, move |stream, visitor| {
-            connection::serve_stream(stream, visitor, Arc::clone(&shared))
+        let (listen, tcp_state) = (self.0.listen, Arc::clone(&state));
+        builder.listen(ALPN_PROTOCOL, listen, security.clone(), None, move |stream, conn| {
+            connection::serve_tcp(stream, conn, Arc::clone(&tcp_state))
         });
-        answers.listen_quic(PROTOCOL, listen, security, move |session, visitor| {
-            connection::serve(session, visitor, Arc::clone(&desk))
+        builder.listen_quic(ALPN_PROTOCOL, listen, security, move |quic, conn| {
+            connection::serve_quic(quic, conn, Arc::clone(&state))
         });
     }
 }
 
 /// Who receives what its entities are told: each node has them, also one without the door.
-pub fn domains() -> Vec<Arc<dyn Domain>> {
+pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
     vec![
-        Arc::new(Authors),
-        Arc::new(Tags),
-        Arc::new(Untold(SERVER)),
-        Arc::new(Untold(HIDDEN)),
+        Arc::new(AuthorHandler),
+        Arc::new(TagHandler),
+        Arc::new(NoopHandler(SERVER)),
+        Arc::new(NoopHandler(MODERATION)),
         Arc::new(BlobHandler),
         Arc::new(LedgerHandler),
-        Arc::new(Untold(USERS)),
-        Arc::new(Untold(TOLD)),
+        Arc::new(NoopHandler(USERS)),
+        Arc::new(NoopHandler(DHT_PUBLICATIONS)),
     ]
 }
 
 /// Without its key nobody can connect: `known` falls once it is there.
-async fn introduce(desk: Arc<Desk>, known: CancellationToken) {
-    while desk.key().await.is_err() {
-        tokio::time::sleep(PAUSE).await;
+async fn load_server_key(state: Arc<MosaicState>, key_ready: CancellationToken) {
+    while state.server_key().await.is_err() {
+        tokio::time::sleep(KEY_RETRY_INTERVAL).await;
     }
-    known.cancel();
+    key_ready.cancel();
 }
 
-impl Desk {
+impl MosaicState {
     /// By what clients know the server.
-    async fn describe(&self, _: &mut Call) -> Result<Answer, Problem> {
-        let key = self.key().await?.to_string();
-        Ok(answer_json(StatusCode::OK, &json!({ "server_key": key, "urls": self.urls })))
+    async fn server_info(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        let key = self.server_key().await?.to_string();
+        Ok(json_response(StatusCode::OK, &json!({ "server_key": key, "urls": self.urls })))
     }
 }

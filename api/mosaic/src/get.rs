@@ -2,71 +2,73 @@
 
 use std::collections::BTreeSet;
 
-use heliograph_mosaic_wire::{Outcome, QueryId, Readers, Reference};
-use heliograph_server::Claim;
+use heliograph_mosaic_wire::{QueryId, ReadAccess, Reference, ResultCode};
+use heliograph_server::MemoryReservation;
 
-use crate::{connection::Client, desk::Desk, records::store::Failed, stream::Out};
+use crate::{
+    connection::Client, desk::MosaicState, records::store::MosaicError, stream::StreamWriter,
+};
 
 /// How often an address is looked at whose record is replaced meanwhile.
-const ATTEMPTS: usize = 3;
+const MAX_ATTEMPTS: usize = 3;
 
-impl Desk {
+impl MosaicState {
     /// Gives out what these name, in their order, and at an address the newest first. What the client may not read is not
     /// there for it.
-    pub(crate) async fn get(
+    pub(crate) async fn handle_get(
         &self,
         client: &Client,
-        out: &Out,
-        query: QueryId,
+        writer: &StreamWriter,
+        query_id: QueryId,
         references: &[Reference],
-    ) -> Result<Outcome, Failed> {
-        let (mut outcome, mut held) = (Outcome::NOT_FOUND, client.budget.claim());
-        let mut named = BTreeSet::new();
-        for reference in references.iter().filter(|reference| named.insert(**reference)) {
+    ) -> Result<ResultCode, MosaicError> {
+        let (mut outcome, mut reservation) = (ResultCode::NOT_FOUND, client.budget.reservation());
+        let mut seen = BTreeSet::new();
+        for reference in references.iter().filter(|reference| seen.insert(**reference)) {
             // Whether there is something at such an address is nobody's business.
             let is_public = reference
-                .address()
-                .is_none_or(|address| address.kind.readers() == Some(Readers::Everybody));
+                .as_address()
+                .is_none_or(|address| address.kind.read_access() == Some(ReadAccess::Public));
             if client.key.get().is_none() && !is_public {
-                if outcome == Outcome::NOT_FOUND {
-                    outcome = Outcome::REQUIRES_AUTHENTICATION;
+                if outcome == ResultCode::NOT_FOUND {
+                    outcome = ResultCode::REQUIRES_AUTHENTICATION;
                 }
                 continue;
             }
-            if self.give(client, out, query, reference, &mut held).await? {
-                outcome = Outcome::SUCCESS;
+            if self.send_referenced(client, writer, query_id, reference, &mut reservation).await? {
+                outcome = ResultCode::SUCCESS;
             }
         }
         Ok(outcome)
     }
 
     /// Whether there was something for the client.
-    async fn give(
+    async fn send_referenced(
         &self,
         client: &Client,
-        out: &Out,
-        query: QueryId,
+        writer: &StreamWriter,
+        query_id: QueryId,
         reference: &Reference,
-        held: &mut Claim,
-    ) -> Result<bool, Failed> {
+        reservation: &mut MemoryReservation,
+    ) -> Result<bool, MosaicError> {
         let reader = client.reader();
-        for _ in 0..ATTEMPTS {
-            self.charge_search(&client.source)?;
-            let (mut is_there, mut has_given) = (false, false);
-            let found = self.find(reference).await?;
-            for (holder, place) in &found {
-                self.charge(&client.source, 1)?;
-                let Some(found) = self.look_up(holder, place).await? else { continue };
-                self.charge_bytes(&client.source, found.record.bytes().len());
-                is_there = true;
-                if self.gives(&reader, &found).await? {
-                    out.give(query, &found.record, held).await?;
-                    has_given = true;
+        for _ in 0..MAX_ATTEMPTS {
+            self.charge_index_lookup(&client.addr)?;
+            let (mut exists, mut sent_any) = (false, false);
+            let found = self.resolve_reference(reference).await?;
+            for (entity, position) in &found {
+                self.charge_reads(&client.addr, 1)?;
+                let Some(found) = self.load_record(entity, position).await? else { continue };
+                self.charge_bytes(&client.addr, found.record.bytes().len());
+                exists = true;
+                if self.can_read(&reader, &found).await? {
+                    writer.send_record(query_id, &found.record, reservation).await?;
+                    sent_any = true;
                 }
             }
             // Else another one took its place between the two looks.
-            if is_there || found.is_empty() || reference.address().is_none() {
-                return Ok(has_given);
+            if exists || found.is_empty() || reference.as_address().is_none() {
+                return Ok(sent_any);
             }
         }
         Ok(false)

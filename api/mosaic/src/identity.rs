@@ -3,10 +3,10 @@
 use std::sync::{Arc, OnceLock};
 
 use heliograph_contracts::{
-    Surroundings,
-    entities::{ChangeError, Entities, EntityId, Row, Stop},
+    Env,
+    entities::{ChangeError, Entities, EntityId, Row, TxnError},
 };
-use heliograph_mosaic_wire::{About, Bootstrap, PublicKey, SecretKey, certificate};
+use heliograph_mosaic_wire::{Bootstrap, BootstrapKind, PublicKey, SecretKey, self_signed_cert};
 use rustls::{
     crypto::ring::sign::any_eddsa_type,
     server::{ClientHello, ResolvesServerCert},
@@ -18,46 +18,46 @@ use tokio::time::Instant;
 use crate::records::rows::SERVER;
 
 #[derive(Clone, Serialize, Deserialize)]
-struct Secret(#[serde(with = "serde_bytes")] [u8; 32]);
-impl Row for Secret {}
+struct SecretKeyRow(#[serde(with = "serde_bytes")] [u8; 32]);
+impl Row for SecretKeyRow {}
 
 /// What is shown to clients: nothing until the cluster has answered.
 #[derive(Debug, Default)]
-pub(crate) struct Identity(OnceLock<(SecretKey, Arc<CertifiedKey>)>);
+pub(crate) struct ServerIdentity(OnceLock<(SecretKey, Arc<CertifiedKey>)>);
 
-impl Identity {
+impl ServerIdentity {
     /// The server's key, which from then on is shown.
-    pub(crate) async fn find(
+    pub(crate) async fn load_or_create(
         &self,
         entities: &Entities,
-        surroundings: &Surroundings,
+        env: &Env,
         deadline: Instant,
-    ) -> Result<PublicKey, ChangeError<Stop>> {
+    ) -> Result<PublicKey, ChangeError<TxnError>> {
         if let Some((key, _)) = self.0.get() {
-            return Ok(key.public());
+            return Ok(key.public_key());
         }
         let entity = EntityId::new(SERVER, "mosaic").expect("a word is a key");
-        let draw = || {
-            let mut drawn = [0; 32];
-            surroundings.entropy.fill(&mut drawn);
-            Secret(drawn)
+        let generate = || {
+            let mut bytes = [0; 32];
+            env.entropy.fill(&mut bytes);
+            SecretKeyRow(bytes)
         };
-        let Secret(secret) = entities.drawn(&entity, deadline, draw).await?;
+        let SecretKeyRow(secret) = entities.get_or_init(&entity, deadline, generate).await?;
         let secret = SecretKey::new(&secret);
-        let (certificate, key) = certificate(&secret);
+        let (certificate, key) = self_signed_cert(&secret);
         let key = any_eddsa_type(&key).expect("it is a key of Ed25519");
-        let shown = Arc::new(CertifiedKey::new(vec![certificate], key));
-        Ok(self.0.get_or_init(|| (secret, shown)).0.public())
+        let certified_key = Arc::new(CertifiedKey::new(vec![certificate], key));
+        Ok(self.0.get_or_init(|| (secret, certified_key)).0.public_key())
     }
 
     /// The server's key; `None` until the cluster has answered.
-    pub(crate) fn public(&self) -> Option<PublicKey> {
-        self.0.get().map(|(key, _)| key.public())
+    pub(crate) fn public_key(&self) -> Option<PublicKey> {
+        self.0.get().map(|(key, _)| key.public_key())
     }
 
     /// Signs where the server is; `None` until the cluster has answered.
-    pub(crate) fn tell(&self, number: i64, text: String) -> Option<Bootstrap> {
-        self.0.get().map(|(key, _)| Bootstrap::sign(key, About::Server, number, text))
+    pub(crate) fn sign_bootstrap(&self, seq: i64, text: String) -> Option<Bootstrap> {
+        self.0.get().map(|(key, _)| Bootstrap::sign(key, BootstrapKind::Server, seq, text))
     }
 
     /// Signs what a client wants signed; `None` until the cluster has answered.
@@ -66,8 +66,8 @@ impl Identity {
     }
 }
 
-impl ResolvesServerCert for Identity {
+impl ResolvesServerCert for ServerIdentity {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.0.get().map(|(_, shown)| Arc::clone(shown))
+        self.0.get().map(|(_, certified_key)| Arc::clone(certified_key))
     }
 }

@@ -9,95 +9,97 @@ use std::{
 };
 
 use bytes::{Buf as _, Bytes};
-use heliograph_mosaic_wire::{HEAD_BYTES, Head, Message};
-use heliograph_server::{Claim, Io};
+use heliograph_mosaic_wire::{HEADER_BYTES, MessageHeader, MosaicMessage};
+use heliograph_server::{Io, MemoryReservation};
 use tokio::io::{AsyncRead, ReadBuf, ReadHalf};
 
 /// How far it looks: a dozen records of a kilobyte.
-const AHEAD_BYTES: usize = 16 * 1024;
+const READ_AHEAD_BYTES: usize = 16 * 1024;
 
 /// See the module.
-pub(crate) struct Input {
+pub(crate) struct StreamReader {
     stream: ReadHalf<Box<dyn Io>>,
     /// What was looked at and is yet to be read.
-    ahead: Bytes,
+    buffered: Bytes,
     /// For that, and for the submissions that were last taken from it.
-    claim: Claim,
+    reservation: MemoryReservation,
     /// What came behind that. QUIC tells only once that a stream was reset.
-    failed: Option<io::Error>,
+    pending_error: Option<io::Error>,
 }
 
-impl Input {
-    pub(crate) fn new(stream: ReadHalf<Box<dyn Io>>, claim: Claim) -> Self {
-        Self { stream, ahead: Bytes::new(), claim, failed: None }
+impl StreamReader {
+    pub(crate) fn new(stream: ReadHalf<Box<dyn Io>>, reservation: MemoryReservation) -> Self {
+        Self { stream, buffered: Bytes::new(), reservation, pending_error: None }
     }
 
     /// The records of at most so many submissions that are next, have come whole, and are `wanted`. It waits for none.
-    pub(crate) async fn submissions(
+    pub(crate) async fn take_ready_submissions(
         &mut self,
-        most: usize,
-        wanted: fn(&Bytes) -> bool,
+        limit: usize,
+        predicate: fn(&Bytes) -> bool,
     ) -> Vec<Bytes> {
-        if most == 0 {
+        if limit == 0 {
             return Vec::new();
         }
         poll_fn(|cx| {
-            self.look_ahead(cx);
+            self.read_ahead(cx);
             Poll::Ready(())
         })
         .await;
-        iter::from_fn(|| self.submission(wanted)).take(most).collect()
+        iter::from_fn(|| self.take_submission(predicate)).take(limit).collect()
     }
 
     /// While memory is short it does not: then they come one by one.
-    fn look_ahead(&mut self, cx: &mut Context<'_>) {
-        if self.failed.is_some() || self.claim.hold(AHEAD_BYTES).is_err() {
+    fn read_ahead(&mut self, cx: &mut Context<'_>) {
+        if self.pending_error.is_some() || self.reservation.try_resize(READ_AHEAD_BYTES).is_err() {
             return;
         }
-        let mut room = [MaybeUninit::uninit(); AHEAD_BYTES];
-        let mut read = ReadBuf::uninit(&mut room);
-        read.put_slice(&self.ahead);
+        let mut scratch = [MaybeUninit::uninit(); READ_AHEAD_BYTES];
+        let mut read = ReadBuf::uninit(&mut scratch);
+        read.put_slice(&self.buffered);
         while read.remaining() > 0 {
             let before = read.remaining();
             if let Poll::Ready(Err(error)) = Pin::new(&mut self.stream).poll_read(cx, &mut read) {
-                self.failed = Some(error);
+                self.pending_error = Some(error);
             }
             if read.remaining() == before {
                 break;
             }
         }
-        self.ahead = Bytes::copy_from_slice(read.filled());
-        self.claim.shrink(read.remaining());
+        self.buffered = Bytes::copy_from_slice(read.filled());
+        self.reservation.shrink(read.remaining());
     }
 
-    fn submission(&mut self, wanted: fn(&Bytes) -> bool) -> Option<Bytes> {
-        let head = Head::read(*self.ahead.first_chunk()?);
-        let end = HEAD_BYTES + head.body_bytes().ok()?;
-        let body = (end <= self.ahead.len()).then(|| self.ahead.slice(HEAD_BYTES..end))?;
-        let Ok(Message::Submission(record)) = Message::read(head, body) else { return None };
-        wanted(&record).then(|| {
-            self.ahead.advance(end);
+    fn take_submission(&mut self, predicate: fn(&Bytes) -> bool) -> Option<Bytes> {
+        let header = MessageHeader::parse(*self.buffered.first_chunk()?);
+        let end = HEADER_BYTES + header.body_len().ok()?;
+        let body = (end <= self.buffered.len()).then(|| self.buffered.slice(HEADER_BYTES..end))?;
+        let Ok(MosaicMessage::Submission(record)) = MosaicMessage::parse(header, body) else {
+            return None;
+        };
+        predicate(&record).then(|| {
+            self.buffered.advance(end);
             record
         })
     }
 }
 
-impl AsyncRead for Input {
+impl AsyncRead for StreamReader {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.ahead.is_empty() {
-            self.ahead = Bytes::new();
-            self.claim.clear();
-            return match self.failed.take() {
+        if self.buffered.is_empty() {
+            self.buffered = Bytes::new();
+            self.reservation.clear();
+            return match self.pending_error.take() {
                 Some(error) => Poll::Ready(Err(error)),
                 None => Pin::new(&mut self.stream).poll_read(cx, buffer),
             };
         }
-        let bytes = self.ahead.len().min(buffer.remaining());
-        buffer.put_slice(&self.ahead.split_to(bytes));
+        let bytes = self.buffered.len().min(buffer.remaining());
+        buffer.put_slice(&self.buffered.split_to(bytes));
         Poll::Ready(Ok(()))
     }
 }
@@ -105,55 +107,59 @@ impl AsyncRead for Input {
 #[cfg(test)]
 mod tests {
     use bytes::BytesMut;
-    use heliograph_server::Budget;
+    use heliograph_server::MemoryBudget;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 
     use super::*;
 
-    fn pipe(budget_bytes: usize) -> (DuplexStream, Input) {
-        let (client, server) = tokio::io::duplex(4 * AHEAD_BYTES);
+    fn pipe(budget_bytes: usize) -> (DuplexStream, StreamReader) {
+        let (client, server) = tokio::io::duplex(4 * READ_AHEAD_BYTES);
         let (stream, _) = tokio::io::split(Box::new(server) as Box<dyn Io>);
-        (client, Input::new(stream, Budget::alone(budget_bytes).claim()))
+        (client, StreamReader::new(stream, MemoryBudget::standalone(budget_bytes).reservation()))
     }
 
-    fn written(messages: &[Message]) -> BytesMut {
+    fn encode(messages: &[MosaicMessage]) -> BytesMut {
         let mut bytes = BytesMut::new();
-        messages.iter().for_each(|message| message.write(&mut bytes));
+        messages.iter().for_each(|message| message.encode(&mut bytes));
         bytes
     }
 
     #[tokio::test]
-    async fn wherever_what_has_come_ends_nothing_is_lost_or_overtaken() {
-        let submission = |text: &'static str| Message::Submission(text.into());
-        let other = Message::Unsubscribe([0; 2]);
-        let all = written(&[submission("one"), submission("two"), other, submission("three")]);
-        for cut in 0..=all.len() {
-            let (mut client, mut input) = pipe(1 << 20);
-            client.write_all(&all[..cut]).await.unwrap();
-            let taken = input.submissions(9, |_| true).await;
-            assert_eq!(taken, ["one", "two"][..(cut / (HEAD_BYTES + 3)).min(2)]);
-            client.write_all(&all[cut..]).await.unwrap();
+    async fn read_ahead_preserves_bytes_and_order_at_any_split() {
+        let submission = |text: &'static str| MosaicMessage::Submission(text.into());
+        let other = MosaicMessage::Unsubscribe([0; 2]);
+        let encoded = encode(&[submission("one"), submission("two"), other, submission("three")]);
+        for split in 0..=encoded.len() {
+            let (mut client, mut reader) = pipe(1 << 20);
+            client.write_all(&encoded[..split]).await.unwrap();
+            let batch = reader.take_ready_submissions(9, |_| true).await;
+            assert_eq!(batch, ["one", "two"][..(split / (HEADER_BYTES + 3)).min(2)]);
+            client.write_all(&encoded[split..]).await.unwrap();
             drop(client);
             let mut rest = Vec::new();
-            input.read_to_end(&mut rest).await.unwrap();
-            assert_eq!(rest, all[taken.len() * (HEAD_BYTES + 3)..]);
+            reader.read_to_end(&mut rest).await.unwrap();
+            assert_eq!(rest, encoded[batch.len() * (HEADER_BYTES + 3)..]);
         }
     }
 
     #[tokio::test]
-    async fn no_more_are_taken_than_are_wanted_and_without_memory_none() {
-        let all = written(&["a", "b", "c", "", "d"].map(|text| Message::Submission(text.into())));
-        for (budget_bytes, most, taken) in [(1 << 20, 2, 2), (1 << 20, 9, 3), (0, 9, 0)] {
-            let (mut client, mut input) = pipe(budget_bytes);
-            client.write_all(&all).await.unwrap();
-            assert_eq!(input.submissions(most, |record| !record.is_empty()).await.len(), taken);
+    async fn read_ahead_respects_limit_predicate_and_memory_budget() {
+        let encoded =
+            encode(&["a", "b", "c", "", "d"].map(|text| MosaicMessage::Submission(text.into())));
+        for (budget_bytes, limit, expected) in [(1 << 20, 2, 2), (1 << 20, 9, 3), (0, 9, 0)] {
+            let (mut client, mut reader) = pipe(budget_bytes);
+            client.write_all(&encoded).await.unwrap();
+            assert_eq!(
+                reader.take_ready_submissions(limit, |record| !record.is_empty()).await.len(),
+                expected
+            );
         }
     }
 
     #[tokio::test]
-    async fn a_reset_that_is_told_once_is_not_taken_for_an_end() {
-        struct Reset(Option<io::Error>);
-        impl AsyncRead for Reset {
+    async fn reset_during_read_ahead_is_not_reported_as_eof() {
+        struct ResetOnce(Option<io::Error>);
+        impl AsyncRead for ResetOnce {
             fn poll_read(
                 mut self: Pin<&mut Self>,
                 _: &mut Context<'_>,
@@ -162,16 +168,16 @@ mod tests {
                 Poll::Ready(self.0.take().map_or(Ok(()), Err))
             }
         }
-        let told = tokio::io::AsyncReadExt::chain(
+        let source = tokio::io::AsyncReadExt::chain(
             &b"some"[..],
-            Reset(Some(io::ErrorKind::ConnectionReset.into())),
+            ResetOnce(Some(io::ErrorKind::ConnectionReset.into())),
         );
-        let stream = tokio::io::join(told, tokio::io::sink());
+        let stream = tokio::io::join(source, tokio::io::sink());
         let (stream, _) = tokio::io::split(Box::new(stream) as Box<dyn Io>);
-        let mut input = Input::new(stream, Budget::alone(1 << 20).claim());
-        assert!(input.submissions(9, |_| true).await.is_empty());
+        let mut reader = StreamReader::new(stream, MemoryBudget::standalone(1 << 20).reservation());
+        assert!(reader.take_ready_submissions(9, |_| true).await.is_empty());
         let mut rest = Vec::new();
-        let end = input.read_to_end(&mut rest).await.unwrap_err();
-        assert_eq!((&rest[..], end.kind()), (&b"some"[..], io::ErrorKind::ConnectionReset));
+        let error = reader.read_to_end(&mut rest).await.unwrap_err();
+        assert_eq!((&rest[..], error.kind()), (&b"some"[..], io::ErrorKind::ConnectionReset));
     }
 }

@@ -44,6 +44,6 @@ mod watching;
 mod websocket;
 mod withdraw;
 
-pub use config::{Config, Inbox, StorageLimits, Users};
-pub use door::{Mosaic, domains};
-pub use piped::Piped;
+pub use config::{InboxPolicy, MosaicConfig, StorageLimits, UserPolicy};
+pub use door::{MosaicFrontend, entity_handlers};
+pub use piped::InProcessServer;

@@ -3,33 +3,33 @@
 use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
-use heliograph_mosaic_wire::{Element, Filter, PublicKey, Record, Reference, Tag, Timestamp};
-use heliograph_server::{Answer, Call, Problem, answer_page, codes, escape};
+use heliograph_mosaic_wire::{Filter, FilterElement, PublicKey, Record, Reference, Tag, Timestamp};
+use heliograph_server::{HttpResponse, Problem, RequestContext, codes, escape_html, page_response};
 
 use crate::{
-    access::Reader,
-    desk::Desk,
-    query::{Search, Wanted},
-    records::store::Failed,
+    access::ReaderContext,
+    desk::MosaicState,
+    query::{MergeCursor, QueryPlan},
+    records::store::MosaicError,
 };
 
 /// Its pages load what is ours and run nothing.
-const POLICY: &str = "default-src 'none'; style-src 'self'; img-src 'self'; base-uri 'none'; \
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; style-src 'self'; img-src 'self'; base-uri 'none'; \
                       form-action 'none'; frame-ancestors 'none'";
-const STYLE: &[u8] = include_bytes!("../files/style.css");
+const STYLESHEET: &[u8] = include_bytes!("../files/style.css");
 /// Records of one page, …
-const RECORDS: usize = 50;
+const RECORDS_PER_PAGE: usize = 50;
 /// … of so many that are looked at, …
-const LOOKED_MAX: usize = 500;
+const MAX_SCANNED_RECORDS: usize = 500;
 /// … and what is shown of each: the rest has who has a client.
-const LETTERS_MAX: usize = 2000;
+const MAX_PREVIEW_CHARS: usize = 2000;
 /// What a page takes while it is made.
-const PAGE_BYTES: usize = 1024 * 1024;
+const PAGE_MEMORY_BYTES: usize = 1024 * 1024;
 /// Letters of a key that people tell users apart by.
-const SHORT: usize = 14;
+const SHORT_KEY_CHARS: usize = 14;
 
 /// What is said beside records, by language: whose they are, older ones, answers, and that there is nothing.
-const TEXTS: [(&str, [&str; 4]); 5] = [
+const TRANSLATIONS: [(&str, [&str; 4]); 5] = [
     ("en", ["Published by", "Older", "Answers", "There is nothing to read here."]),
     ("de", ["Veröffentlicht von", "Ältere", "Antworten", "Hier gibt es nichts zu lesen."]),
     ("es", ["Publicado por", "Anteriores", "Respuestas", "Aquí no hay nada que leer."]),
@@ -38,108 +38,134 @@ const TEXTS: [(&str, [&str; 4]); 5] = [
 ];
 
 /// One page, as it grows.
-struct Sheet {
+struct PageBuilder {
     language: &'static str,
-    texts: [&'static str; 4],
-    main: String,
+    labels: [&'static str; 4],
+    body: String,
     /// Whose records they all are.
     author: Option<PublicKey>,
 }
 
-impl Desk {
+impl MosaicState {
     /// Whatever the key in the address names: a user or a record.
-    pub(crate) async fn page(&self, call: &mut Call) -> Result<Answer, Problem> {
-        if !self.hidden.is_known().await {
+    pub(crate) async fn serve_page(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        if !self.blocklist.wait_until_loaded().await {
             return Err(codes::UNAVAILABLE.into());
         }
-        let _held = call.hold(PAGE_BYTES)?;
-        let language = call.language(&TEXTS.map(|(code, _)| code));
-        let (_, texts) = TEXTS.iter().find(|(code, _)| *code == language).expect("it is known");
-        let mut sheet = Sheet { language, texts: *texts, main: String::new(), author: None };
-        let key = call.parameter("key").unwrap_or_default();
+        let _reservation = ctx.reserve_memory(PAGE_MEMORY_BYTES)?;
+        let language = ctx.preferred_language(&TRANSLATIONS.map(|(code, _)| code));
+        let (_, labels) =
+            TRANSLATIONS.iter().find(|(code, _)| *code == language).expect("it is known");
+        let mut page = PageBuilder { language, labels: *labels, body: String::new(), author: None };
+        let key = ctx.path_param("key").unwrap_or_default();
         let author = if let Ok(user) = key.parse() {
-            sheet.author = Some(user);
-            let until = call.field("until").and_then(|until| until.parse().ok());
-            self.show_user(call, &mut sheet, user, until.map(Timestamp)).await?;
+            page.author = Some(user);
+            let until = ctx.query_param("until").and_then(|until| until.parse().ok());
+            self.render_user_page(ctx, &mut page, user, until.map(Timestamp)).await?;
             user
         } else {
             let record = key.parse().map_err(|_| codes::NOT_FOUND)?;
-            self.show_record(call, &mut sheet, &record).await?
+            self.render_record_page(ctx, &mut page, &record).await?
         };
-        Ok(answer_page("text/html; charset=utf-8", POLICY, sheet.finish(&author).into()))
+        Ok(page_response(
+            "text/html; charset=utf-8",
+            CONTENT_SECURITY_POLICY,
+            page.finish(&author).into(),
+        ))
     }
 
     /// How it looks.
-    pub(crate) async fn style(&self, _: &mut Call) -> Result<Answer, Problem> {
-        Ok(answer_page("text/css; charset=utf-8", POLICY, Bytes::from_static(STYLE)))
+    pub(crate) async fn serve_stylesheet(
+        &self,
+        _: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        Ok(page_response(
+            "text/css; charset=utf-8",
+            CONTENT_SECURITY_POLICY,
+            Bytes::from_static(STYLESHEET),
+        ))
     }
 
-    async fn show_user(
+    async fn render_user_page(
         &self,
-        call: &Call,
-        sheet: &mut Sheet,
+        ctx: &RequestContext,
+        page: &mut PageBuilder,
         user: PublicKey,
         until: Option<Timestamp>,
     ) -> Result<(), Problem> {
-        let until = until.map(Element::Until);
-        let elements: Vec<_> = [Element::Authors(vec![user])].into_iter().chain(until).collect();
-        let records = self.readable(call, &elements).await?;
-        if let Some(last) = records.get(RECORDS - 1) {
-            let (older, until) = (sheet.texts[1], last.at.0.saturating_sub(1));
-            sheet.list(&records);
-            sheet.main += &format!("<nav><a href=\"{user}?until={until}\">{older}</a></nav>");
+        let until = until.map(FilterElement::Until);
+        let elements: Vec<_> =
+            [FilterElement::Authors(vec![user])].into_iter().chain(until).collect();
+        let records = self.load_public_posts(ctx, &elements).await?;
+        if let Some(last) = records.get(RECORDS_PER_PAGE - 1) {
+            let (older, until) = (page.labels[1], last.timestamp.0.saturating_sub(1));
+            page.render_list(&records);
+            page.body += &format!("<nav><a href=\"{user}?until={until}\">{older}</a></nav>");
         } else {
-            sheet.list(&records);
+            page.render_list(&records);
         }
         Ok(())
     }
 
     /// Answers whose it is.
-    async fn show_record(
+    async fn render_record_page(
         &self,
-        call: &Call,
-        sheet: &mut Sheet,
+        ctx: &RequestContext,
+        page: &mut PageBuilder,
         reference: &Reference,
     ) -> Result<PublicKey, Problem> {
-        let source = call.source().ok_or(codes::UNAVAILABLE)?;
-        self.charge_search(&source)?;
-        let places = self.find(reference).await?;
-        let (holder, place) = places.first().ok_or(codes::NOT_FOUND)?;
-        let found = self.look_up(holder, place).await?.ok_or(codes::NOT_FOUND)?;
-        if !is_readable(&found.record) || !self.gives(&Reader::new(None, &source), &found).await? {
+        let client_addr = ctx.client_addr().ok_or(codes::UNAVAILABLE)?;
+        self.charge_index_lookup(&client_addr)?;
+        let positions = self.resolve_reference(reference).await?;
+        let (entity, position) = positions.first().ok_or(codes::NOT_FOUND)?;
+        let stored = self.load_record(entity, position).await?.ok_or(codes::NOT_FOUND)?;
+        if !is_plain_text(&stored.record)
+            || !self.can_read(&ReaderContext::new(None, &client_addr), &stored).await?
+        {
             return Err(codes::NOT_FOUND.into());
         }
-        let record = found.record;
+        let record = stored.record;
         // Who answers says what the conversation began with: here both are this.
-        let named = (record.kind(), &record.id());
-        let tags = Tag::reply(named, named);
-        let answers = self.readable(call, &[Element::Included(tags.into())]).await?;
-        sheet.list(&[Shown { is_named: true, ..Shown::of(&record) }]);
-        if !answers.is_empty() {
-            sheet.main += &format!("<h2>{}</h2>", sheet.texts[2]);
-            sheet.list(&answers);
+        let parent = (record.kind(), &record.id());
+        let tags = Tag::reply(parent, parent);
+        let replies =
+            self.load_public_posts(ctx, &[FilterElement::IncludedTags(tags.into())]).await?;
+        page.render_list(&[RecordView {
+            is_highlighted: true,
+            ..RecordView::from_record(&record)
+        }]);
+        if !replies.is_empty() {
+            page.body += &format!("<h2>{}</h2>", page.labels[2]);
+            page.render_list(&replies);
         }
         Ok(record.author())
     }
 
     /// The newest texts that everybody may read.
-    async fn readable(&self, call: &Call, elements: &[Element]) -> Result<Vec<Shown>, Problem> {
+    async fn load_public_posts(
+        &self,
+        ctx: &RequestContext,
+        elements: &[FilterElement],
+    ) -> Result<Vec<RecordView>, Problem> {
         let filter = Filter::new(elements).expect("a few short conditions");
-        let source = call.source().ok_or(codes::UNAVAILABLE)?;
-        let reader = Reader::new(None, &source);
-        let wanted = Wanted::by(self, &reader, &filter).await?;
-        let mut search = Search::new(self, &wanted, call.budget().claim(), |_| u64::MAX);
+        let client_addr = ctx.client_addr().ok_or(codes::UNAVAILABLE)?;
+        let reader = ReaderContext::new(None, &client_addr);
+        let plan = QueryPlan::build(self, &reader, &filter).await?;
+        let mut search = MergeCursor::new(self, &plan, ctx.budget().reservation(), |_| u64::MAX);
         let mut records = Vec::new();
-        for _ in 0..LOOKED_MAX {
+        for _ in 0..MAX_SCANNED_RECORDS {
             let record = match search.next(&reader).await {
                 Ok(Some(record)) => record,
                 // What was found so far is shown.
-                Ok(None) | Err(Failed::TooOpen) => break,
+                Ok(None) | Err(MosaicError::FilterTooBroad) => break,
                 Err(error) => return Err(error.into()),
             };
-            if is_readable(&record) {
-                records.push(Shown::of(&record));
-                if records.len() == RECORDS {
+            if is_plain_text(&record) {
+                records.push(RecordView::from_record(&record));
+                if records.len() == RECORDS_PER_PAGE {
                     break;
                 }
             }
@@ -149,75 +175,76 @@ impl Desk {
 }
 
 /// What is shown of a record.
-struct Shown {
+struct RecordView {
     id: Reference,
     author: PublicKey,
-    at: Timestamp,
+    timestamp: Timestamp,
     text: String,
     /// Whether the address names it.
-    is_named: bool,
+    is_highlighted: bool,
 }
 
-impl Shown {
-    fn of(record: &Record) -> Self {
+impl RecordView {
+    fn from_record(record: &Record) -> Self {
         let payload = record.payload();
-        let begins = payload.get(..4 * LETTERS_MAX).unwrap_or(payload);
-        let text: String = String::from_utf8_lossy(begins).chars().take(LETTERS_MAX).collect();
-        let (id, author, at) = (record.id(), record.author(), record.timestamp());
-        Self { id, author, at, text: escape(&text), is_named: false }
+        let prefix = payload.get(..4 * MAX_PREVIEW_CHARS).unwrap_or(payload);
+        let text: String =
+            String::from_utf8_lossy(prefix).chars().take(MAX_PREVIEW_CHARS).collect();
+        let (id, author, timestamp) = (record.id(), record.author(), record.timestamp());
+        Self { id, author, timestamp, text: escape_html(&text), is_highlighted: false }
     }
 }
 
-fn is_readable(record: &Record) -> bool {
+fn is_plain_text(record: &Record) -> bool {
     record.kind().is_printable() && !record.is_compressed()
 }
 
-impl Sheet {
-    fn list(&mut self, records: &[Shown]) {
+impl PageBuilder {
+    fn render_list(&mut self, records: &[RecordView]) {
         if records.is_empty() {
-            self.main += &format!("<p class=\"nothing\">{}</p>", self.texts[3]);
+            self.body += &format!("<p class=\"nothing\">{}</p>", self.labels[3]);
             return;
         }
-        self.main += "<ol class=\"records\">";
-        for Shown { id, author, at, text, is_named } in records {
-            let class = if *is_named { " class=\"named\"" } else { "" };
-            let time = when(*at);
-            let by = match self.author {
-                Some(all) if all == *author => String::new(),
-                _ => format!("<a href=\"{author}\">{}</a> ", short(author)),
+        self.body += "<ol class=\"records\">";
+        for RecordView { id, author, timestamp, text, is_highlighted } in records {
+            let class = if *is_highlighted { " class=\"named\"" } else { "" };
+            let time = format_time(*timestamp);
+            let byline = match self.author {
+                Some(page_author) if page_author == *author => String::new(),
+                _ => format!("<a href=\"{author}\">{}</a> ", abbreviate_key(author)),
             };
-            self.main += &format!(
-                "<li{class}><p>{text}</p><footer>{by}<a href=\"{id}\"><time>{time}</time></a>\
+            self.body += &format!(
+                "<li{class}><p>{text}</p><footer>{byline}<a href=\"{id}\"><time>{time}</time></a>\
                  </footer></li>"
             );
         }
-        self.main += "</ol>";
+        self.body += "</ol>";
     }
 
     fn finish(self, author: &PublicKey) -> String {
-        let Self { language, texts: [by, ..], main, .. } = self;
-        let who = short(author);
+        let Self { language, labels: [byline, ..], body, .. } = self;
+        let short_author = abbreviate_key(author);
         format!(
             "<!doctype html><html lang=\"{language}\"><head><meta charset=\"utf-8\">\
              <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\
-             <meta name=\"color-scheme\" content=\"light dark\"><title>{who}</title>\
+             <meta name=\"color-scheme\" content=\"light dark\"><title>{short_author}</title>\
              <link rel=\"icon\" href=\"../page/icon.svg\" type=\"image/svg+xml\">\
              <link rel=\"stylesheet\" href=\"../page/style.css\">\
-             <link rel=\"stylesheet\" href=\"style.css\"></head><body><main><header><p>{by}</p>\
-             <h1><a href=\"{author}\">{who}</a></h1><code>{author}</code></header>{main}</main>\
+             <link rel=\"stylesheet\" href=\"style.css\"></head><body><main><header><p>{byline}</p>\
+             <h1><a href=\"{author}\">{short_author}</a></h1><code>{author}</code></header>{body}</main>\
              </body></html>"
         )
     }
 }
 
 /// The beginning of a key.
-fn short(author: &PublicKey) -> String {
-    format!("{}…", &author.to_string()[..SHORT])
+fn abbreviate_key(author: &PublicKey) -> String {
+    format!("{}…", &author.to_string()[..SHORT_KEY_CHARS])
 }
 
 /// A time as everybody reads it.
-fn when(timestamp: Timestamp) -> String {
-    let text = humantime::format_rfc3339_seconds(UNIX_EPOCH + timestamp.unix()).to_string();
+fn format_time(timestamp: Timestamp) -> String {
+    let text = humantime::format_rfc3339_seconds(UNIX_EPOCH + timestamp.to_unix()).to_string();
     let minutes = text.rsplit_once(':').map_or(&text[..], |(minutes, _)| minutes);
     format!("{} UTC", minutes.replace('T', " "))
 }

@@ -3,41 +3,41 @@
 use std::{fmt, net::IpAddr, sync::Arc};
 
 use heliograph_contracts::Cluster;
-use heliograph_server::{Budget, CpuBudget, Io};
+use heliograph_server::{CpuBudget, Io, MemoryBudget};
 
 use crate::{
-    config::Config,
-    connection::{Client, PATIENCE},
-    desk::Desk,
+    config::MosaicConfig,
+    connection::{Client, IO_TIMEOUT},
+    desk::MosaicState,
     stream,
 };
 
 /// What a client may hold: some of the largest records.
-const BUDGET_BYTES: usize = 16 << 20;
+const CLIENT_MEMORY_BYTES: usize = 16 << 20;
 
 /// The Mosaic server of one node, which its clients reach by pipes.
-pub struct Piped(Arc<Desk>);
+pub struct InProcessServer(Arc<MosaicState>);
 
-impl Piped {
+impl InProcessServer {
     /// Waits until the cluster answers. What operators hide later it does not learn.
-    pub async fn open(config: &Config, cluster: Cluster) -> Self {
-        let desk = Desk::new(config, Arc::default(), cluster, CpuBudget::default());
-        desk.look_at_hidden().await;
-        Self(Arc::new(desk))
+    pub async fn open(config: &MosaicConfig, cluster: Cluster) -> Self {
+        let state = MosaicState::new(config, Arc::default(), cluster, CpuBudget::default());
+        state.reload_blocklist().await;
+        Self(Arc::new(state))
     }
 
     /// Serves a client without a key, as over TCP, until it ends its stream.
     pub fn serve(
         &self,
         stream: Box<dyn Io>,
-        from: IpAddr,
+        client_ip: IpAddr,
     ) -> impl Future<Output = ()> + Send + use<> {
-        let client = Client::new(from.into(), Budget::alone(BUDGET_BYTES));
-        stream::serve(stream, Arc::new(client), Arc::clone(&self.0), PATIENCE)
+        let client = Client::new(client_ip.into(), MemoryBudget::standalone(CLIENT_MEMORY_BYTES));
+        stream::serve(stream, Arc::new(client), Arc::clone(&self.0), IO_TIMEOUT)
     }
 }
 
-impl fmt::Debug for Piped {
+impl fmt::Debug for InProcessServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Piped")
     }

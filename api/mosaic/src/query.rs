@@ -3,31 +3,34 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use futures_util::future::try_join_all;
-use heliograph_contracts::entities::{EntityId, Rows, index::INDEX};
+use heliograph_contracts::entities::{EntityId, Transaction, index::INDEX_KIND};
 use heliograph_mosaic_wire::{
-    Element, Filter, Matcher, Outcome, QueryId, Readers, Record, Tag, Tags,
+    Filter, FilterElement, FilterMatcher, QueryId, ReadAccess, Record, ResultCode, Tag, Tags,
 };
-use heliograph_server::Claim;
+use heliograph_server::MemoryReservation;
 
 use crate::{
-    access::Reader,
+    access::ReaderContext,
     connection::Client,
-    desk::Desk,
+    desk::MosaicState,
     records::{
-        part::Part,
-        rows::{AUTHOR, Audience, Content, Kept, Place, TAG, author, tagged, timestamp},
-        rules::tag_lists,
-        store::{Failed, Found},
+        part::ScanPlan,
+        rows::{
+            AUTHOR, Audience, RecordContent, RecordPosition, RecordRow, TAG, author_entity,
+            tag_entity, timestamp_from_ms,
+        },
+        rules::tag_entities_in_order,
+        store::{MosaicError, StoredRecord},
     },
-    stream::Out,
+    stream::StreamWriter,
 };
 
 /// Records that a query reads ahead, from all places together.
-const AHEAD: usize = 64;
+const READ_AHEAD_RECORDS: usize = 64;
 /// Users and tags that one filter may ask for: it has no room for more keys.
-const PLACES_MAX: usize = 64;
+const MAX_SOURCES: usize = 64;
 /// Records that are looked at in a row without one that is asked for.
-const IN_VAIN_MAX: usize = 10_000;
+const MAX_CONSECUTIVE_MISSES: usize = 10_000;
 /// Bytes of a filter that are prepared per work unit. They hold up to four tags to sort.
 const FILTER_BYTES_PER_WORK: usize = 16;
 /// Tag lookups per work unit. Records with fewer tags are covered by the cost of reading them.
@@ -35,234 +38,251 @@ const LOOKUPS_PER_WORK: usize = 16;
 
 /// Where everything is that a filter asks for: with its authors, or else with one of its tags. `None` where it may be
 /// anywhere.
-fn named(filter: &Filter) -> Option<BTreeSet<EntityId>> {
+fn explicit_sources(filter: &Filter) -> Option<BTreeSet<EntityId>> {
     let elements = filter.elements();
     let authors = elements.iter().find_map(|element| match element {
-        Element::Authors(keys) => Some(keys.iter().map(author).collect()),
+        FilterElement::Authors(keys) => Some(keys.iter().map(author_entity).collect()),
         _ => None,
     });
-    let with_tags = || {
+    let tag_sources = || {
         elements.iter().find_map(|element| match element {
-            Element::Included(tags) => Some(Tags::read(tags).ok()?.map(tagged).collect()),
+            FilterElement::IncludedTags(tags) => {
+                Some(Tags::parse(tags).ok()?.map(tag_entity).collect())
+            }
             _ => None,
         })
     };
-    authors.or_else(with_tags)
+    authors.or_else(tag_sources)
 }
 
 /// What is asked for, and where that is.
-pub(crate) struct Wanted<'a> {
-    pub(crate) matcher: Matcher<'a>,
-    pub(crate) part: Part,
-    pub(crate) holders: BTreeSet<EntityId>,
+pub(crate) struct QueryPlan<'a> {
+    pub(crate) matcher: FilterMatcher<'a>,
+    pub(crate) scan: ScanPlan,
+    pub(crate) sources: BTreeSet<EntityId>,
     /// Whether the filter names them.
-    is_named: bool,
+    has_explicit_sources: bool,
 }
 
-impl<'a> Wanted<'a> {
-    /// [`Failed::TooOpen`] where the filter names nothing narrow, or too many places.
-    pub(crate) async fn by(
-        desk: &Desk,
-        reader: &Reader<'_>,
+impl<'a> QueryPlan<'a> {
+    /// [`MosaicError::FilterTooBroad`] where the filter names nothing narrow, or too many places.
+    pub(crate) async fn build(
+        state: &MosaicState,
+        reader: &ReaderContext<'_>,
         filter: &'a Filter,
-    ) -> Result<Self, Failed> {
-        desk.charge_work(reader.source, filter.bytes().len() / FILTER_BYTES_PER_WORK)?;
-        let (part, matcher) = (Part::of(filter), Matcher::new(filter));
-        match named(filter) {
-            Some(holders) if (1..=PLACES_MAX).contains(&holders.len()) => {
-                Ok(Self { matcher, part, holders, is_named: true })
+    ) -> Result<Self, MosaicError> {
+        state.charge_work(reader.client_addr, filter.bytes().len() / FILTER_BYTES_PER_WORK)?;
+        let (scan, matcher) = (ScanPlan::from_filter(filter), FilterMatcher::new(filter));
+        match explicit_sources(filter) {
+            Some(sources) if (1..=MAX_SOURCES).contains(&sources.len()) => {
+                Ok(Self { matcher, scan, sources, has_explicit_sources: true })
             }
-            None if part.is_narrow() => {
-                let mut holders = BTreeSet::from_iter(desk.entities.indexes(AUTHOR)?);
+            None if scan.is_selective() => {
+                let mut sources = BTreeSet::from_iter(state.entities.indexes(AUTHOR)?);
                 // Nobody looks through what is for others: what is for the reader alone is theirs, or in their inbox.
-                let user = desk.user(reader).await?;
-                holders.extend(part.signers().into_iter().flatten().chain(&user).map(author));
+                let user = state.resolve_user(reader).await?;
+                sources
+                    .extend(scan.signers().into_iter().flatten().chain(&user).map(author_entity));
                 let inbox = user.as_ref().map(Tag::notify).unwrap_or_default();
-                holders.extend(Tags::read(&inbox).expect("it was just written").map(tagged));
-                Ok(Self { matcher, part, holders, is_named: false })
+                sources.extend(Tags::parse(&inbox).expect("it was just written").map(tag_entity));
+                Ok(Self { matcher, scan, sources, has_explicit_sources: false })
             }
-            _ => Err(Failed::TooOpen),
+            _ => Err(MosaicError::FilterTooBroad),
         }
     }
 
     /// Whether it is here that a record is told of, which may be at several of the places.
-    fn is_told_by(&self, holder: &EntityId, Found { record, audience, .. }: &Found) -> bool {
-        if self.is_named {
+    fn is_canonical_source(
+        &self,
+        entity: &EntityId,
+        StoredRecord { record, audience, .. }: &StoredRecord,
+    ) -> bool {
+        if self.has_explicit_sources {
             // The record's first matching tag is used, because release 0.2 indexed only the first
             // eight tags of the records that it stored.
-            return holder.kind != TAG
-                || tag_lists(record).find(|list| self.holders.contains(list)).as_ref()
-                    == Some(holder);
+            return entity.kind != TAG
+                || tag_entities_in_order(record)
+                    .find(|tag_entity| self.sources.contains(tag_entity))
+                    .as_ref()
+                    == Some(entity);
         }
-        let teller = match record.kind().readers() {
-            _ if self.part.signers().is_some() && record.signer() == record.author() => AUTHOR,
-            Some(Readers::Everybody) if *audience == Audience::OfKind => INDEX,
-            Some(Readers::Everybody | Readers::Notified) => TAG,
-            Some(Readers::Author) | None => AUTHOR,
+        let canonical_kind = match record.kind().read_access() {
+            _ if self.scan.signers().is_some() && record.signer() == record.author() => AUTHOR,
+            Some(ReadAccess::Public) if *audience == Audience::ByKind => INDEX_KIND,
+            Some(ReadAccess::Public | ReadAccess::Notified) => TAG,
+            Some(ReadAccess::AuthorOnly) | None => AUTHOR,
         };
-        holder.kind == teller
+        entity.kind == canonical_kind
     }
 }
 
 /// What is at one place, as far as it was read.
-struct Shelf {
-    holder: EntityId,
+struct SourceCursor {
+    entity: EntityId,
     /// Behind which place to go on.
-    after: Option<Place>,
-    ahead: VecDeque<(Place, Kept)>,
-    is_over: bool,
+    after: Option<RecordPosition>,
+    buffered: VecDeque<(RecordPosition, RecordRow)>,
+    is_exhausted: bool,
     /// What came as the one of this number or later is not looked for.
-    end: u64,
+    end_seq: u64,
 }
 
 /// The records that a filter asks for, merged.
-pub(crate) struct Search<'a> {
-    desk: &'a Desk,
-    wanted: &'a Wanted<'a>,
-    sources: Vec<Shelf>,
+pub(crate) struct MergeCursor<'a> {
+    desk: &'a MosaicState,
+    plan: &'a QueryPlan<'a>,
+    cursors: Vec<SourceCursor>,
     /// What was read ahead.
-    held: Claim,
+    reservation: MemoryReservation,
 }
 
-impl<'a> Search<'a> {
+impl<'a> MergeCursor<'a> {
     /// Looks at all places, each time for what came before the one of the number that `end` says.
     pub(crate) fn new(
-        desk: &'a Desk,
-        wanted: &'a Wanted<'a>,
-        held: Claim,
-        end: impl Fn(&EntityId) -> u64,
+        state: &'a MosaicState,
+        plan: &'a QueryPlan<'a>,
+        reservation: MemoryReservation,
+        end_seq: impl Fn(&EntityId) -> u64,
     ) -> Self {
-        let sources = wanted.holders.iter().map(|holder| Shelf {
-            holder: holder.clone(),
+        let cursors = plan.sources.iter().map(|entity| SourceCursor {
+            entity: entity.clone(),
             after: None,
-            ahead: VecDeque::new(),
-            is_over: false,
-            end: end(holder),
+            buffered: VecDeque::new(),
+            is_exhausted: false,
+            end_seq: end_seq(entity),
         });
-        Self { desk, wanted, sources: sources.collect(), held }
+        Self { desk: state, plan, cursors: cursors.collect(), reservation }
     }
 
     /// The next one that the reader asks for and may have.
-    pub(crate) async fn next(&mut self, reader: &Reader<'_>) -> Result<Option<Record>, Failed> {
-        for _ in 0..IN_VAIN_MAX {
+    pub(crate) async fn next(
+        &mut self,
+        reader: &ReaderContext<'_>,
+    ) -> Result<Option<Record>, MosaicError> {
+        for _ in 0..MAX_CONSECUTIVE_MISSES {
             // Judging one takes as long as a filter likes.
             tokio::task::yield_now().await;
-            let Some((holder, place, kept)) = self.first(reader).await? else { return Ok(None) };
-            let found = (&holder, place, kept);
-            let found = self.desk.matching(reader, self.wanted, found).await?;
+            let Some((entity, position, row)) = self.pop_newest(reader).await? else {
+                return Ok(None);
+            };
+            let found = (&entity, position, row);
+            let found = self.desk.load_if_matches(reader, self.plan, found).await?;
             if found.is_some() {
                 return Ok(found);
             }
         }
-        Err(Failed::TooOpen)
+        Err(MosaicError::FilterTooBroad)
     }
 
     /// Takes the newest of what was read ahead.
-    async fn first(
+    async fn pop_newest(
         &mut self,
-        reader: &Reader<'_>,
-    ) -> Result<Option<(EntityId, Place, Kept)>, Failed> {
-        let ahead = (AHEAD / self.sources.len().max(1)).max(1);
-        let (desk, part) = (self.desk, &self.wanted.part);
-        let mut filling = Vec::new();
-        for source in &mut self.sources {
-            if source.wants_more() {
-                filling.push(source.fill(desk, reader, part, ahead));
+        reader: &ReaderContext<'_>,
+    ) -> Result<Option<(EntityId, RecordPosition, RecordRow)>, MosaicError> {
+        let page_size = (READ_AHEAD_RECORDS / self.cursors.len().max(1)).max(1);
+        let (state, scan) = (self.desk, &self.plan.scan);
+        let mut fills = Vec::new();
+        for source in &mut self.cursors {
+            if source.needs_fill() {
+                fills.push(source.fill(state, reader, scan, page_size));
             }
         }
-        if !try_join_all(filling).await?.is_empty() {
-            let read_ahead: usize = self.sources.iter().map(Shelf::bytes).sum();
-            self.held.hold(read_ahead + self.wanted.matcher.heap_bytes())?;
+        if !try_join_all(fills).await?.is_empty() {
+            let buffered_bytes: usize = self.cursors.iter().map(SourceCursor::buffered_bytes).sum();
+            self.reservation.try_resize(buffered_bytes + self.plan.matcher.heap_bytes())?;
         }
-        let first = |source: &&mut Shelf| source.ahead.front().map(|(place, _)| *place);
-        let sources = self.sources.iter_mut().filter(|source| !source.ahead.is_empty());
-        let newest = sources.min_by_key(first);
+        let front_position =
+            |source: &&mut SourceCursor| source.buffered.front().map(|(position, _)| *position);
+        let cursors = self.cursors.iter_mut().filter(|source| !source.buffered.is_empty());
+        let newest = cursors.min_by_key(front_position);
         Ok(newest.and_then(|source| {
-            let (place, kept) = source.ahead.pop_front()?;
-            Some((source.holder.clone(), place, kept))
+            let (position, row) = source.buffered.pop_front()?;
+            Some((source.entity.clone(), position, row))
         }))
     }
 }
 
-impl Shelf {
-    fn wants_more(&self) -> bool {
-        !self.is_over && self.ahead.is_empty()
+impl SourceCursor {
+    fn needs_fill(&self) -> bool {
+        !self.is_exhausted && self.buffered.is_empty()
     }
 
     /// Reads on, until there is something or nothing more.
     async fn fill(
         &mut self,
-        desk: &Desk,
-        reader: &Reader<'_>,
-        part: &Part,
-        most: usize,
-    ) -> Result<(), Failed> {
-        while self.wants_more() {
-            desk.charge(reader.source, part.looks())?;
-            let page = |rows: &mut Rows<'_>| part.page(rows, self.after, most);
-            let (page, last) = desk.entities.read(&self.holder, desk.deadline(), page).await?;
-            desk.charge_bytes(
-                reader.source,
-                page.iter().map(|(_, kept)| kept.inline_bytes()).sum(),
+        state: &MosaicState,
+        reader: &ReaderContext<'_>,
+        scan: &ScanPlan,
+        limit: usize,
+    ) -> Result<(), MosaicError> {
+        while self.needs_fill() {
+            state.charge_reads(reader.client_addr, scan.read_cost())?;
+            let page = |txn: &mut Transaction<'_>| scan.read_page(txn, self.after, limit);
+            let (page, last) = state.entities.read(&self.entity, state.deadline(), page).await?;
+            state.charge_bytes(
+                reader.client_addr,
+                page.iter().map(|(_, row)| row.inline_bytes()).sum(),
             );
-            (self.after, self.is_over) = (last, last.is_none());
-            self.ahead = page.into_iter().filter(|(_, kept)| kept.number < self.end).collect();
+            (self.after, self.is_exhausted) = (last, last.is_none());
+            self.buffered = page.into_iter().filter(|(_, row)| row.seq < self.end_seq).collect();
         }
         Ok(())
     }
 
-    fn bytes(&self) -> usize {
-        self.ahead.iter().map(|(_, kept)| kept.inline_bytes()).sum()
+    fn buffered_bytes(&self) -> usize {
+        self.buffered.iter().map(|(_, row)| row.inline_bytes()).sum()
     }
 }
 
-impl Desk {
+impl MosaicState {
     /// The record, where it is asked for here and the reader may have it.
-    pub(crate) async fn matching(
+    pub(crate) async fn load_if_matches(
         &self,
-        reader: &Reader<'_>,
-        wanted: &Wanted<'_>,
-        (holder, place, kept): (&EntityId, Place, Kept),
-    ) -> Result<Option<Record>, Failed> {
-        let is_inline = matches!(kept.content, Content::Here(_));
+        reader: &ReaderContext<'_>,
+        plan: &QueryPlan<'_>,
+        (entity, position, row): (&EntityId, RecordPosition, RecordRow),
+    ) -> Result<Option<Record>, MosaicError> {
+        let is_inline = matches!(row.content, RecordContent::Inline(_));
         if !is_inline {
-            self.charge(reader.source, 1)?;
+            self.charge_reads(reader.client_addr, 1)?;
         }
-        let Some(found) = self.open(holder, &place, kept).await? else { return Ok(None) };
+        let Some(stored) = self.load_content(entity, &position, row).await? else {
+            return Ok(None);
+        };
         if !is_inline {
-            self.charge_bytes(reader.source, found.record.bytes().len());
+            self.charge_bytes(reader.client_addr, stored.record.bytes().len());
         }
-        let work = wanted.matcher.lookups(&found.record) / LOOKUPS_PER_WORK;
+        let work = plan.matcher.max_lookups(&stored.record) / LOOKUPS_PER_WORK;
         if work > 0 {
-            self.charge_work(reader.source, work)?;
+            self.charge_work(reader.client_addr, work)?;
         }
-        let is_given = wanted.matcher.matches(&found.record, timestamp(found.received_ms))
-            && wanted.is_told_by(holder, &found)
-            && self.gives(reader, &found).await?;
-        Ok(is_given.then_some(found.record))
+        let is_match = plan.matcher.matches(&stored.record, timestamp_from_ms(stored.received_ms))
+            && plan.is_canonical_source(entity, &stored)
+            && self.can_read(reader, &stored).await?;
+        Ok(is_match.then_some(stored.record))
     }
 
     /// Gives out what there is, at most so many for a limit above 0.
-    pub(crate) async fn query(
+    pub(crate) async fn handle_query(
         &self,
         client: &Client,
-        out: &Out,
-        query: QueryId,
+        writer: &StreamWriter,
+        query_id: QueryId,
         limit: u16,
         filter: &Filter,
-    ) -> Result<Outcome, Failed> {
+    ) -> Result<ResultCode, MosaicError> {
         let reader = client.reader();
-        let wanted = Wanted::by(self, &reader, filter).await?;
-        let mut search = Search::new(self, &wanted, client.budget.claim(), |_| u64::MAX);
-        let mut held = client.budget.claim();
-        let mut left = if limit == 0 { usize::MAX } else { limit.into() };
-        while left > 0
-            && !client.leaving.is_cancelled()
-            && let Some(record) = search.next(&reader).await?
+        let plan = QueryPlan::build(self, &reader, filter).await?;
+        let mut cursor = MergeCursor::new(self, &plan, client.budget.reservation(), |_| u64::MAX);
+        let mut reservation = client.budget.reservation();
+        let mut remaining = if limit == 0 { usize::MAX } else { limit.into() };
+        while remaining > 0
+            && !client.draining.is_cancelled()
+            && let Some(record) = cursor.next(&reader).await?
         {
-            out.give(query, &record, &mut held).await?;
-            left -= 1;
+            writer.send_record(query_id, &record, &mut reservation).await?;
+            remaining -= 1;
         }
-        Ok(Outcome::SUCCESS)
+        Ok(ResultCode::SUCCESS)
     }
 }

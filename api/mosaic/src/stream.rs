@@ -5,12 +5,12 @@ use std::{collections::HashMap, io, pin::pin, slice, sync::Arc, time::Duration};
 use bytes::{Bytes, BytesMut};
 use heliograph_contracts::{
     entities::EntityId,
-    model::{Blob, PIECE_BYTES},
+    model::{Blob, CHUNK_BYTES},
 };
 use heliograph_mosaic_wire::{
-    Filter, HEAD_BYTES, Head, Message, Outcome, QueryId, Record, VERSION,
+    Filter, HEADER_BYTES, MessageHeader, MosaicMessage, QueryId, Record, ResultCode, VERSION,
 };
-use heliograph_server::{Claim, Io};
+use heliograph_server::{Io, MemoryReservation};
 use metrics::counter;
 use parking_lot::Mutex;
 use tokio::{
@@ -22,146 +22,156 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    connection::Client, desk::Desk, input::Input, metrics::SENT, records::store::Failed,
-    submit::goes_with_others, subscribe::Listener,
+    connection::Client, desk::MosaicState, input::StreamReader, metrics::RECORDS_SENT,
+    records::store::MosaicError, submit::is_batchable, subscribe::Subscriber,
 };
 
 /// What names a blob.
 const HASH_BYTES: usize = 32;
 /// How long somebody who is connected and listens to nothing may be silent.
-const SILENCE: Duration = Duration::from_secs(10 * 60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// What is read or written at once.
-const CHUNK_BYTES: usize = 16 * 1024;
+const READ_BYTES: usize = 16 * 1024;
 
 /// What came next.
-enum Read {
-    Message(Message),
+enum Incoming {
+    Message(MosaicMessage),
     /// A blob, of which its hash and so many bytes are still to be read.
     Blob(usize),
     /// A type that nobody here knows.
-    Unknown,
+    UnknownType,
     /// A query that cannot be read.
-    Odd(QueryId),
+    InvalidQuery(QueryId),
     /// No message at all.
     Malformed,
 }
 
 /// The way back. Subscriptions share it with whatever is answered meanwhile, so nobody may drop what says something: a half
 /// message would spoil all that follows.
-pub(crate) struct Out {
+pub(crate) struct StreamWriter {
     stream: AsyncMutex<WriteHalf<Box<dyn Io>>>,
     /// Falls once nothing can be said any more.
-    is_broken: CancellationToken,
+    broken: CancellationToken,
     /// How long a chunk may take.
-    patience: Duration,
+    io_timeout: Duration,
 }
 
-impl Out {
+impl StreamWriter {
     /// Writes a message, as fast as the client reads.
-    pub(crate) async fn say(&self, message: &Message) -> io::Result<()> {
-        self.say_unless(&CancellationToken::new(), message).await
+    pub(crate) async fn send(&self, message: &MosaicMessage) -> io::Result<()> {
+        self.send_unless_cancelled(&CancellationToken::new(), message).await
     }
 
     /// The same of several, in one go.
-    async fn say_all(&self, messages: &[Message]) -> io::Result<()> {
+    async fn send_all(&self, messages: &[MosaicMessage]) -> io::Result<()> {
         self.write(&CancellationToken::new(), messages).await
     }
 
     /// The same for a subscription that may end meanwhile: behind the word about that nothing more of it comes.
-    pub(crate) async fn say_unless(
+    pub(crate) async fn send_unless_cancelled(
         &self,
-        ended: &CancellationToken,
-        message: &Message,
+        cancel: &CancellationToken,
+        message: &MosaicMessage,
     ) -> io::Result<()> {
-        self.write(ended, slice::from_ref(message)).await
+        self.write(cancel, slice::from_ref(message)).await
     }
 
-    async fn write(&self, ended: &CancellationToken, messages: &[Message]) -> io::Result<()> {
+    async fn write(
+        &self,
+        cancel: &CancellationToken,
+        messages: &[MosaicMessage],
+    ) -> io::Result<()> {
         let mut bytes = BytesMut::new();
-        messages.iter().for_each(|message| message.write(&mut bytes));
+        messages.iter().for_each(|message| message.encode(&mut bytes));
         let mut stream = self.stream.lock().await;
-        if ended.is_cancelled() {
+        if cancel.is_cancelled() {
             return Ok(());
         }
-        if self.is_broken.is_cancelled() {
+        if self.broken.is_cancelled() {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
-        let written = async {
-            for chunk in bytes.chunks(CHUNK_BYTES) {
-                timeout(self.patience, stream.write_all(chunk)).await??;
+        let write_all = async {
+            for chunk in bytes.chunks(READ_BYTES) {
+                timeout(self.io_timeout, stream.write_all(chunk)).await??;
             }
-            timeout(self.patience, stream.flush()).await?
+            timeout(self.io_timeout, stream.flush()).await?
         };
-        written.await.inspect_err(|_| self.is_broken.cancel())
+        write_all.await.inspect_err(|_| self.broken.cancel())
     }
 
     /// Writes a blob as it is read. Nothing else is said meanwhile.
-    async fn give_blob(
+    async fn send_blob(
         &self,
-        desk: &Desk,
+        state: &MosaicState,
         hash: &[u8; HASH_BYTES],
-        (holder, blob): (&EntityId, &Blob),
-        held: &mut Claim,
+        (entity, blob): (&EntityId, &Blob),
+        reservation: &mut MemoryReservation,
     ) -> io::Result<()> {
         let mut stream = self.stream.lock().await;
-        let written = async {
+        let write_all = async {
             let bytes = usize::try_from(blob.bytes).map_err(io::Error::other)?;
-            stream.write_all(&[&Head::of_blob(bytes)[..], hash].concat()).await?;
-            let mut at = 0;
-            while at < blob.bytes {
-                held.hold(PIECE_BYTES).map_err(io::Error::other)?;
-                let piece = desk.blobs.read(holder, blob, at..blob.bytes, desk.deadline()).await;
-                let piece = piece.map_err(io::Error::other)?;
-                at += piece.len() as u64;
-                for chunk in piece.chunks(CHUNK_BYTES) {
-                    timeout(self.patience, stream.write_all(chunk)).await??;
+            stream.write_all(&[&MessageHeader::for_blob_result(bytes)[..], hash].concat()).await?;
+            let mut offset = 0;
+            while offset < blob.bytes {
+                reservation.try_resize(CHUNK_BYTES).map_err(io::Error::other)?;
+                let chunk =
+                    state.blobs.read(entity, blob, offset..blob.bytes, state.deadline()).await;
+                let chunk = chunk.map_err(io::Error::other)?;
+                offset += chunk.len() as u64;
+                for part in chunk.chunks(READ_BYTES) {
+                    timeout(self.io_timeout, stream.write_all(part)).await??;
                 }
             }
-            timeout(self.patience, stream.flush()).await?
+            timeout(self.io_timeout, stream.flush()).await?
         };
         // Half of one is worse than an end: the client asks again.
-        written.await.inspect_err(|_| self.is_broken.cancel())
+        write_all.await.inspect_err(|_| self.broken.cancel())
     }
 
     /// Says how a query went that is over.
-    async fn close(&self, query: QueryId, done: Result<Outcome, Failed>) -> io::Result<()> {
-        let outcome = match done {
+    async fn close_query(
+        &self,
+        query_id: QueryId,
+        result: Result<ResultCode, MosaicError>,
+    ) -> io::Result<()> {
+        let outcome = match result {
             Ok(outcome) => outcome,
-            Err(Failed::Gone(error)) => return Err(error),
-            Err(Failed::TooOpen) => Outcome::TOO_OPEN,
-            Err(Failed::TooFast) => Outcome::TOO_FAST,
+            Err(MosaicError::Disconnected(error)) => return Err(error),
+            Err(MosaicError::FilterTooBroad) => ResultCode::TOO_OPEN,
+            Err(MosaicError::RateLimited) => ResultCode::TOO_FAST,
             Err(error) => {
                 tracing::debug!(%error, "records cannot be read");
-                Outcome::TEMPORARY_ERROR
+                ResultCode::TEMPORARY_ERROR
             }
         };
-        self.say(&Message::QueryClosed(query, outcome)).await
+        self.send(&MosaicMessage::QueryClosed(query_id, outcome)).await
     }
 
     /// Writes a record that the client may read; `held` counts it while it is on its way.
-    pub(crate) async fn give(
+    pub(crate) async fn send_record(
         &self,
-        query: QueryId,
+        query_id: QueryId,
         record: &Record,
-        held: &mut Claim,
-    ) -> Result<(), Failed> {
-        self.tell(query, record, held, &CancellationToken::new()).await
+        reservation: &mut MemoryReservation,
+    ) -> Result<(), MosaicError> {
+        self.send_record_unless_cancelled(query_id, record, reservation, &CancellationToken::new())
+            .await
     }
 
-    /// The same for a subscription: see [`Out::say_unless`].
-    pub(crate) async fn tell(
+    /// The same for a subscription: see [`StreamWriter::send_unless_cancelled`].
+    pub(crate) async fn send_record_unless_cancelled(
         &self,
-        query: QueryId,
+        query_id: QueryId,
         record: &Record,
-        held: &mut Claim,
-        ended: &CancellationToken,
-    ) -> Result<(), Failed> {
-        held.hold(2 * record.bytes().len())?;
-        let message = Message::Record(query, record.bytes().clone());
-        let said = self.say_unless(ended, &message).await;
-        held.clear();
-        counter!(SENT).increment(1);
-        Ok(said?)
+        reservation: &mut MemoryReservation,
+        cancel: &CancellationToken,
+    ) -> Result<(), MosaicError> {
+        reservation.try_resize(2 * record.bytes().len())?;
+        let message = MosaicMessage::Record(query_id, record.bytes().clone());
+        let result = self.send_unless_cancelled(cancel, &message).await;
+        reservation.clear();
+        counter!(RECORDS_SENT).increment(1);
+        Ok(result?)
     }
 }
 
@@ -169,239 +179,268 @@ impl Out {
 pub(crate) async fn serve(
     stream: Box<dyn Io>,
     client: Arc<Client>,
-    desk: Arc<Desk>,
-    patience: Duration,
+    state: Arc<MosaicState>,
+    io_timeout: Duration,
 ) {
-    let (input, output) = tokio::io::split(stream);
-    let (stream, is_broken) = (AsyncMutex::new(output), CancellationToken::new());
-    let out = Arc::new(Out { stream, is_broken, patience });
-    let mut talk = Talk {
-        claim: client.budget.claim(),
-        input: Input::new(input, client.budget.claim()),
-        out: Arc::clone(&out),
+    let (read_half, write_half) = tokio::io::split(stream);
+    let (stream, broken) = (AsyncMutex::new(write_half), CancellationToken::new());
+    let writer = Arc::new(StreamWriter { stream, broken, io_timeout });
+    let mut session = StreamSession {
+        reservation: client.budget.reservation(),
+        reader: StreamReader::new(read_half, client.budget.reservation()),
+        writer: Arc::clone(&writer),
         client,
-        desk,
+        desk: state,
         subscriptions: Arc::default(),
-        running: JoinSet::new(),
+        subscription_tasks: JoinSet::new(),
     };
     // Whoever is gone takes no last words.
-    let _ = talk.run().await;
-    talk.end().await;
-    let _ = out.stream.lock().await.shutdown().await;
+    let _ = session.run().await;
+    session.cancel_subscriptions().await;
+    let _ = writer.stream.lock().await.shutdown().await;
 }
 
-struct Talk {
+struct StreamSession {
     client: Arc<Client>,
-    desk: Arc<Desk>,
-    input: Input,
-    out: Arc<Out>,
+    desk: Arc<MosaicState>,
+    reader: StreamReader,
+    writer: Arc<StreamWriter>,
     /// What comes in and is not done with.
-    claim: Claim,
+    reservation: MemoryReservation,
     /// What ends each of them.
     subscriptions: Arc<Mutex<HashMap<QueryId, CancellationToken>>>,
-    running: JoinSet<()>,
+    subscription_tasks: JoinSet<()>,
 }
 
-impl Talk {
+impl StreamSession {
     async fn run(&mut self) -> io::Result<()> {
-        let (leaving, is_broken) = (self.client.leaving.clone(), self.out.is_broken.clone());
+        let (draining, broken) = (self.client.draining.clone(), self.writer.broken.clone());
         loop {
-            let read = tokio::select! {
+            let incoming = tokio::select! {
                 biased; // whoever has to go asks for nothing more
-                () = leaving.cancelled() => {
-                    return self.out.say(&Message::Closing(Outcome::SHUTTING_DOWN)).await;
+                () = draining.cancelled() => {
+                    return self.writer.send(&MosaicMessage::Closing(ResultCode::SHUTTING_DOWN)).await;
                 }
-                () = is_broken.cancelled() => return Ok(()),
-                read = self.read() => read,
+                () = broken.cancelled() => return Ok(()),
+                incoming = self.read_message() => incoming,
             };
-            let message = match read {
-                Ok(Read::Message(message)) => message,
-                Ok(Read::Blob(bytes)) => {
-                    self.take_blob(bytes).await?;
-                    self.claim.clear();
+            let message = match incoming {
+                Ok(Incoming::Message(message)) => message,
+                Ok(Incoming::Blob(bytes)) => {
+                    self.receive_blob(bytes).await?;
+                    self.reservation.clear();
                     continue;
                 }
-                Ok(Read::Odd(query)) => {
-                    self.out.say(&Message::QueryClosed(query, Outcome::INVALID)).await?;
+                Ok(Incoming::InvalidQuery(query_id)) => {
+                    self.writer
+                        .send(&MosaicMessage::QueryClosed(query_id, ResultCode::INVALID))
+                        .await?;
                     continue;
                 }
-                Ok(Read::Unknown) => return self.out.say(&Message::Unrecognized).await,
-                Ok(Read::Malformed) => {
-                    return self.out.say(&Message::Closing(Outcome::INVALID)).await;
+                Ok(Incoming::UnknownType) => {
+                    return self.writer.send(&MosaicMessage::Unrecognized).await;
+                }
+                Ok(Incoming::Malformed) => {
+                    return self.writer.send(&MosaicMessage::Closing(ResultCode::INVALID)).await;
                 }
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                    if self.client.has_one_stream {
+                    if self.client.is_single_stream {
                         return Ok(());
                     }
-                    return self.listen(&leaving).await;
+                    return self.serve_half_closed(&draining).await;
                 }
                 Err(error) => return Err(error),
             };
-            let goes_on = self.answer(message).await?;
-            self.claim.clear();
-            if !goes_on {
+            let keep_open = self.handle_message(message).await?;
+            self.reservation.clear();
+            if !keep_open {
                 return Ok(());
             }
         }
     }
 
     /// The client says nothing more, and may still listen.
-    async fn listen(&mut self, leaving: &CancellationToken) -> io::Result<()> {
-        let all = async { while self.running.join_next().await.is_some() {} };
+    async fn serve_half_closed(&mut self, draining: &CancellationToken) -> io::Result<()> {
+        let all_finished = async { while self.subscription_tasks.join_next().await.is_some() {} };
         tokio::select! {
             biased; // as above
-            () = leaving.cancelled() => {}
-            () = self.out.is_broken.cancelled() => return Ok(()),
-            () = all => return Ok(()),
+            () = draining.cancelled() => {}
+            () = self.writer.broken.cancelled() => return Ok(()),
+            () = all_finished => return Ok(()),
         }
-        self.out.say(&Message::Closing(Outcome::SHUTTING_DOWN)).await
+        self.writer.send(&MosaicMessage::Closing(ResultCode::SHUTTING_DOWN)).await
     }
 
     /// Ends all subscriptions, each behind what it is saying.
-    async fn end(&mut self) {
-        for ended in self.subscriptions.lock().values() {
-            ended.cancel();
+    async fn cancel_subscriptions(&mut self) {
+        for cancel in self.subscriptions.lock().values() {
+            cancel.cancel();
         }
-        while self.running.join_next().await.is_some() {}
+        while self.subscription_tasks.join_next().await.is_some() {}
     }
 
-    async fn read(&mut self) -> io::Result<Read> {
-        let mut head = [0; HEAD_BYTES];
-        let mut begin = pin!(self.input.read_exact(&mut head));
+    async fn read_message(&mut self) -> io::Result<Incoming> {
+        let mut header = [0; HEADER_BYTES];
+        let mut read_header = pin!(self.reader.read_exact(&mut header));
         loop {
             // Whoever listens says nothing for as long as they like, and QUIC counts who has a stream.
-            let has_to_speak = self.client.has_one_stream && self.running.is_empty();
+            let can_time_out = self.client.is_single_stream && self.subscription_tasks.is_empty();
             tokio::select! {
                 biased; // what has come counts
-                read = &mut begin => {
-                    read?;
+                result = &mut read_header => {
+                    result?;
                     break;
                 }
-                Some(_) = self.running.join_next() => {}
-                () = sleep(SILENCE), if has_to_speak => return Err(io::ErrorKind::TimedOut.into()),
+                Some(_) = self.subscription_tasks.join_next() => {}
+                () = sleep(IDLE_TIMEOUT), if can_time_out => return Err(io::ErrorKind::TimedOut.into()),
             }
         }
-        let head = Head::read(head);
-        if !head.is_known() {
-            return Ok(Read::Unknown);
+        let header = MessageHeader::parse(header);
+        if !header.is_known() {
+            return Ok(Incoming::UnknownType);
         }
-        let Ok(length) = head.body_bytes() else { return Ok(Read::Malformed) };
-        if head.is_blob() {
-            return Ok(Read::Blob(length - HASH_BYTES));
+        let Ok(length) = header.body_len() else { return Ok(Incoming::Malformed) };
+        if header.is_blob_submission() {
+            return Ok(Incoming::Blob(length - HASH_BYTES));
         }
-        let body = self.body(length).await?;
-        if length >= CHUNK_BYTES {
+        let body = self.read_body(length).await?;
+        if length >= READ_BYTES {
             // Parsing a large message takes long. One poll must not parse many of them.
             tokio::task::yield_now().await;
         }
-        Ok(match (Message::read(head, body), head.query()) {
-            (Ok(message), _) => Read::Message(message),
-            (Err(_), Some(query)) => Read::Odd(query),
-            (Err(_), None) => Read::Malformed,
+        Ok(match (MosaicMessage::parse(header, body), header.query()) {
+            (Ok(message), _) => Incoming::Message(message),
+            (Err(_), Some(query_id)) => Incoming::InvalidQuery(query_id),
+            (Err(_), None) => Incoming::Malformed,
         })
     }
 
     /// Takes a blob piece by piece. Also one that is refused is read to its end: what follows it is another message.
-    async fn take_blob(&mut self, bytes: usize) -> io::Result<()> {
+    async fn receive_blob(&mut self, bytes: usize) -> io::Result<()> {
         let mut hash = [0; HASH_BYTES];
-        timeout(self.out.patience, self.input.read_exact(&mut hash)).await??;
-        let desk = Arc::clone(&self.desk);
-        let mut taken = desk.begin_blob(&self.client, hash, bytes).await;
-        let mut left = bytes;
-        while left > 0 {
-            let piece = self.body(left.min(PIECE_BYTES)).await?;
-            left -= piece.len();
-            if let Ok(incoming) = &mut taken
-                && let Err(error) = desk.add_piece(incoming, piece).await
+        timeout(self.writer.io_timeout, self.reader.read_exact(&mut hash)).await??;
+        let state = Arc::clone(&self.desk);
+        let mut upload = state.start_blob_upload(&self.client, hash, bytes).await;
+        let mut remaining = bytes;
+        while remaining > 0 {
+            let chunk = self.read_body(remaining.min(CHUNK_BYTES)).await?;
+            remaining -= chunk.len();
+            if let Ok(incoming) = &mut upload
+                && let Err(error) = state.write_blob_chunk(incoming, chunk).await
             {
                 tracing::debug!(%error, "a piece of a blob is not taken");
-                taken = Err(Outcome::TEMPORARY_ERROR);
+                upload = Err(ResultCode::TEMPORARY_ERROR);
             }
         }
-        let outcome = match taken {
-            Ok(incoming) => desk.end_blob(incoming).await.unwrap_or(Outcome::TEMPORARY_ERROR),
+        let outcome = match upload {
+            Ok(incoming) => {
+                state.finish_blob_upload(incoming).await.unwrap_or(ResultCode::TEMPORARY_ERROR)
+            }
             Err(outcome) => outcome,
         };
-        self.out.say(&Message::BlobSubmissionResult(outcome, hash)).await
+        self.writer.send(&MosaicMessage::BlobSubmissionResult(outcome, hash)).await
     }
 
     /// Takes memory for what has come, and not for what was announced.
-    async fn body(&mut self, length: usize) -> io::Result<Bytes> {
+    async fn read_body(&mut self, length: usize) -> io::Result<Bytes> {
         let mut body = Vec::new();
         while body.len() < length {
-            let (begin, end) = (body.len(), length.min(body.len() + CHUNK_BYTES));
-            self.claim.hold(end).map_err(|_| io::ErrorKind::OutOfMemory)?;
+            let (start, end) = (body.len(), length.min(body.len() + READ_BYTES));
+            self.reservation.try_resize(end).map_err(|_| io::ErrorKind::OutOfMemory)?;
             body.resize(end, 0);
-            timeout(self.out.patience, self.input.read_exact(&mut body[begin..])).await??;
+            timeout(self.writer.io_timeout, self.reader.read_exact(&mut body[start..])).await??;
         }
         Ok(body.into())
     }
 
     /// Whether the stream goes on.
-    async fn answer(&mut self, message: Message) -> io::Result<bool> {
-        let (client, desk, out) = (&self.client, &self.desk, &self.out);
+    async fn handle_message(&mut self, message: MosaicMessage) -> io::Result<bool> {
+        let (client, state, writer) = (&self.client, &self.desk, &self.writer);
         match message {
             // A node that begins does not know yet what is hidden.
-            Message::Get(query, _) | Message::Query(query, ..) | Message::Subscribe(query, ..)
-                if !desk.hidden.is_known().await =>
+            MosaicMessage::Get(query_id, _)
+            | MosaicMessage::Query(query_id, ..)
+            | MosaicMessage::Subscribe(query_id, ..)
+                if !state.blocklist.wait_until_loaded().await =>
             {
-                out.say(&Message::QueryClosed(query, Outcome::TEMPORARY_ERROR)).await?;
+                writer
+                    .send(&MosaicMessage::QueryClosed(query_id, ResultCode::TEMPORARY_ERROR))
+                    .await?;
             }
-            Message::BlobGet(hash) if !desk.hidden.is_known().await => {
-                out.say(&Message::BlobResult(Outcome::TEMPORARY_ERROR, hash, Bytes::new())).await?;
+            MosaicMessage::BlobGet(hash) if !state.blocklist.wait_until_loaded().await => {
+                writer
+                    .send(&MosaicMessage::BlobResult(
+                        ResultCode::TEMPORARY_ERROR,
+                        hash,
+                        Bytes::new(),
+                    ))
+                    .await?;
             }
             // Records of all applications are served.
-            Message::Hello(_, applications) => {
-                out.say(&Message::HelloAck(Outcome::SUCCESS, VERSION, applications)).await?;
+            MosaicMessage::Hello(_, applications) => {
+                writer
+                    .send(&MosaicMessage::HelloAck(ResultCode::SUCCESS, VERSION, applications))
+                    .await?;
             }
-            Message::BlobGet(_) if desk.charge(&client.source, 1).is_err() => {
-                out.say(&Message::Closing(Outcome::TOO_FAST)).await?;
+            MosaicMessage::BlobGet(_) if state.charge_reads(&client.addr, 1).is_err() => {
+                writer.send(&MosaicMessage::Closing(ResultCode::TOO_FAST)).await?;
                 return Ok(false);
             }
-            Message::DhtLookup(about, key) => {
-                let (outcome, text) = desk.look_into_dht(client, about, key).await;
-                out.say(&Message::DhtResponse(outcome, text)).await?;
+            MosaicMessage::DhtLookup(about, key) => {
+                let (outcome, text) = state.handle_dht_lookup(client, about, key).await;
+                writer.send(&MosaicMessage::DhtResponse(outcome, text)).await?;
             }
-            Message::BlobGet(hash) => match desk.find_blob(&client.reader(), &hash).await {
-                Ok(Some((holder, blob))) => {
-                    out.give_blob(desk, &hash, (&holder, &blob), &mut self.claim).await?;
+            MosaicMessage::BlobGet(hash) => match state.find_blob(&client.reader(), &hash).await {
+                Ok(Some((entity, blob))) => {
+                    writer.send_blob(state, &hash, (&entity, &blob), &mut self.reservation).await?;
                 }
                 found => {
-                    let outcome = found.map_or(Outcome::TEMPORARY_ERROR, |_| Outcome::NOT_FOUND);
-                    out.say(&Message::BlobResult(outcome, hash, Bytes::new())).await?;
+                    let outcome =
+                        found.map_or(ResultCode::TEMPORARY_ERROR, |_| ResultCode::NOT_FOUND);
+                    writer.send(&MosaicMessage::BlobResult(outcome, hash, Bytes::new())).await?;
                 }
             },
-            Message::HelloAuth(signature) => {
+            MosaicMessage::HelloAuth(signature) => {
                 if !client.authenticate(&signature) {
-                    out.say(&Message::Closing(Outcome::UNAUTHORIZED)).await?;
+                    writer.send(&MosaicMessage::Closing(ResultCode::UNAUTHORIZED)).await?;
                     return Ok(false);
                 }
             }
-            Message::Get(query, references) => {
-                out.close(query, desk.get(client, out, query, &references).await).await?;
+            MosaicMessage::Get(query_id, references) => {
+                writer
+                    .close_query(
+                        query_id,
+                        state.handle_get(client, writer, query_id, &references).await,
+                    )
+                    .await?;
             }
-            Message::Query(query, limit, filter) => {
-                out.close(query, desk.query(client, out, query, limit, &filter).await).await?;
+            MosaicMessage::Query(query_id, limit, filter) => {
+                writer
+                    .close_query(
+                        query_id,
+                        state.handle_query(client, writer, query_id, limit, &filter).await,
+                    )
+                    .await?;
             }
-            Message::Subscribe(query, limit, filter) => {
-                self.subscribe(query, limit, filter).await?;
+            MosaicMessage::Subscribe(query_id, limit, filter) => {
+                self.subscribe(query_id, limit, filter).await?;
             }
-            Message::Unsubscribe(query) => {
-                let ended = self.subscriptions.lock().remove(&query);
-                let outcome = match ended {
-                    Some(ended) => {
-                        ended.cancel();
-                        Outcome::SUCCESS
+            MosaicMessage::Unsubscribe(query_id) => {
+                let cancel = self.subscriptions.lock().remove(&query_id);
+                let outcome = match cancel {
+                    Some(cancel) => {
+                        cancel.cancel();
+                        ResultCode::SUCCESS
                     }
-                    None => Outcome::NOT_FOUND,
+                    None => ResultCode::NOT_FOUND,
                 };
-                out.say(&Message::QueryClosed(query, outcome)).await?;
+                writer.send(&MosaicMessage::QueryClosed(query_id, outcome)).await?;
             }
-            Message::Submission(record) => {
-                let more = if goes_with_others(&record) { desk.together_max() - 1 } else { 0 };
-                let mut records = self.input.submissions(more, goes_with_others).await;
+            MosaicMessage::Submission(record) => {
+                let max_extra = if is_batchable(&record) { state.max_batch_size() - 1 } else { 0 };
+                let mut records = self.reader.take_ready_submissions(max_extra, is_batchable).await;
                 records.insert(0, record);
-                out.say_all(&desk.submit(client, records).await).await?;
+                writer.send_all(&state.handle_submissions(client, records).await).await?;
             }
             // What servers say.
             _ => return Ok(false),
@@ -409,31 +448,32 @@ impl Talk {
         Ok(true)
     }
 
-    async fn subscribe(&mut self, query: QueryId, limit: u16, filter: Filter) -> io::Result<()> {
-        while self.running.try_join_next().is_some() {}
-        let place = Arc::clone(&self.client.subscriptions).try_acquire_owned();
-        let is_taken = self.subscriptions.lock().contains_key(&query);
-        let Some(place) = place.ok().filter(|_| !is_taken) else {
-            let outcome = if is_taken { Outcome::INVALID } else { Outcome::TOO_FAST };
-            return self.out.say(&Message::QueryClosed(query, outcome)).await;
+    async fn subscribe(&mut self, query_id: QueryId, limit: u16, filter: Filter) -> io::Result<()> {
+        while self.subscription_tasks.try_join_next().is_some() {}
+        let permit = Arc::clone(&self.client.subscription_permits).try_acquire_owned();
+        let is_duplicate = self.subscriptions.lock().contains_key(&query_id);
+        let Some(permit) = permit.ok().filter(|_| !is_duplicate) else {
+            let outcome = if is_duplicate { ResultCode::INVALID } else { ResultCode::TOO_FAST };
+            return self.writer.send(&MosaicMessage::QueryClosed(query_id, outcome)).await;
         };
-        let ended = CancellationToken::new();
-        self.subscriptions.lock().insert(query, ended.clone());
-        let (client, desk) = (Arc::clone(&self.client), Arc::clone(&self.desk));
-        let (out, subscriptions) = (Arc::clone(&self.out), Arc::clone(&self.subscriptions));
+        let cancel = CancellationToken::new();
+        self.subscriptions.lock().insert(query_id, cancel.clone());
+        let (client, state) = (Arc::clone(&self.client), Arc::clone(&self.desk));
+        let (writer, subscriptions) = (Arc::clone(&self.writer), Arc::clone(&self.subscriptions));
         let task = async move {
-            let _place = place;
-            let listener = Listener { client: &client, out: &out, query, ended: &ended };
-            let done = desk.subscribe(&listener, limit, &filter).await;
+            let _permit = permit;
+            let subscriber =
+                Subscriber { client: &client, writer: &writer, query_id, cancel: &cancel };
+            let result = state.handle_subscribe(&subscriber, limit, &filter).await;
             // Whoever has enough was answered when they said so; all others may ask for it anew.
-            if !ended.is_cancelled()
-                && let Some(done) = done.transpose()
+            if !cancel.is_cancelled()
+                && let Some(result) = result.transpose()
             {
-                subscriptions.lock().remove(&query);
-                let _ = out.close(query, done).await;
+                subscriptions.lock().remove(&query_id);
+                let _ = writer.close_query(query_id, result).await;
             }
         };
-        self.running.spawn(self.desk.cpu.limit(self.client.source, Box::pin(task)));
+        self.subscription_tasks.spawn(self.desk.cpu.limit(self.client.addr, Box::pin(task)));
         Ok(())
     }
 }

@@ -3,40 +3,43 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::future::{join_all, try_join_all};
-use heliograph_contracts::entities::{EntityId, Rows, Watch, index::INDEX};
-use heliograph_mosaic_wire::{Filter, Message, Outcome, QueryId};
-use heliograph_server::{Claim, metrics::Held};
+use heliograph_contracts::entities::{EntityId, EntityWatch, Transaction, index::INDEX_KIND};
+use heliograph_mosaic_wire::{Filter, MosaicMessage, QueryId, ResultCode};
+use heliograph_server::{MemoryReservation, metrics::GaugeGuard};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     connection::Client,
-    desk::{Desk, READ_WORK, SHARDS_A_LOOK},
+    desk::{MosaicState, SHARD_LOOKUPS_PER_READ, WORK_PER_READ},
     metrics::SUBSCRIPTIONS,
-    query::{Search, Wanted},
-    records::{part, store::Failed},
-    stream::Out,
+    query::{MergeCursor, QueryPlan},
+    records::{part, store::MosaicError},
+    stream::StreamWriter,
 };
 
 /// After something that the cluster did not answer.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// How long it may take until changes are told.
-const WATCHED: Duration = Duration::from_secs(10);
+const WATCH_SETUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Between two looks at indexes, which may change all the time: each has its turn after all others.
-const INDEX_PAUSE: Duration = Duration::from_millis(25);
+const INDEX_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// What is followed: a user, a tag, or a shard's index.
-struct Followed {
-    holder: EntityId,
-    watch: Watch,
+struct WatchCursor {
+    entity: EntityId,
+    watch: EntityWatch,
     /// The number of what comes next.
-    next: u64,
+    next_seq: u64,
 }
 
-impl Followed {
-    async fn changed(&mut self, among: usize) {
-        if self.holder.kind == INDEX {
-            sleep(INDEX_PAUSE * u32::try_from(among).expect("shards and keys are few")).await;
+impl WatchCursor {
+    async fn changed(&mut self, source_count: usize) {
+        if self.entity.kind == INDEX_KIND {
+            sleep(
+                INDEX_POLL_INTERVAL * u32::try_from(source_count).expect("shards and keys are few"),
+            )
+            .await;
         }
         self.watch.changed().await;
     }
@@ -44,84 +47,92 @@ impl Followed {
 
 /// Who follows.
 #[derive(Clone, Copy)]
-pub(crate) struct Listener<'a> {
+pub(crate) struct Subscriber<'a> {
     pub(crate) client: &'a Client,
-    pub(crate) out: &'a Out,
-    pub(crate) query: QueryId,
+    pub(crate) writer: &'a StreamWriter,
+    pub(crate) query_id: QueryId,
     /// Falls when they have enough.
-    pub(crate) ended: &'a CancellationToken,
+    pub(crate) cancel: &'a CancellationToken,
 }
 
-impl Desk {
+impl MosaicState {
     /// Tells a client of records until it has enough, which answers nothing, or is gone. Else answers why it cannot.
-    pub(crate) async fn subscribe(
+    pub(crate) async fn handle_subscribe(
         &self,
-        listener: &Listener<'_>,
+        subscriber: &Subscriber<'_>,
         limit: u16,
         filter: &Filter,
-    ) -> Result<Option<Outcome>, Failed> {
-        let Listener { client, out, query, ended } = *listener;
+    ) -> Result<Option<ResultCode>, MosaicError> {
+        let Subscriber { client, writer, query_id, cancel } = *subscriber;
         let reader = client.reader();
-        let wanted = Wanted::by(self, &reader, filter).await?;
-        let Some(_watched) = self.watching.take(client.source, wanted.holders.len()) else {
-            return Ok(Some(Outcome::TOO_FAST));
+        let plan = QueryPlan::build(self, &reader, filter).await?;
+        let Some(_permit) = self.watch_quota.try_acquire(client.addr, plan.sources.len()) else {
+            return Ok(Some(ResultCode::TOO_FAST));
         };
-        let _counted = Held::new(SUBSCRIPTIONS);
-        let mut held = client.budget.claim();
-        held.hold(filter.bytes().len() + wanted.matcher.heap_bytes())?;
-        let followed = wanted.holders.iter().map(|holder| self.follow(holder.clone()));
-        let Ok(followed) = timeout(WATCHED, try_join_all(followed)).await else {
-            return Ok(Some(Outcome::TEMPORARY_ERROR));
+        let _gauge = GaugeGuard::new(SUBSCRIPTIONS);
+        let mut reservation = client.budget.reservation();
+        reservation.try_resize(filter.bytes().len() + plan.matcher.heap_bytes())?;
+        let watches = plan.sources.iter().map(|entity| self.start_watch(entity.clone()));
+        let Ok(watches) = timeout(WATCH_SETUP_TIMEOUT, try_join_all(watches)).await else {
+            return Ok(Some(ResultCode::TEMPORARY_ERROR));
         };
-        let followed = followed?;
+        let watches = watches?;
         // What comes from now on is told below.
-        let ends: BTreeMap<_, _> = followed.iter().map(|one| (&one.holder, one.next)).collect();
-        let mut search = Search::new(self, &wanted, client.budget.claim(), |holder| ends[holder]);
-        let (mut left, mut record_held) = (limit, client.budget.claim());
-        while (limit == 0 || left > 0)
-            && !ended.is_cancelled()
-            && let Some(record) = search.next(&reader).await?
+        let end_seqs: BTreeMap<_, _> =
+            watches.iter().map(|cursor| (&cursor.entity, cursor.next_seq)).collect();
+        let mut backfill =
+            MergeCursor::new(self, &plan, client.budget.reservation(), |entity| end_seqs[entity]);
+        let (mut remaining, mut record_reservation) = (limit, client.budget.reservation());
+        while (limit == 0 || remaining > 0)
+            && !cancel.is_cancelled()
+            && let Some(record) = backfill.next(&reader).await?
         {
-            out.tell(query, &record, &mut record_held, ended).await?;
-            left = left.saturating_sub(1);
+            writer
+                .send_record_unless_cancelled(query_id, &record, &mut record_reservation, cancel)
+                .await?;
+            remaining = remaining.saturating_sub(1);
         }
-        drop((search, ends, reader));
-        out.say_unless(ended, &Message::LocallyComplete(query)).await?;
+        drop((backfill, end_seqs, reader));
+        writer.send_unless_cancelled(cancel, &MosaicMessage::LocallyComplete(query_id)).await?;
         // Where one cannot go on the others stop, each behind what it is saying.
-        let listener = Listener { ended: &ended.child_token(), ..*listener };
-        let told =
-            join_all(followed.into_iter().map(|one| self.tell(&listener, &wanted, one))).await;
-        told.into_iter().collect::<Result<(), _>>()?;
+        let subscriber = Subscriber { cancel: &cancel.child_token(), ..*subscriber };
+        let results = join_all(
+            watches.into_iter().map(|cursor| self.stream_updates(&subscriber, &plan, cursor)),
+        )
+        .await;
+        results.into_iter().collect::<Result<(), _>>()?;
         Ok(None)
     }
 
-    async fn follow(&self, holder: EntityId) -> Result<Followed, Failed> {
-        let mut watch = self.entities.watch(&holder)?;
+    async fn start_watch(&self, entity: EntityId) -> Result<WatchCursor, MosaicError> {
+        let mut watch = self.entities.watch(&entity)?;
         // From here on nothing is missed.
         watch.changed().await;
-        let next = self.entities.read(&holder, self.deadline(), part::next).await?;
-        Ok(Followed { holder, watch, next })
+        let next_seq = self.entities.read(&entity, self.deadline(), part::next_seq).await?;
+        Ok(WatchCursor { entity, watch, next_seq })
     }
 
     /// Tells of each record that comes. Whoever leads the shard, the next one has the next number.
-    async fn tell(
+    async fn stream_updates(
         &self,
-        listener: &Listener<'_>,
-        wanted: &Wanted<'_>,
-        mut from: Followed,
-    ) -> Result<(), Failed> {
-        let mut held = listener.client.budget.claim();
-        let _ends_all = listener.ended.clone().drop_guard();
-        while !listener.ended.is_cancelled() {
-            match self.news(listener, wanted, &mut from, &mut held).await {
-                Err(end @ (Failed::Gone(_) | Failed::TooOpen)) => return Err(end),
+        subscriber: &Subscriber<'_>,
+        plan: &QueryPlan<'_>,
+        mut cursor: WatchCursor,
+    ) -> Result<(), MosaicError> {
+        let mut reservation = subscriber.client.budget.reservation();
+        let _cancel_on_drop = subscriber.cancel.clone().drop_guard();
+        while !subscriber.cancel.is_cancelled() {
+            match self.send_new_records(subscriber, plan, &mut cursor, &mut reservation).await {
+                Err(error @ (MosaicError::Disconnected(_) | MosaicError::FilterTooBroad)) => {
+                    return Err(error);
+                }
                 // Also where there is no memory for a moment: nothing is left out.
-                Err(_) => sleep(AGAIN).await,
+                Err(_) => sleep(RETRY_BACKOFF).await,
                 Ok(true) => {}
                 Ok(false) => tokio::select! {
                     biased; // whoever has enough waits for nothing
-                    () = listener.ended.cancelled() => {}
-                    () = from.changed(wanted.holders.len()) => {}
+                    () = subscriber.cancel.cancelled() => {}
+                    () = cursor.changed(plan.sources.len()) => {}
                 },
             }
         }
@@ -129,32 +140,40 @@ impl Desk {
     }
 
     /// Tells of what came since. Answers whether there may be more.
-    async fn news(
+    async fn send_new_records(
         &self,
-        listener: &Listener<'_>,
-        wanted: &Wanted<'_>,
-        from: &mut Followed,
-        held: &mut Claim,
-    ) -> Result<bool, Failed> {
-        let (Listener { client, out, query, ended }, first) = (*listener, from.next);
-        let came = |rows: &mut Rows<'_>| wanted.part.arrivals(rows, first);
+        subscriber: &Subscriber<'_>,
+        plan: &QueryPlan<'_>,
+        cursor: &mut WatchCursor,
+        reservation: &mut MemoryReservation,
+    ) -> Result<bool, MosaicError> {
+        let (Subscriber { client, writer, query_id, cancel }, first_seq) =
+            (*subscriber, cursor.next_seq);
+        let arrivals = |txn: &mut Transaction<'_>| plan.scan.read_arrivals(txn, first_seq);
         let reader = client.reader();
-        let is_index = from.holder.kind == INDEX;
+        let is_index = cursor.entity.kind == INDEX_KIND;
         // Checking for new records is a small read. A subscriber over its limit falls behind and
         // catches up later, so it misses nothing.
-        self.charge_work(reader.source, READ_WORK as usize / SHARDS_A_LOOK)?;
+        self.charge_work(reader.client_addr, WORK_PER_READ as usize / SHARD_LOOKUPS_PER_READ)?;
         // Who cannot keep up with all that the filter asks for is told so: nothing is left out in silence.
-        let came = self.entities.read(&from.holder, self.deadline(), came).await?;
-        let (came, next) = came.ok_or(Failed::TooOpen)?;
-        self.charge_bytes(reader.source, came.iter().map(|(_, kept)| kept.inline_bytes()).sum());
-        for (place, kept) in came {
-            let (number, found) = (kept.number, (&from.holder, place, kept));
-            if let Some(record) = self.matching(&reader, wanted, found).await? {
-                out.tell(query, &record, held, ended).await?;
+        let arrivals = self.entities.read(&cursor.entity, self.deadline(), arrivals).await?;
+        let (arrivals, next_seq) = arrivals.ok_or(MosaicError::FilterTooBroad)?;
+        self.charge_bytes(
+            reader.client_addr,
+            arrivals.iter().map(|(_, row)| row.inline_bytes()).sum(),
+        );
+        for (position, row) in arrivals {
+            let (seq, candidate) = (row.seq, (&cursor.entity, position, row));
+            if let Some(record) = self.load_if_matches(&reader, plan, candidate).await? {
+                writer.send_record_unless_cancelled(query_id, &record, reservation, cancel).await?;
             }
-            from.next = number + 1;
+            cursor.next_seq = seq + 1;
         }
-        from.next = next;
-        Ok(if is_index { next - first == part::NEWS as u64 } else { next > first })
+        cursor.next_seq = next_seq;
+        Ok(if is_index {
+            next_seq - first_seq == part::FEED_PAGE_SIZE as u64
+        } else {
+            next_seq > first_seq
+        })
     }
 }

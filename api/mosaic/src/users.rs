@@ -2,201 +2,226 @@
 
 use std::collections::BTreeSet;
 
-use heliograph_contracts::entities::{EntityId, EntityKind, Row, Rows, Stop, Want};
-use heliograph_mosaic_wire::{Kind, PublicKey, Readers, Record, Role, Tag};
-use heliograph_server::{Answer, Call, FieldError, Problem, Rate, Source, answer_json};
+use heliograph_contracts::entities::{EntityId, EntityKind, Row, RowRange, Transaction, TxnError};
+use heliograph_mosaic_wire::{Kind, PublicKey, ReadAccess, Record, ServerRole, Tag};
+use heliograph_server::{
+    ClientAddr, FieldError, HttpResponse, Problem, Rate, RequestContext, json_response,
+};
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::Instant;
 
 use crate::{
-    config::{Inbox, Users},
-    desk::Desk,
+    config::{InboxPolicy, UserPolicy},
+    desk::MosaicState,
     records::{
         rows::Audience,
-        store::{Failed, ROW_BYTES_MAX},
+        store::{MAX_INLINE_BYTES, MosaicError},
     },
 };
 
 /// Whom operators have added.
 pub(crate) const USERS: EntityKind = EntityKind(36);
 /// What strangers at one source may say of their keys: ten at once, and then one each ten minutes.
-const SCHEDULES: Rate = Rate { per_second: 1, burst: 10 * SCHEDULE_COST };
+const SCHEDULE_RATE: Rate = Rate { per_second: 1, burst: 10 * SCHEDULE_COST };
 const SCHEDULE_COST: u32 = 10 * 60;
 /// Users that are listed at once.
-const PAGE: usize = 1000;
+const PAGE_SIZE: usize = 1000;
 
 /// Since when a user is one, and until when, in milliseconds since the Unix epoch; under the user's key.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-struct Term {
+struct MembershipRow {
     since_ms: u64,
     /// For good, without.
     until_ms: Option<u64>,
 }
-impl Row for Term {}
+impl Row for MembershipRow {}
 
-fn list() -> EntityId {
+fn users_entity() -> EntityId {
     EntityId::new(USERS, "all").expect("a word is a key")
 }
 
 /// Whose server this has to be for a record to be kept: one of them is enough.
-fn concerned(roles: &BTreeSet<Role>, record: &Record) -> Vec<PublicKey> {
-    let has = |role| roles.contains(&role);
-    let (is_authors, is_others) = match record.kind().readers() {
-        Some(Readers::Everybody) => (has(Role::Outbox), has(Role::Inbox)),
-        Some(Readers::Notified) => (false, has(Role::Encryption)),
-        Some(Readers::Author) => (has(Role::Outbox), false),
+fn relevant_users(roles: &BTreeSet<ServerRole>, record: &Record) -> Vec<PublicKey> {
+    let has_role = |role| roles.contains(&role);
+    let (for_author, for_notified) = match record.kind().read_access() {
+        Some(ReadAccess::Public) => (has_role(ServerRole::Outbox), has_role(ServerRole::Inbox)),
+        Some(ReadAccess::Notified) => (false, has_role(ServerRole::Encryption)),
+        Some(ReadAccess::AuthorOnly) => (has_role(ServerRole::Outbox), false),
         None => (false, false),
     };
-    let author = is_authors.then(|| record.author());
-    let notified = record.tags().filter_map(Tag::notified).filter(|_| is_others);
+    let author = for_author.then(|| record.author());
+    let notified = record.tags().filter_map(Tag::as_notify).filter(|_| for_notified);
     author.into_iter().chain(notified).collect()
 }
 
-impl Desk {
+impl MosaicState {
     /// For whom the server keeps a record; `None` where it is not for it to keep.
-    pub(crate) async fn audience(
+    pub(crate) async fn choose_audience(
         &self,
-        source: &Source,
+        client_addr: &ClientAddr,
         record: &Record,
-    ) -> Result<Option<Audience>, Failed> {
-        if self.serves(&concerned(&self.roles, record)).await? {
-            let withheld = match self.inbox {
-                Inbox::Moderated if record.is_for(None) => Audience::Unapproved,
-                Inbox::Private if record.is_for(None) => Audience::Concerned,
-                _ => return Ok(Some(Audience::OfKind)),
+    ) -> Result<Option<Audience>, MosaicError> {
+        if self.serves_any(&relevant_users(&self.roles, record)).await? {
+            let restricted = match self.inbox_policy {
+                InboxPolicy::Moderated if record.is_readable_by(None) => Audience::Unapproved,
+                InboxPolicy::Private if record.is_readable_by(None) => Audience::Participants,
+                _ => return Ok(Some(Audience::ByKind)),
             };
             // What is in an outbox everybody gets.
-            let is_own =
-                self.roles.contains(&Role::Outbox) && self.serves(&[record.author()]).await?;
-            return Ok(Some(if is_own { Audience::OfKind } else { withheld }));
+            let is_in_outbox = self.roles.contains(&ServerRole::Outbox)
+                && self.serves_any(&[record.author()]).await?;
+            return Ok(Some(if is_in_outbox { Audience::ByKind } else { restricted }));
         }
         // Else whoever answers a user with a key of their own could not be told from a forger.
         let is_schedule = record.kind() == Kind::KEY_SCHEDULE
-            && record.bytes().len() <= ROW_BYTES_MAX
-            && record.tags().all(|tag| tag.listed().is_some());
-        Ok((is_schedule && self.may_submit_schedule(source)).then_some(Audience::OfKind))
+            && record.bytes().len() <= MAX_INLINE_BYTES
+            && record.tags().all(|tag| tag.as_subkey().is_some());
+        Ok((is_schedule && self.try_charge_schedule(client_addr)).then_some(Audience::ByKind))
     }
 
     /// Takes one from the address's allowance of key schedules that would otherwise be rejected.
-    pub(crate) fn may_submit_schedule(&self, source: &Source) -> bool {
-        self.schedules.take_some(source, SCHEDULE_COST, SCHEDULES, Instant::now()).check().is_ok()
+    pub(crate) fn try_charge_schedule(&self, client_addr: &ClientAddr) -> bool {
+        self.schedule_limiter
+            .acquire_many(client_addr, SCHEDULE_COST, SCHEDULE_RATE, Instant::now())
+            .check()
+            .is_ok()
     }
 
     /// Whether one of them is a user of this server.
-    pub(crate) async fn serves(&self, users: &[PublicKey]) -> Result<bool, Failed> {
-        if self.users == Users::Everybody || users.is_empty() {
+    pub(crate) async fn serves_any(&self, users: &[PublicKey]) -> Result<bool, MosaicError> {
+        if self.user_policy == UserPolicy::Everybody || users.is_empty() {
             return Ok(!users.is_empty());
         }
-        self.is_added(users).await
+        self.is_any_added(users).await
     }
 
     /// Returns whether the operator has added one of these users, and that user's term is running.
-    pub(crate) async fn is_added(&self, users: &[PublicKey]) -> Result<bool, Failed> {
-        let is_one = |rows: &mut Rows<'_>| -> Result<bool, Stop> {
-            let keys: Vec<_> = users.iter().map(|user| Want::one(user.0)).collect();
-            let (terms, now) = (rows.scan_each::<Term>(&keys)?, rows.now()?);
-            Ok(terms.iter().any(|(_, term)| term.until_ms.is_none_or(|until| now < until)))
+    pub(crate) async fn is_any_added(&self, users: &[PublicKey]) -> Result<bool, MosaicError> {
+        let any_active = |txn: &mut Transaction<'_>| -> Result<bool, TxnError> {
+            let keys: Vec<_> = users.iter().map(|user| RowRange::single(user.0)).collect();
+            let (memberships, now) = (txn.scan_ranges::<MembershipRow>(&keys)?, txn.now()?);
+            Ok(memberships
+                .iter()
+                .any(|(_, membership)| membership.until_ms.is_none_or(|until| now < until)))
         };
-        Ok(self.entities.read(&list(), self.deadline(), is_one).await?)
+        Ok(self.entities.read(&users_entity(), self.deadline(), any_active).await?)
     }
 
     /// `GET users`: whom operators have added, some at a time.
-    pub(crate) async fn list_users(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let after = call.field("after").map(|after| user(Some(&after))).transpose()?;
+    pub(crate) async fn list_users(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let after = ctx.query_param("after").map(|after| parse_user(Some(&after))).transpose()?;
         // Right behind it.
         let from = after.map_or_else(Vec::new, |PublicKey(key)| [&key[..], &[0]].concat());
-        let page = |rows: &mut Rows<'_>| rows.scan::<Term>(&from, [0xff; 33], PAGE);
-        let page = self.entities.read(&list(), self.deadline(), page).await?;
+        let page =
+            |txn: &mut Transaction<'_>| txn.scan::<MembershipRow>(&from, [0xff; 33], PAGE_SIZE);
+        let page = self.entities.read(&users_entity(), self.deadline(), page).await?;
         let key = |key: &[u8]| key.try_into().map(|key| PublicKey(key).to_string()).ok();
-        let next = page.get(PAGE - 1).and_then(|(last, _)| key(last));
-        let one = |(name, term): &(bytes::Bytes, Term)| {
-            let until = term.until_ms.map(|until| until / 1000);
-            json!({ "key": key(name), "since": term.since_ms / 1000, "until": until })
+        let next = page.get(PAGE_SIZE - 1).and_then(|(last, _)| key(last));
+        let to_json = |(row_key, membership): &(bytes::Bytes, MembershipRow)| {
+            let until = membership.until_ms.map(|until| until / 1000);
+            json!({ "key": key(row_key), "since": membership.since_ms / 1000, "until": until })
         };
-        let users: Vec<_> = page.iter().map(one).collect();
-        let answer = json!({ "serves": self.users, "users": users, "next": next });
-        Ok(answer_json(StatusCode::OK, &answer))
+        let users: Vec<_> = page.iter().map(to_json).collect();
+        let response = json!({ "serves": self.user_policy, "users": users, "next": next });
+        Ok(json_response(StatusCode::OK, &response))
     }
 
     /// `PUT users/{key}?until=SECONDS`: the server is theirs from now on, for good or as long as their plan goes.
-    pub(crate) async fn add_user(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let user = user(call.parameter("key"))?;
-        let wrong = || {
+    pub(crate) async fn add_user(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        let user = parse_user(ctx.path_param("key"))?;
+        let invalid = || {
             let detail = "must be seconds since 1970".into();
             vec![FieldError { field: "until", code: "invalid", detail }]
         };
-        let until = call.field("until").map(|until| until.parse::<u64>().ok()?.checked_mul(1000));
-        let until_ms = until.map(|until| until.ok_or_else(wrong)).transpose()?;
-        let add = |rows: &mut Rows<'_>| -> Result<(), Stop> {
-            let since_ms =
-                rows.get::<Term>(user.0)?.map_or(rows.wall_clock()?, |known| known.since_ms);
-            rows.put(user.0, &Term { since_ms, until_ms });
+        let until =
+            ctx.query_param("until").map(|until| until.parse::<u64>().ok()?.checked_mul(1000));
+        let until_ms = until.map(|until| until.ok_or_else(invalid)).transpose()?;
+        let add = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+            let since_ms = txn
+                .get::<MembershipRow>(user.0)?
+                .map_or(txn.wall_clock()?, |existing| existing.since_ms);
+            txn.put(user.0, &MembershipRow { since_ms, until_ms });
             Ok(())
         };
-        self.entities.change(&list(), self.entities.once(), self.deadline(), add).await?;
-        Ok(answer_json(StatusCode::OK, &json!({ "outcome": "done" })))
+        self.entities
+            .transact(&users_entity(), self.entities.new_idempotency_key(), self.deadline(), add)
+            .await?;
+        Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
     }
 
     /// `DELETE users/{key}`: nothing more is taken of them or for them; what is there stays.
-    pub(crate) async fn remove_user(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let user = user(call.parameter("key"))?;
-        let remove = |rows: &mut Rows<'_>| -> Result<(), Stop> {
-            rows.delete(user.0);
+    pub(crate) async fn remove_user(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let user = parse_user(ctx.path_param("key"))?;
+        let remove = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+            txn.delete(user.0);
             Ok(())
         };
-        self.entities.change(&list(), self.entities.once(), self.deadline(), remove).await?;
-        Ok(answer_json(StatusCode::OK, &json!({ "outcome": "done" })))
+        self.entities
+            .transact(&users_entity(), self.entities.new_idempotency_key(), self.deadline(), remove)
+            .await?;
+        Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
     }
 }
 
-fn user(text: Option<&str>) -> Result<PublicKey, Problem> {
-    let wrong = || {
+fn parse_user(text: Option<&str>) -> Result<PublicKey, Problem> {
+    let invalid = || {
         let detail = "must be a user (mopub0…)".into();
         vec![FieldError { field: "key", code: "invalid", detail }]
     };
-    Ok(text.and_then(|text| text.parse().ok()).ok_or_else(wrong)?)
+    Ok(text.and_then(|text| text.parse().ok()).ok_or_else(invalid)?)
 }
 
 #[cfg(test)]
 mod tests {
-    use heliograph_mosaic_wire::{Draft, SecretKey, Timestamp};
+    use heliograph_mosaic_wire::{RecordDraft, SecretKey, Timestamp};
 
     use super::*;
 
     #[test]
-    fn who_may_read_a_record_says_whose_server_keeps_it() {
-        let (author, reader) = (SecretKey::new(&[1; 32]), SecretKey::new(&[2; 32]).public());
+    fn record_readers_and_server_roles_select_relevant_users() {
+        let (author, reader) = (SecretKey::new(&[1; 32]), SecretKey::new(&[2; 32]).public_key());
         let tags = Tag::notify(&reader);
-        let concerned = |roles: &[Role], kind| {
-            let draft = Draft {
+        let relevant_users = |roles: &[ServerRole], kind| {
+            let draft = RecordDraft {
                 kind: Kind(kind),
                 nonce: [0; 8],
-                author: author.public(),
+                author: author.public_key(),
                 timestamp: Timestamp(1),
                 is_from_author: false,
                 tags: &tags,
                 payload: &[],
             };
             let roles = roles.iter().copied().collect();
-            concerned(&roles, &draft.sign(&author).unwrap())
+            relevant_users(&roles, &draft.sign(&author).unwrap())
         };
-        let (own, private, letter, public) = (author.public(), 0b0000, 0b0100, 0b1100);
-        let all = &Role::ALL;
-        assert_eq!(concerned(all, public), [own, reader]);
-        assert_eq!(concerned(all, letter), [reader], "a letter is the reader's business");
-        assert_eq!(concerned(all, private), [own]);
-        assert_eq!(concerned(&[Role::Outbox], public), [own]);
-        assert_eq!(concerned(&[Role::Inbox], public), [reader]);
+        let (author_key, private, direct_message, public) =
+            (author.public_key(), 0b0000, 0b0100, 0b1100);
+        let all = &ServerRole::ALL;
+        assert_eq!(relevant_users(all, public), [author_key, reader]);
+        assert_eq!(
+            relevant_users(all, direct_message),
+            [reader],
+            "a letter is the reader's business"
+        );
+        assert_eq!(relevant_users(all, private), [author_key]);
+        assert_eq!(relevant_users(&[ServerRole::Outbox], public), [author_key]);
+        assert_eq!(relevant_users(&[ServerRole::Inbox], public), [reader]);
         for (role, kind) in [
-            (Role::Outbox, letter),
-            (Role::Inbox, letter),
-            (Role::Inbox, private),
-            (Role::Encryption, public),
-            (Role::Encryption, private),
+            (ServerRole::Outbox, direct_message),
+            (ServerRole::Inbox, direct_message),
+            (ServerRole::Inbox, private),
+            (ServerRole::Encryption, public),
+            (ServerRole::Encryption, private),
         ] {
-            assert_eq!(concerned(&[role], kind), [], "{role:?} {kind:b}");
+            assert_eq!(relevant_users(&[role], kind), [], "{role:?} {kind:b}");
         }
     }
 }

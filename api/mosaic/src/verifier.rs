@@ -9,75 +9,76 @@ use std::{
 };
 
 use bytes::Bytes;
-use heliograph_mosaic_wire::{Invalid, LastSigner, Record};
+use heliograph_mosaic_wire::{InvalidRecord, Record, VerifyingKeyCache};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 /// Records that wait for each job before another one begins: a millisecond of work.
-const BACKLOG: usize = 16;
+const BATCH_SIZE: usize = 16;
 
-type Waiting = (Bytes, oneshot::Sender<Result<Record, Invalid>>);
+type VerifyRequest = (Bytes, oneshot::Sender<Result<Record, InvalidRecord>>);
 
 #[derive(Default)]
 struct Queue {
-    waiting: VecDeque<Waiting>,
-    jobs: usize,
+    pending: VecDeque<VerifyRequest>,
+    workers: usize,
 }
 
 /// See the module.
 pub(crate) struct Verifier {
     queue: Arc<Mutex<Queue>>,
     /// Half of the processors: whatever strangers send, the others carry messages.
-    jobs_max: usize,
+    max_workers: usize,
 }
 
 impl Verifier {
     pub(crate) fn new() -> Self {
-        let processors = std::thread::available_parallelism().map_or(1, usize::from);
-        Self { queue: Arc::default(), jobs_max: processors.div_ceil(2) }
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        Self { queue: Arc::default(), max_workers: cpus.div_ceil(2) }
     }
 
     /// See [`Record::verify`].
-    pub(crate) async fn verify(&self, bytes: Bytes) -> Result<Record, Invalid> {
-        let (tell, told) = oneshot::channel();
-        if self.enqueue((bytes, tell)) {
+    pub(crate) async fn verify(&self, bytes: Bytes) -> Result<Record, InvalidRecord> {
+        let (tx, rx) = oneshot::channel();
+        if self.enqueue((bytes, tx)) {
             let queue = Arc::clone(&self.queue);
-            tokio::task::spawn_blocking(move || work(&queue));
+            tokio::task::spawn_blocking(move || run_worker(&queue));
         }
-        told.await.expect("it reads bytes and nothing else")
+        rx.await.expect("it reads bytes and nothing else")
     }
 
     /// Answers whether a job is to begin.
-    fn enqueue(&self, waiting: Waiting) -> bool {
+    fn enqueue(&self, request: VerifyRequest) -> bool {
         let mut queue = self.queue.lock();
-        queue.waiting.push_back(waiting);
-        let begins = queue.jobs < queue.waiting.len().div_ceil(BACKLOG).min(self.jobs_max);
-        queue.jobs += usize::from(begins);
-        begins
+        queue.pending.push_back(request);
+        let should_spawn =
+            queue.workers < queue.pending.len().div_ceil(BATCH_SIZE).min(self.max_workers);
+        queue.workers += usize::from(should_spawn);
+        should_spawn
     }
 }
 
-fn work(queue: &Mutex<Queue>) {
-    let mut last = LastSigner::default();
+fn run_worker(queue: &Mutex<Queue>) {
+    let mut last_signer = VerifyingKeyCache::default();
     loop {
-        let some: Vec<_> = {
+        let batch: Vec<_> = {
             let mut queue = queue.lock();
-            let count = queue.waiting.len().min(BACKLOG);
+            let count = queue.pending.len().min(BATCH_SIZE);
             if count == 0 {
-                queue.jobs -= 1;
+                queue.workers -= 1;
                 return;
             }
-            queue.waiting.drain(..count).collect()
+            queue.pending.drain(..count).collect()
         };
         // A defect is felt by who sent the record alone. All are told together, which wakes their thread once.
-        let verify = |(bytes, tell): Waiting| {
-            let verify = AssertUnwindSafe(|| Record::verify_after(bytes, &mut last));
-            Some((catch_unwind(verify).ok()?, tell))
+        let verify = |(bytes, tx): VerifyRequest| {
+            let verify = AssertUnwindSafe(|| Record::verify_cached(bytes, &mut last_signer));
+            Some((catch_unwind(verify).ok()?, tx))
         };
-        let wanted = some.into_iter().filter(|(_, tell)| !tell.is_closed());
-        for (verdict, tell) in wanted.filter_map(verify).collect::<Vec<_>>() {
+        let live = batch.into_iter().filter(|(_, tx)| !tx.is_closed());
+        for (result, tx) in live.filter_map(verify).collect::<Vec<_>>() {
             // Whoever is gone needs no answer.
-            let _ = tell.send(verdict);
+            let _ = tx.send(result);
         }
     }
 }
@@ -87,16 +88,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_jobs_answer_all() {
-        let verifier = Verifier { queue: Arc::default(), jobs_max: 2 };
-        let ask = |_| {
-            let (tell, told) = oneshot::channel();
-            (verifier.enqueue((Bytes::new(), tell)), told)
+    fn bounded_workers_complete_all_requests() {
+        let verifier = Verifier { queue: Arc::default(), max_workers: 2 };
+        let enqueue = |_| {
+            let (tx, rx) = oneshot::channel();
+            (verifier.enqueue((Bytes::new(), tx)), rx)
         };
-        let (begun, answers): (Vec<_>, Vec<_>) = (0..100).map(ask).unzip();
-        assert!((0..100).filter(|at| begun[*at]).eq([0, BACKLOG]));
-        (0..2).for_each(|_| work(&verifier.queue));
-        assert!(answers.into_iter().all(|mut told| told.try_recv() == Ok(Err(Invalid::Length))));
-        assert!(ask(0).0, "both have ended");
+        let (spawned, receivers): (Vec<_>, Vec<_>) = (0..100).map(enqueue).unzip();
+        assert!((0..100).filter(|index| spawned[*index]).eq([0, BATCH_SIZE]));
+        (0..2).for_each(|_| run_worker(&verifier.queue));
+        assert!(
+            receivers.into_iter().all(|mut rx| rx.try_recv() == Ok(Err(InvalidRecord::Length)))
+        );
+        assert!(enqueue(0).0, "both have ended");
     }
 }

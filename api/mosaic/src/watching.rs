@@ -3,55 +3,62 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use heliograph_server::Source;
+use heliograph_server::ClientAddr;
 use parking_lot::Mutex;
 
 /// What one source may follow: dozens of people with some hundred friends each.
-const SOURCE_MAX: u32 = 2_000;
+const MAX_WATCHES_PER_CLIENT: u32 = 2_000;
 /// What all may: less than half of what a node can watch.
-const ALL_MAX: usize = 40_000;
+const MAX_WATCHES: usize = 40_000;
 
 /// What is followed at this node.
 #[derive(Default)]
-pub(crate) struct Watching(Mutex<Counts>);
+pub(crate) struct WatchQuota(Mutex<WatchCounts>);
 
 #[derive(Default)]
-struct Counts {
-    all: usize,
-    by_source: HashMap<Source, usize>,
+struct WatchCounts {
+    total: usize,
+    by_client: HashMap<ClientAddr, usize>,
 }
 
 /// What one subscription follows, until it is dropped.
-pub(crate) struct Watched {
-    watching: Arc<Watching>,
-    source: Source,
+pub(crate) struct WatchPermit {
+    quota: Arc<WatchQuota>,
+    client_addr: ClientAddr,
     count: usize,
 }
 
-impl Watching {
+impl WatchQuota {
     /// Follows so many more; `None` where that is too many.
-    pub(crate) fn take(self: &Arc<Self>, source: Source, count: usize) -> Option<Watched> {
+    pub(crate) fn try_acquire(
+        self: &Arc<Self>,
+        client_addr: ClientAddr,
+        count: usize,
+    ) -> Option<WatchPermit> {
         let mut counts = self.0.lock();
-        let own = counts.by_source.get(&source).copied().unwrap_or_default() + count;
+        let client_count = counts.by_client.get(&client_addr).copied().unwrap_or_default() + count;
         // The less is left the less one may have of it: nobody takes the last.
-        let free = ALL_MAX.saturating_sub(counts.all);
-        if own > (source.times(SOURCE_MAX) as usize).min(free * free / ALL_MAX) {
+        let free = MAX_WATCHES.saturating_sub(counts.total);
+        if client_count
+            > (client_addr.scale_limit(MAX_WATCHES_PER_CLIENT) as usize)
+                .min(free * free / MAX_WATCHES)
+        {
             return None;
         }
-        counts.all += count;
-        counts.by_source.insert(source, own);
-        Some(Watched { watching: Arc::clone(self), source, count })
+        counts.total += count;
+        counts.by_client.insert(client_addr, client_count);
+        Some(WatchPermit { quota: Arc::clone(self), client_addr, count })
     }
 }
 
-impl Drop for Watched {
+impl Drop for WatchPermit {
     fn drop(&mut self) {
-        let mut counts = self.watching.0.lock();
-        counts.all -= self.count;
-        let own = counts.by_source.get_mut(&self.source).expect("it has this one");
-        *own -= self.count;
-        if *own == 0 {
-            counts.by_source.remove(&self.source);
+        let mut counts = self.quota.0.lock();
+        counts.total -= self.count;
+        let client_count = counts.by_client.get_mut(&self.client_addr).expect("it has this one");
+        *client_count -= self.count;
+        if *client_count == 0 {
+            counts.by_client.remove(&self.client_addr);
         }
     }
 }
@@ -63,18 +70,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_source_leaves_something_to_others() {
-        let watching = Arc::new(Watching::default());
-        let source = |last: u8| IpAddr::from([192, 0, 2, last]).into();
-        let held: Vec<_> = (0..30).map_while(|_| watching.take(source(1), 100)).collect();
-        assert_eq!(held.len(), 20);
-        let others: Vec<_> = (2..200).map_while(|last| watching.take(source(last), 2000)).collect();
+    fn one_client_cannot_exhaust_watch_quota() {
+        let quota = Arc::new(WatchQuota::default());
+        let client_addr = |last_octet: u8| IpAddr::from([192, 0, 2, last_octet]).into();
+        let permits: Vec<_> =
+            (0..30).map_while(|_| quota.try_acquire(client_addr(1), 100)).collect();
+        assert_eq!(permits.len(), 20);
+        let others: Vec<_> = (2..200)
+            .map_while(|last_octet| quota.try_acquire(client_addr(last_octet), 2000))
+            .collect();
         assert!((10..19).contains(&others.len()), "{}", others.len());
-        assert!(watching.take(source(201), 64).is_some(), "there is something for the next one");
-        drop(held);
-        assert!(watching.take(source(1), 100).is_some());
+        assert!(
+            quota.try_acquire(client_addr(201), 64).is_some(),
+            "there is something for the next one"
+        );
+        drop(permits);
+        assert!(quota.try_acquire(client_addr(1), 100).is_some());
         drop(others);
-        let counts = watching.0.lock();
-        assert_eq!((counts.all, counts.by_source.len()), (0, 0));
+        let counts = quota.0.lock();
+        assert_eq!((counts.total, counts.by_client.len()), (0, 0));
     }
 }

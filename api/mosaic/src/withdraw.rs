@@ -1,69 +1,72 @@
 //! Users take back what they published. Mosaic has no message for it, so they say it in a record, which every transport
 //! carries and nobody keeps: see [`Kind::WITHDRAWAL`](heliograph_mosaic_wire::Kind::WITHDRAWAL).
 
-use heliograph_contracts::entities::Rows;
-use heliograph_mosaic_wire::{Outcome, Record, Reference};
+use heliograph_contracts::entities::Transaction;
+use heliograph_mosaic_wire::{Record, Reference, ResultCode};
 
 use crate::{
     connection::Client,
-    desk::Desk,
+    desk::MosaicState,
     records::{
-        rows::{Place, author},
+        rows::{RecordPosition, author_entity},
         rules,
-        store::Failed,
+        store::MosaicError,
     },
 };
 
 /// Records, addresses and blobs that are named at once.
-const NAMED_MAX: usize = 100;
+const MAX_REFERENCES: usize = 100;
 
-impl Desk {
+impl MosaicState {
     /// Removes the records and blobs that this one names, or all that its author made until then. It was verified.
-    pub(crate) async fn withdraw(
+    pub(crate) async fn handle_withdrawal(
         &self,
         client: &Client,
         request: &Record,
-    ) -> Result<Outcome, Failed> {
+    ) -> Result<ResultCode, MosaicError> {
         let user = request.author();
-        let Some((server, named)) = request.payload().split_first_chunk() else {
-            return Ok(Outcome::INVALID);
+        let Some((server, references)) = request.payload().split_first_chunk() else {
+            return Ok(ResultCode::INVALID);
         };
         // Else another server that was told so could tell this one.
-        if request.signer() != user || *server != self.key().await?.0 {
-            return Ok(Outcome::UNAUTHORIZED);
+        if request.signer() != user || *server != self.server_key().await?.0 {
+            return Ok(ResultCode::UNAUTHORIZED);
         }
-        let (named, rest) = named.as_chunks();
+        let (references, rest) = references.as_chunks();
         if request.is_compressed() || !rest.is_empty() {
-            return Ok(Outcome::INVALID);
+            return Ok(ResultCode::INVALID);
         }
-        if named.len() > NAMED_MAX {
-            return Ok(Outcome::TOO_LARGE);
+        if references.len() > MAX_REFERENCES {
+            return Ok(ResultCode::TOO_LARGE);
         }
-        let (holder, mut outcome) = (author(&user), Outcome::NOT_FOUND);
-        if named.is_empty() {
-            let newest = Place::until(request.timestamp());
-            let was_told = self.forget_servers(user).await?;
-            let has_some = self.entities.read(&holder, self.deadline(), rules::has_some).await?;
-            if has_some {
-                let note = |rows: &mut Rows<'_>| rules::withdraw_all(rows, newest);
-                let once = self.entities.once();
-                self.entities.change(&holder, once, self.deadline(), note).await?;
-                self.erase(&user, newest).await?;
+        let (entity, mut outcome) = (author_entity(&user), ResultCode::NOT_FOUND);
+        if references.is_empty() {
+            let newest = RecordPosition::first_until(request.timestamp());
+            let was_published = self.unpublish_user_servers(user).await?;
+            let has_records =
+                self.entities.read(&entity, self.deadline(), rules::has_published).await?;
+            if has_records {
+                let write_tombstone = |txn: &mut Transaction<'_>| rules::withdraw_all(txn, newest);
+                let idempotency_key = self.entities.new_idempotency_key();
+                self.entities
+                    .transact(&entity, idempotency_key, self.deadline(), write_tombstone)
+                    .await?;
+                self.erase_user_records(&user, newest).await?;
             }
-            if self.erase_blobs(&user).await? || was_told || has_some {
-                outcome = Outcome::ACCEPTED;
+            if self.remove_user_blobs(&user).await? || was_published || has_records {
+                outcome = ResultCode::ACCEPTED;
             }
         }
-        for name in named {
-            self.charge(&client.source, 1)?;
+        for reference in references {
+            self.charge_reads(&client.addr, 1)?;
             // What is somebody else's is not theirs to take back.
-            let name = Reference(*name);
-            let was_theirs = match name.blob().filter(|hash| *hash != user.0) {
-                Some(hash) => self.take_blob_away(&hash, &user).await?,
-                None => self.take_away(&name, Some(&holder), rules::withdraw).await?,
+            let reference = Reference(*reference);
+            let removed = match reference.as_blob_hash().filter(|hash| *hash != user.0) {
+                Some(hash) => self.withdraw_blob(&hash, &user).await?,
+                None => self.remove_referenced(&reference, Some(&entity), rules::withdraw).await?,
             };
-            if was_theirs {
-                outcome = Outcome::ACCEPTED;
+            if removed {
+                outcome = ResultCode::ACCEPTED;
             }
         }
         Ok(outcome)

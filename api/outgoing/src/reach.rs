@@ -14,44 +14,44 @@ use hyper_util::client::legacy::connect::dns::Name;
 use tower_service::Service;
 
 /// Tells whether an address may be called that is not of the Internet.
-type Allowed = dyn Fn(IpAddr) -> bool + Send + Sync;
+type AllowlistFn = dyn Fn(IpAddr) -> bool + Send + Sync;
 
 /// Which addresses are called: resolves names, and leaves out what must not be.
 #[derive(Clone)]
-pub struct May {
-    allowed: Arc<Allowed>,
+pub struct EgressPolicy {
+    allowlist: Arc<AllowlistFn>,
     /// Whether an operator names all hosts.
     pub(crate) is_trusted: bool,
 }
 
-impl std::fmt::Debug for May {
+impl std::fmt::Debug for EgressPolicy {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("May")
     }
 }
 
-impl May {
+impl EgressPolicy {
     /// Those of the Internet, and what `allowed` says.
-    pub fn call(allowed: impl Fn(IpAddr) -> bool + Send + Sync + 'static) -> Self {
-        Self { allowed: Arc::new(allowed), is_trusted: false }
+    pub fn new(allowlist: impl Fn(IpAddr) -> bool + Send + Sync + 'static) -> Self {
+        Self { allowlist: Arc::new(allowlist), is_trusted: false }
     }
 
     /// Whatever is named, also without TLS: for addresses of the operator's own.
-    pub fn call_all() -> Self {
-        Self { allowed: Arc::new(|_| true), is_trusted: true }
+    pub fn allow_all() -> Self {
+        Self { allowlist: Arc::new(|_| true), is_trusted: true }
     }
 
-    fn reaches(&self, address: IpAddr) -> bool {
-        is_public(address.to_canonical()) || (self.allowed)(address)
+    fn allows_address(&self, address: IpAddr) -> bool {
+        is_public(address.to_canonical()) || (self.allowlist)(address)
     }
 
     /// Whether this may be connected to, as far as it can be seen: addresses in it are not resolved, and plain text is
     /// for networks of one's own.
-    pub(crate) fn connect(&self, uri: &Uri) -> bool {
+    pub(crate) fn allows_uri(&self, uri: &Uri) -> bool {
         let host = uri.host().unwrap_or_default();
         match host.trim_matches(['[', ']']).parse::<IpAddr>() {
-            Ok(address) if uri.scheme_str() == Some("http") => (self.allowed)(address),
-            Ok(address) => self.reaches(address),
+            Ok(address) if uri.scheme_str() == Some("http") => (self.allowlist)(address),
+            Ok(address) => self.allows_address(address),
             Err(_) => self.is_trusted || uri.scheme_str() == Some("https"),
         }
     }
@@ -82,7 +82,7 @@ fn is_public(address: IpAddr) -> bool {
     }
 }
 
-impl Service<Name> for May {
+impl Service<Name> for EgressPolicy {
     type Response = std::vec::IntoIter<SocketAddr>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
@@ -92,15 +92,16 @@ impl Service<Name> for May {
     }
 
     fn call(&mut self, name: Name) -> Self::Future {
-        let may = self.clone();
+        let policy = self.clone();
         Box::pin(async move {
-            let found = tokio::net::lookup_host((name.as_str(), 0)).await?;
-            let called: Vec<_> = found.filter(|found| may.reaches(found.ip())).collect();
-            if called.is_empty() {
+            let resolved = tokio::net::lookup_host((name.as_str(), 0)).await?;
+            let permitted: Vec<_> =
+                resolved.filter(|resolved| policy.allows_address(resolved.ip())).collect();
+            if permitted.is_empty() {
                 let text = "the name leads to no address that may be called";
                 return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));
             }
-            Ok(called.into_iter())
+            Ok(permitted.into_iter())
         })
     }
 }
@@ -110,11 +111,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_the_internet_reaches_is_called() {
-        let may = May::call(|address| address == IpAddr::from([10, 0, 0, 7]));
-        let connects = |uri: &str| may.connect(&uri.parse().unwrap());
+    fn allows_only_public_or_allowlisted_addresses() {
+        let policy = EgressPolicy::new(|address| address == IpAddr::from([10, 0, 0, 7]));
+        let allows = |uri: &str| policy.allows_uri(&uri.parse().unwrap());
         for uri in ["https://push.example/x", "https://9.9.9.9/", "https://[2620:fe::fe]/"] {
-            assert!(connects(uri), "{uri}");
+            assert!(allows(uri), "{uri}");
         }
         for uri in [
             "http://push.example/x",
@@ -129,18 +130,18 @@ mod tests {
             "https://[fd00::1]/",
             "https://[64:ff9b::7f00:1]/",
         ] {
-            assert!(!connects(uri), "{uri}");
+            assert!(!allows(uri), "{uri}");
         }
-        assert!(connects("https://10.0.0.7/") && connects("http://10.0.0.7:8080/"));
+        assert!(allows("https://10.0.0.7/") && allows("http://10.0.0.7:8080/"));
     }
 
     #[tokio::test]
-    async fn names_that_lead_inside_are_not_called() {
-        let mut inside = May::call(|_| false);
+    async fn hostname_resolving_to_loopback_is_rejected_unless_allowlisted() {
+        let mut public_only = EgressPolicy::new(|_| false);
         let name: Name = "localhost".parse().unwrap();
-        let refused = Service::call(&mut inside, name.clone()).await.unwrap_err();
-        assert_eq!(refused.kind(), io::ErrorKind::PermissionDenied);
-        let mut allowed = May::call(|address| address.is_loopback());
-        assert!(Service::call(&mut allowed, name).await.unwrap().next().is_some());
+        let error = Service::call(&mut public_only, name.clone()).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::PermissionDenied);
+        let mut allow_loopback = EgressPolicy::new(|address| address.is_loopback());
+        assert!(Service::call(&mut allow_loopback, name).await.unwrap().next().is_some());
     }
 }

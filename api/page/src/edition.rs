@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use heliograph_server::escape;
+use heliograph_server::escape_html;
 use serde_json::json;
 
-use crate::{Operator, OperatorError, files};
+use crate::{OperatorInfo, OperatorInfoError, assets};
 
 /// Languages by their codes (BCP 47), with their texts. Who reads none of them gets the first.
-const TEXTS: [(&str, &str); 5] = [
+const TRANSLATIONS: [(&str, &str); 5] = [
     ("en", include_str!("../files/texts/en.json")),
     ("de", include_str!("../files/texts/de.json")),
     ("es", include_str!("../files/texts/es.json")),
@@ -17,57 +17,64 @@ const TEXTS: [(&str, &str); 5] = [
     ("uk", include_str!("../files/texts/uk.json")),
 ];
 /// What the page is called where its operator gives it no name.
-const NAME: &str = "Heliograph";
-const INDEX: &str = include_str!("../files/index.html");
-const MESSAGES: &str = include_str!("../files/messages/index.html");
-const WORKER: &str = include_str!("../files/worker.js");
+const DEFAULT_NAME: &str = "Heliograph";
+const INDEX_TEMPLATE: &str = include_str!("../files/index.html");
+const MESSAGES_TEMPLATE: &str = include_str!("../files/messages/index.html");
+const SERVICE_WORKER_JS: &str = include_str!("../files/worker.js");
 
 /// What differs from language to language.
 #[derive(Debug)]
-pub(crate) struct Edition {
-    pub(crate) code: &'static str,
+pub(crate) struct LocalizedPage {
+    pub(crate) language: &'static str,
     pub(crate) index: Bytes,
     /// The page that writes to radios.
     pub(crate) messages: Bytes,
     /// By which browsers install the page.
     pub(crate) manifest: Bytes,
     /// The service worker.
-    pub(crate) worker: Bytes,
+    pub(crate) service_worker: Bytes,
 }
 
-impl Edition {
+impl LocalizedPage {
     /// One for each language.
-    pub(crate) fn all(operator: &Operator, has_radios: bool) -> Result<Vec<Self>, OperatorError> {
-        let texts = TEXTS.into_iter();
-        texts.map(|(code, texts)| Self::new(code, texts, operator, has_radios)).collect()
+    pub(crate) fn render_all(
+        operator: &OperatorInfo,
+        mesh_enabled: bool,
+    ) -> Result<Vec<Self>, OperatorInfoError> {
+        let texts = TRANSLATIONS.into_iter();
+        texts.map(|(language, texts)| Self::new(language, texts, operator, mesh_enabled)).collect()
     }
 
     fn new(
-        code: &'static str,
+        language: &'static str,
         file: &str,
-        operator: &Operator,
-        has_radios: bool,
-    ) -> Result<Self, OperatorError> {
-        let texts = parse(file);
-        let name = operator.name.as_deref().unwrap_or(NAME);
-        let own = BTreeMap::from([
-            ("code", code.to_owned()),
-            ("name", escape(name)),
-            ("links", links(code)),
+        operator: &OperatorInfo,
+        mesh_enabled: bool,
+    ) -> Result<Self, OperatorInfoError> {
+        let texts = parse_translations(file);
+        let name = operator.name.as_deref().unwrap_or(DEFAULT_NAME);
+        let variables = BTreeMap::from([
+            ("code", language.to_owned()),
+            ("name", escape_html(name)),
+            ("links", language_links(language)),
             // Nothing in it ends the script.
             ("texts", file.replace('<', "\\u003c")),
-            ("operator", operator.show(&texts["contact"], &texts["terms"])?),
-            ("tiles", data("tiles", operator.map_tiles.as_deref())),
-            ("credit", escape(operator.map_credit.as_deref().unwrap_or_default())),
-            ("radios", if has_radios { invite(code, &texts) } else { String::new() }),
+            ("operator", operator.render_html(&texts["contact"], &texts["terms"])?),
+            ("tiles", data_attribute("tiles", operator.map_tiles.as_deref())),
+            ("credit", escape_html(operator.map_credit.as_deref().unwrap_or_default())),
+            (
+                "radios",
+                if mesh_enabled { messaging_section(language, &texts) } else { String::new() },
+            ),
         ]);
-        let value = |key: &str| own.get(key).cloned().unwrap_or_else(|| escape(&texts[key]));
+        let value =
+            |key: &str| variables.get(key).cloned().unwrap_or_else(|| escape_html(&texts[key]));
         let manifest = json!({
             "id": "heliograph",
             "name": name,
             "description": texts["tagline"],
-            "lang": code,
-            "start_url": format!("../?language={code}"),
+            "lang": language,
+            "start_url": format!("../?language={language}"),
             "scope": "../",
             "display": "standalone",
             "background_color": "#faf8f5",
@@ -77,57 +84,57 @@ impl Edition {
                 { "src": "icon-full.png", "sizes": "512x512", "type": "image/png", "purpose": "maskable" },
             ],
         });
-        let pages = ["./", "messages"].into_iter().take(1 + usize::from(has_radios));
-        let files = files(has_radios).map(|(file, ..)| format!("page/{file}"));
+        let pages = ["./", "messages"].into_iter().take(1 + usize::from(mesh_enabled));
+        let files = assets(mesh_enabled).map(|(file, ..)| format!("page/{file}"));
         let files: Vec<String> = pages.map(String::from).chain(files).collect();
         let page = json!({ "name": name, "waiting": texts["waiting"], "files": files });
         Ok(Self {
-            code,
-            index: fill(INDEX, value).into(),
-            messages: fill(MESSAGES, value).into(),
+            language,
+            index: render_template(INDEX_TEMPLATE, value).into(),
+            messages: render_template(MESSAGES_TEMPLATE, value).into(),
             manifest: manifest.to_string().into(),
-            worker: format!("const page = {page};\n{WORKER}").into(),
+            service_worker: format!("const page = {page};\n{SERVICE_WORKER_JS}").into(),
         })
     }
 }
 
-fn parse(file: &str) -> BTreeMap<String, String> {
+fn parse_translations(file: &str) -> BTreeMap<String, String> {
     serde_json::from_str(file).expect("a test reads all of them")
 }
 
 /// An attribute that scripts read, where there is something to say.
-fn data(name: &str, value: Option<&str>) -> String {
-    value.map(|value| format!(" data-{name}=\"{}\"", escape(value))).unwrap_or_default()
+fn data_attribute(name: &str, value: Option<&str>) -> String {
+    value.map(|value| format!(" data-{name}=\"{}\"", escape_html(value))).unwrap_or_default()
 }
 
 /// The front page's part that leads to the one for radios.
-fn invite(code: &str, texts: &BTreeMap<String, String>) -> String {
-    let [title, text] = ["messages", "messages_text"].map(|key| escape(&texts[key]));
-    let link = format!("<a href=\"messages?language={code}\">{title}</a>");
+fn messaging_section(language: &str, texts: &BTreeMap<String, String>) -> String {
+    let [title, text] = ["messages", "messages_text"].map(|key| escape_html(&texts[key]));
+    let link = format!("<a href=\"messages?language={language}\">{title}</a>");
     format!("<section><h2>{link}</h2><p>{text}</p></section>")
 }
 
 /// To the page in each language, by the language's own name.
-fn links(current: &str) -> String {
-    let link = |(code, file): &(&str, &str)| {
-        let is_current = if *code == current { " aria-current=\"true\"" } else { "" };
-        let name = &parse(file)["language"];
+fn language_links(current: &str) -> String {
+    let link = |(language, file): &(&str, &str)| {
+        let is_current = if *language == current { " aria-current=\"true\"" } else { "" };
+        let name = &parse_translations(file)["language"];
         format!(
-            "<a href=\"?language={code}\" lang=\"{code}\" hreflang=\"{code}\"{is_current}>{name}</a>"
+            "<a href=\"?language={language}\" lang=\"{language}\" hreflang=\"{language}\"{is_current}>{name}</a>"
         )
     };
-    TEXTS.iter().map(link).collect::<Vec<_>>().join(" ")
+    TRANSLATIONS.iter().map(link).collect::<Vec<_>>().join(" ")
 }
 
 /// `template` with a value in the place of each `{{key}}`.
-fn fill(template: &str, value: impl Fn(&str) -> String) -> String {
-    let mut pieces = template.split("{{");
-    let mut filled = pieces.next().unwrap_or_default().to_owned();
-    for (key, rest) in pieces.filter_map(|piece| piece.split_once("}}")) {
-        filled += &value(key);
-        filled += rest;
+fn render_template(template: &str, value: impl Fn(&str) -> String) -> String {
+    let mut segments = template.split("{{");
+    let mut output = segments.next().unwrap_or_default().to_owned();
+    for (key, rest) in segments.filter_map(|segment| segment.split_once("}}")) {
+        output += &value(key);
+        output += rest;
     }
-    filled
+    output
 }
 
 #[cfg(test)]
@@ -136,8 +143,8 @@ mod tests {
 
     use super::*;
 
-    fn editions(operator: &Operator) -> Vec<Edition> {
-        Edition::all(operator, true).unwrap()
+    fn render_pages(operator: &OperatorInfo) -> Vec<LocalizedPage> {
+        LocalizedPage::render_all(operator, true).unwrap()
     }
 
     fn text(bytes: &Bytes) -> &str {
@@ -145,60 +152,69 @@ mod tests {
     }
 
     /// What stands between `begin` and `end`, wherever they are.
-    fn between<'a>(text: &'a str, begin: &'a str, end: char) -> impl Iterator<Item = &'a str> {
-        text.split(begin).skip(1).filter_map(move |rest| rest.split(end).next())
+    fn between<'a>(text: &'a str, start: &'a str, end: char) -> impl Iterator<Item = &'a str> {
+        text.split(start).skip(1).filter_map(move |rest| rest.split(end).next())
     }
 
     #[test]
-    fn all_languages_have_the_texts_that_are_used() {
-        let own = ["code", "name", "links", "texts", "operator", "tiles", "credit", "radios"];
-        let rust = ["language", "contact", "terms", "waiting"];
-        let scripts = files(true).filter(|(name, ..)| name.ends_with(".js"));
+    fn every_language_has_exactly_used_keys_and_placeholders() {
+        let variables = ["code", "name", "links", "texts", "operator", "tiles", "credit", "radios"];
+        let rust_keys = ["language", "contact", "terms", "waiting"];
+        let scripts = assets(true).filter(|(name, ..)| name.ends_with(".js"));
         let scripts: Vec<_> =
             scripts.map(|(.., file)| std::str::from_utf8(file).unwrap()).collect();
-        let said = scripts.iter().flat_map(|script| between(script, "say(\"", '"'));
-        let shown = [INDEX, MESSAGES].into_iter().flat_map(|page| between(page, "{{", '}'));
-        let used = shown.filter(|key| !own.contains(key)).chain(said).chain(rust);
+        let script_keys = scripts.iter().flat_map(|script| between(script, "say(\"", '"'));
+        let template_keys = [INDEX_TEMPLATE, MESSAGES_TEMPLATE]
+            .into_iter()
+            .flat_map(|page| between(page, "{{", '}'));
+        let used = template_keys
+            .filter(|key| !variables.contains(key))
+            .chain(script_keys)
+            .chain(rust_keys);
         let used: BTreeSet<&str> = used.collect();
         assert!(used.len() > 40, "{used:?}");
-        let english = parse(TEXTS[0].1);
-        for (code, file) in TEXTS {
-            let texts = parse(file);
-            assert_eq!(texts.keys().map(String::as_str).collect::<BTreeSet<_>>(), used, "{code}");
+        let english = parse_translations(TRANSLATIONS[0].1);
+        for (language, file) in TRANSLATIONS {
+            let texts = parse_translations(file);
+            assert_eq!(
+                texts.keys().map(String::as_str).collect::<BTreeSet<_>>(),
+                used,
+                "{language}"
+            );
             for (key, text) in texts {
                 let values = |text| between(text, "{", '}').collect::<BTreeSet<_>>();
-                assert_eq!(values(&text), values(&english[&key]), "{code}: {key}");
+                assert_eq!(values(&text), values(&english[&key]), "{language}: {key}");
             }
         }
     }
 
     #[test]
-    fn what_people_read_stands_in_the_texts_alone() {
-        let pages = [INDEX, MESSAGES].into_iter();
-        for piece in pages.flat_map(|page| between(page, ">", '<')).map(str::trim) {
+    fn templates_contain_no_hardcoded_text() {
+        let pages = [INDEX_TEMPLATE, MESSAGES_TEMPLATE].into_iter();
+        for segment in pages.flat_map(|page| between(page, ">", '<')).map(str::trim) {
             let is_text = |text: &str| text.contains(char::is_alphabetic);
-            assert!(!is_text(&fill(piece, |_| String::new())), "{piece}");
+            assert!(!is_text(&render_template(segment, |_| String::new())), "{segment}");
         }
     }
 
     #[test]
-    fn only_a_relay_that_reaches_radios_speaks_of_them() {
-        for has_radios in [false, true] {
-            for edition in Edition::all(&Operator::default(), has_radios).unwrap() {
-                let link = text(&edition.index).contains("<a href=\"messages?");
-                let kept = text(&edition.worker).contains("\"page/messages/main.js\"");
-                assert_eq!([link, kept], [has_radios; 2], "{}", edition.code);
+    fn messaging_page_is_linked_only_when_mesh_is_enabled() {
+        for mesh_enabled in [false, true] {
+            for page in LocalizedPage::render_all(&OperatorInfo::default(), mesh_enabled).unwrap() {
+                let link = text(&page.index).contains("<a href=\"messages?");
+                let cached = text(&page.service_worker).contains("\"page/messages/main.js\"");
+                assert_eq!([link, cached], [mesh_enabled; 2], "{}", page.language);
             }
         }
     }
 
     #[test]
-    fn the_operator_names_the_page() {
+    fn operator_name_appears_in_heading_and_manifest() {
         let name = Some("Sun & <Sons>".to_owned());
-        let operator = Operator { name, ..Operator::default() };
-        for edition in editions(&operator) {
-            assert!(text(&edition.index).contains("<h1>Sun &amp; &lt;Sons&gt;</h1>"));
-            let manifest: serde_json::Value = serde_json::from_slice(&edition.manifest).unwrap();
+        let operator = OperatorInfo { name, ..OperatorInfo::default() };
+        for page in render_pages(&operator) {
+            assert!(text(&page.index).contains("<h1>Sun &amp; &lt;Sons&gt;</h1>"));
+            let manifest: serde_json::Value = serde_json::from_slice(&page.manifest).unwrap();
             assert_eq!(manifest["name"], "Sun & <Sons>");
         }
     }

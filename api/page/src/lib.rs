@@ -8,25 +8,28 @@ mod operator;
 use std::{fmt::Write as _, sync::Arc};
 
 use bytes::Bytes;
-use heliograph_server::{Answer, Answers, Call, Door, House, Port, Problem, answer_page, codes};
+use heliograph_server::{
+    Frontend, FrontendContext, HttpResponse, Port, Problem, RequestContext, ServerBuilder, codes,
+    page_response,
+};
 use http::{HeaderValue, StatusCode, header};
 use qrcodegen::{QrCode, QrCodeEcc};
 
-use self::edition::Edition;
-pub use self::operator::{Operator, OperatorError};
+use self::edition::LocalizedPage;
+pub use self::operator::{OperatorInfo, OperatorInfoError};
 
 /// Browsers load and run what is ours alone; the phones speak to other nodes of the cluster.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob:; \
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob:; \
                       connect-src *; manifest-src 'self'; worker-src 'self'; base-uri 'none'; \
                       form-action 'none'; frame-ancestors 'none'";
 /// Where of that images may come from: a map's from elsewhere, too.
-const IMAGES: &str = "img-src 'self' blob:";
+const IMG_SRC_DIRECTIVE: &str = "img-src 'self' blob:";
 /// The longest text of a code: an address with an invitation takes a hundred. One of 512 takes strangers nothing
 /// and a processor milliseconds.
-const CODE_BYTES_MAX: usize = 200;
+const MAX_QR_TEXT_BYTES: usize = 200;
 
 /// Name, type and content of what is the same for all readers. A browser keeps them all.
-const FILES: &[File] = &[
+const ASSETS: &[Asset] = &[
     ("style.css", "text/css; charset=utf-8", include_bytes!("../files/style.css")),
     ("main.js", JAVASCRIPT, include_bytes!("../files/main.js")),
     ("phone.js", JAVASCRIPT, include_bytes!("../files/phone.js")),
@@ -43,7 +46,7 @@ const FILES: &[File] = &[
     ("icon-full.png", "image/png", include_bytes!("../files/icon-full.png")),
 ];
 /// What the messaging page has beyond them.
-const MESSAGES_FILES: &[File] = &[
+const MESSAGING_ASSETS: &[Asset] = &[
     (
         "messages/style.css",
         "text/css; charset=utf-8",
@@ -68,124 +71,127 @@ const MESSAGES_FILES: &[File] = &[
         include_bytes!("../files/messages/words.txt"),
     ),
 ];
-type File = (&'static str, &'static str, &'static [u8]);
+type Asset = (&'static str, &'static str, &'static [u8]);
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The door.
 #[derive(Debug)]
-pub struct Page {
-    editions: Vec<Edition>,
-    has_radios: bool,
-    /// [`POLICY`] with the server that has the map's tiles.
-    map_policy: HeaderValue,
+pub struct WebFrontend {
+    pages: Vec<LocalizedPage>,
+    mesh_enabled: bool,
+    /// [`CONTENT_SECURITY_POLICY`] with the server that has the map's tiles.
+    map_csp: HeaderValue,
 }
 
-impl Door for Page {
+impl Frontend for WebFrontend {
     fn name(&self) -> &'static str {
         "page"
     }
 
-    fn open(self: Box<Self>, _: &House, answers: &mut Answers<'_>) {
+    fn register(self: Box<Self>, _: &FrontendContext, builder: &mut ServerBuilder<'_>) {
         let page: Arc<Self> = self.into();
-        let mut routes = answers.on(Port::Clients);
+        let mut routes = builder.routes(Port::Client);
         routes
             .get("/", "page", &page, Self::index)
-            .get("/invited/{invite}", "page", &page, Self::invited)
+            .get("/invited/{invite}", "page", &page, Self::redirect_invitation)
             // Here, since it answers for the whole page: browsers let it do so for what lies beside it.
-            .get("/worker.js", "page_worker", &page, Self::worker)
+            .get("/worker.js", "page_worker", &page, Self::service_worker)
             .get("/page/manifest.json", "page_manifest", &page, Self::manifest)
-            .get("/page/code.svg", "page_code", &page, Self::code)
-            .get("/page/{*file}", "page_file", &page, Self::file);
-        if page.has_radios {
+            .get("/page/code.svg", "page_code", &page, Self::qr_code)
+            .get("/page/{*file}", "page_file", &page, Self::asset);
+        if page.mesh_enabled {
             routes.get("/messages", "page_messages", &page, Self::messages);
         }
     }
 }
 
-impl Page {
+impl WebFrontend {
     /// The page of this operator, with the one that writes to radios where the relay reaches them.
     ///
     /// # Errors
     /// When nobody is reached at the operator's contact, or no map can be where its tiles are to be.
-    pub fn new(operator: &Operator, has_radios: bool) -> Result<Self, OperatorError> {
-        let editions = Edition::all(operator, has_radios)?;
-        let server = operator.map_server()?.unwrap_or_default();
-        let policy = POLICY.replace(IMAGES, &format!("{IMAGES} {server}"));
-        let map_policy = HeaderValue::try_from(policy).expect("a server's name is ASCII");
-        Ok(Self { editions, has_radios, map_policy })
+    pub fn new(operator: &OperatorInfo, mesh_enabled: bool) -> Result<Self, OperatorInfoError> {
+        let pages = LocalizedPage::render_all(operator, mesh_enabled)?;
+        let server = operator.tile_origin()?.unwrap_or_default();
+        let policy = CONTENT_SECURITY_POLICY
+            .replace(IMG_SRC_DIRECTIVE, &format!("{IMG_SRC_DIRECTIVE} {server}"));
+        let map_csp = HeaderValue::try_from(policy).expect("a server's name is ASCII");
+        Ok(Self { pages, mesh_enabled, map_csp })
     }
 
-    fn edition(&self, call: &Call) -> &Edition {
-        let codes: Vec<_> = self.editions.iter().map(|edition| edition.code).collect();
-        let code = call.language(&codes);
-        self.editions.iter().find(|edition| edition.code == code).expect("it is one of them")
+    fn localized_page(&self, ctx: &RequestContext) -> &LocalizedPage {
+        let languages: Vec<_> = self.pages.iter().map(|page| page.language).collect();
+        let language = ctx.preferred_language(&languages);
+        self.pages.iter().find(|page| page.language == language).expect("it is one of them")
     }
 
-    async fn index(&self, call: &mut Call) -> Result<Answer, Problem> {
-        Ok(answer("text/html; charset=utf-8", self.edition(call).index.clone()))
+    async fn index(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        Ok(asset_response("text/html; charset=utf-8", self.localized_page(ctx).index.clone()))
     }
 
-    async fn messages(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let mut answer = answer("text/html; charset=utf-8", self.edition(call).messages.clone());
-        answer.headers_mut().insert(header::CONTENT_SECURITY_POLICY, self.map_policy.clone());
-        Ok(answer)
+    async fn messages(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        let mut response =
+            asset_response("text/html; charset=utf-8", self.localized_page(ctx).messages.clone());
+        response.headers_mut().insert(header::CONTENT_SECURITY_POLICY, self.map_csp.clone());
+        Ok(response)
     }
 
-    async fn manifest(&self, call: &mut Call) -> Result<Answer, Problem> {
-        Ok(answer("application/manifest+json", self.edition(call).manifest.clone()))
+    async fn manifest(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        Ok(asset_response("application/manifest+json", self.localized_page(ctx).manifest.clone()))
     }
 
-    async fn worker(&self, call: &mut Call) -> Result<Answer, Problem> {
-        Ok(answer(JAVASCRIPT, self.edition(call).worker.clone()))
+    async fn service_worker(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        Ok(asset_response(JAVASCRIPT, self.localized_page(ctx).service_worker.clone()))
     }
 
     /// Somebody has opened an invitation in a browser: its token goes behind the `#`, which is sent to nobody.
-    async fn invited(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let token = call.parameter("invite").unwrap_or_default();
+    async fn redirect_invitation(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        let token = ctx.path_param("invite").unwrap_or_default();
         let token: String = form_urlencoded::byte_serialize(token.as_bytes()).collect();
-        let mut answer = answer("text/plain; charset=utf-8", Bytes::new());
-        *answer.status_mut() = StatusCode::SEE_OTHER;
-        let place = HeaderValue::try_from(format!("../#invited={token}"));
-        answer.headers_mut().insert(header::LOCATION, place.expect("encoded text is ASCII"));
-        Ok(answer)
+        let mut response = asset_response("text/plain; charset=utf-8", Bytes::new());
+        *response.status_mut() = StatusCode::SEE_OTHER;
+        let location = HeaderValue::try_from(format!("../#invited={token}"));
+        response.headers_mut().insert(header::LOCATION, location.expect("encoded text is ASCII"));
+        Ok(response)
     }
 
-    async fn file(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let wanted = call.parameter("file").unwrap_or_default();
-        let found = files(self.has_radios).find(|(name, ..)| *name == wanted);
-        let (_, kind, content) = found.ok_or(codes::NOT_FOUND)?;
-        Ok(answer(kind, Bytes::from_static(content)))
+    async fn asset(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        let path = ctx.path_param("file").unwrap_or_default();
+        let asset = assets(self.mesh_enabled).find(|(name, ..)| *name == path);
+        let (_, content_type, content) = asset.ok_or(codes::NOT_FOUND)?;
+        Ok(asset_response(content_type, Bytes::from_static(content)))
     }
 
     /// `text` of the query as a QR code.
-    async fn code(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let text = call.field("text");
-        let text = text.filter(|text| text.len() <= CODE_BYTES_MAX).ok_or(codes::BAD_REQUEST)?;
-        let code = QrCode::encode_text(&text, QrCodeEcc::Medium).map_err(|_| codes::BAD_REQUEST)?;
-        Ok(answer("image/svg+xml", draw(&code).into()))
+    async fn qr_code(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        let text = ctx.query_param("text");
+        let text = text.filter(|text| text.len() <= MAX_QR_TEXT_BYTES).ok_or(codes::BAD_REQUEST)?;
+        let qr_code =
+            QrCode::encode_text(&text, QrCodeEcc::Medium).map_err(|_| codes::BAD_REQUEST)?;
+        Ok(asset_response("image/svg+xml", render_qr_svg(&qr_code).into()))
     }
 }
 
 /// All that browsers fetch beside the pages.
-fn files(has_radios: bool) -> impl Iterator<Item = &'static File> {
-    FILES.iter().chain(MESSAGES_FILES.iter().filter(move |_| has_radios))
+fn assets(mesh_enabled: bool) -> impl Iterator<Item = &'static Asset> {
+    ASSETS.iter().chain(MESSAGING_ASSETS.iter().filter(move |_| mesh_enabled))
 }
 
 /// Dark modules as one path, with the quiet zone that the standard asks for.
-fn draw(code: &QrCode) -> String {
-    const QUIET: i32 = 4;
-    let size = code.size() + 2 * QUIET;
+fn render_qr_svg(qr_code: &QrCode) -> String {
+    const QUIET_ZONE: i32 = 4;
+    let size = qr_code.size() + 2 * QUIET_ZONE;
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {size} {size}\" \
          shape-rendering=\"crispEdges\"><path d=\""
     );
-    let modules = (0..code.size()).flat_map(|y| (0..code.size()).map(move |x| (x, y)));
-    for (x, y) in modules.filter(|(x, y)| code.get_module(*x, *y)) {
-        write!(svg, "M{} {}h1v1h-1z", x + QUIET, y + QUIET).expect("a string takes it");
+    let modules = (0..qr_code.size()).flat_map(|y| (0..qr_code.size()).map(move |x| (x, y)));
+    for (x, y) in modules.filter(|(x, y)| qr_code.get_module(*x, *y)) {
+        write!(svg, "M{} {}h1v1h-1z", x + QUIET_ZONE, y + QUIET_ZONE).expect("a string takes it");
     }
     svg + "\"/></svg>"
 }
 
-fn answer(kind: &'static str, content: Bytes) -> Answer {
-    answer_page(kind, POLICY, content)
+fn asset_response(content_type: &'static str, content: Bytes) -> HttpResponse {
+    page_response(content_type, CONTENT_SECURITY_POLICY, content)
 }

@@ -8,25 +8,25 @@ use ring::{
 };
 
 /// Bytes of a P-256 public key: an uncompressed point.
-pub(crate) const POINT_BYTES: usize = 65;
+pub(crate) const PUBLIC_KEY_BYTES: usize = 65;
 /// The size of a record; what is sent is one of them.
 const RECORD_BYTES: u32 = 4096;
 /// What ends the last record.
-const LAST: u8 = 2;
+const LAST_RECORD_DELIMITER: u8 = 2;
 
 /// Seals `plain` for the device with this public key and secret; `None` where its key is none.
-pub(crate) fn seal(
-    plain: &[u8],
-    theirs: &[u8],
-    secret: &[u8],
-    random: &SystemRandom,
+pub(crate) fn encrypt(
+    plaintext: &[u8],
+    ua_public: &[u8],
+    auth_secret: &[u8],
+    rng: &SystemRandom,
 ) -> Option<Vec<u8>> {
-    let private = EphemeralPrivateKey::generate(&ECDH_P256, random).ok()?;
-    let own = private.compute_public_key().ok()?;
+    let private = EphemeralPrivateKey::generate(&ECDH_P256, rng).ok()?;
+    let as_public = private.compute_public_key().ok()?;
     let mut salt = [0; 16];
-    random.fill(&mut salt).ok()?;
-    agree_ephemeral(private, &UnparsedPublicKey::new(&ECDH_P256, theirs), |shared| {
-        seal_with(plain, shared, (theirs, own.as_ref()), secret, salt)
+    rng.fill(&mut salt).ok()?;
+    agree_ephemeral(private, &UnparsedPublicKey::new(&ECDH_P256, ua_public), |ecdh_secret| {
+        encrypt_with(plaintext, ecdh_secret, (ua_public, as_public.as_ref()), auth_secret, salt)
     })
     .ok()
 }
@@ -36,26 +36,27 @@ fn hmac(key: &[u8], parts: &[&[u8]]) -> [u8; 32] {
     tag.as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
-fn seal_with(
-    plain: &[u8],
-    shared: &[u8],
-    (theirs, own): (&[u8], &[u8]),
-    secret: &[u8],
+fn encrypt_with(
+    plaintext: &[u8],
+    ecdh_secret: &[u8],
+    (ua_public, as_public): (&[u8], &[u8]),
+    auth_secret: &[u8],
     salt: [u8; 16],
 ) -> Vec<u8> {
     // RFC 8291 section 3.4; none of it is longer than one block of the hash.
-    let input = hmac(&hmac(secret, &[shared]), &[b"WebPush: info\0", theirs, own, &[1]]);
-    let from = hmac(&salt, &[&input]);
-    let key = hmac(&from, &[b"Content-Encoding: aes128gcm\0\x01"]);
-    let nonce = hmac(&from, &[b"Content-Encoding: nonce\0\x01"]);
+    let ikm =
+        hmac(&hmac(auth_secret, &[ecdh_secret]), &[b"WebPush: info\0", ua_public, as_public, &[1]]);
+    let prk = hmac(&salt, &[&ikm]);
+    let key = hmac(&prk, &[b"Content-Encoding: aes128gcm\0\x01"]);
+    let nonce = hmac(&prk, &[b"Content-Encoding: nonce\0\x01"]);
     let key = UnboundKey::new(&AES_128_GCM, &key[..16]).expect("16 bytes are a key");
     let nonce = Nonce::try_assume_unique_for_key(&nonce[..12]).expect("12 bytes are a nonce");
-    let mut content = [plain, &[LAST]].concat();
+    let mut record = [plaintext, &[LAST_RECORD_DELIMITER]].concat();
     LessSafeKey::new(key)
-        .seal_in_place_append_tag(nonce, Aad::empty(), &mut content)
+        .seal_in_place_append_tag(nonce, Aad::empty(), &mut record)
         .expect("one byte is not too long");
-    let length = [u8::try_from(own.len()).expect("a point has 65 bytes")];
-    [&salt[..], &RECORD_BYTES.to_be_bytes(), &length, own, &content].concat()
+    let length = [u8::try_from(as_public.len()).expect("a point has 65 bytes")];
+    [&salt[..], &RECORD_BYTES.to_be_bytes(), &length, as_public, &record].concat()
 }
 
 #[cfg(test)]
@@ -64,31 +65,38 @@ mod tests {
 
     use super::*;
 
-    fn bytes(text: &str) -> Vec<u8> {
+    fn decode(text: &str) -> Vec<u8> {
         URL_SAFE_NO_PAD.decode(text).unwrap()
     }
 
     #[test]
-    fn the_example_of_the_standard_comes_out() {
+    fn matches_rfc_8291_test_vector() {
         // RFC 8291 appendix A.
-        let theirs = bytes(
+        let ua_public = decode(
             "BCVxsr7N_eNgVRqvHtD0zTZsEc6-VV-JvLexhqUzORcxaOzi6-AYWXvTBHm4bjyPjs7Vd8pZGH6SRpkNtoIAiw4",
         );
-        let own = bytes(
+        let as_public = decode(
             "BP4z9KsN6nGRTbVYI_c7VJSPQTBtkgcy27mlmlMoZIIgDll6e3vCYLocInmYWAmS6TlzAC8wEqKK6PBru3jl7A8",
         );
-        let shared = bytes("kyrL1jIIOHEzg3sM2ZWRHDRB62YACZhhSlknJ672kSs");
-        let (secret, salt) = (bytes("BTBZMqHH6r4Tts7J_aSIgg"), bytes("DGv6ra1nlYgDCS1FRnbzlw"));
-        let plain = b"When I grow up, I want to be a watermelon";
-        let sealed = seal_with(plain, &shared, (&theirs, &own), &secret, salt.try_into().unwrap());
+        let ecdh_secret = decode("kyrL1jIIOHEzg3sM2ZWRHDRB62YACZhhSlknJ672kSs");
+        let (auth_secret, salt) =
+            (decode("BTBZMqHH6r4Tts7J_aSIgg"), decode("DGv6ra1nlYgDCS1FRnbzlw"));
+        let plaintext = b"When I grow up, I want to be a watermelon";
+        let encrypted = encrypt_with(
+            plaintext,
+            &ecdh_secret,
+            (&ua_public, &as_public),
+            &auth_secret,
+            salt.try_into().unwrap(),
+        );
         let expected = "DGv6ra1nlYgDCS1FRnbzlwAAEABBBP4z9KsN6nGRTbVYI_c7VJSPQTBtkgcy27mlmlMoZIIgDll6e3vC\
                         YLocInmYWAmS6TlzAC8wEqKK6PBru3jl7A_yl95bQpu6cVPTpK4Mqgkf1CXztLVBSt2Ks3oZwbuwXPXL\
                         WyouBWLVWGNWQexSgSxsj_Qulcy4a-fN";
-        assert_eq!(URL_SAFE_NO_PAD.encode(sealed), expected);
+        assert_eq!(URL_SAFE_NO_PAD.encode(encrypted), expected);
     }
 
     #[test]
-    fn what_is_no_point_is_called_by_nobody() {
-        assert!(seal(b"1", &[4; POINT_BYTES], &[0; 16], &SystemRandom::new()).is_none());
+    fn invalid_public_key_fails_encryption() {
+        assert!(encrypt(b"1", &[4; PUBLIC_KEY_BYTES], &[0; 16], &SystemRandom::new()).is_none());
     }
 }

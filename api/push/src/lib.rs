@@ -10,27 +10,28 @@ mod identity;
 
 use std::{fmt, time::Duration};
 
-use heliograph_outgoing::{Bounds, Unanswered};
+use heliograph_outgoing::{RequestError, RequestLimits};
 use http::{HeaderValue, Method, Request, StatusCode, Uri, header};
 use http_body_util::Full;
 use ring::rand::SystemRandom;
 use serde::{Deserialize, Serialize};
 
-pub use heliograph_outgoing::{May, Outgoing};
-pub use identity::{IDENTITY, Identity};
+pub use heliograph_outgoing::{EgressClient, EgressPolicy};
+pub use identity::{VAPID_KEY, VapidKey};
 
 /// How long a push service may keep the call for a phone that is away: a day. The message waits longer.
 const TTL: &str = "86400";
 /// What a push service may take. What it says beside its status is for people.
-const BOUNDS: Bounds = Bounds { time: Duration::from_secs(10), bytes: 64 * 1024 };
+const REQUEST_LIMITS: RequestLimits =
+    RequestLimits { timeout: Duration::from_secs(10), max_body_bytes: 64 * 1024 };
 /// What is sent: that there is something.
-const CALL: &[u8] = b"1";
+const PAYLOAD: &[u8] = b"1";
 /// The longest endpoint.
-const ENDPOINT_BYTES_MAX: usize = 2048;
+const MAX_ENDPOINT_BYTES: usize = 2048;
 
 /// How a device is called: what its browser or distributor gave it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Target {
+pub struct PushSubscription {
     /// The push service's address for it. Whoever has it can call the device.
     endpoint: String,
     /// Its P-256 public key, an uncompressed point (65 bytes).
@@ -39,22 +40,22 @@ pub struct Target {
     secret: Vec<u8>,
 }
 
-impl Target {
+impl PushSubscription {
     /// The push service's address for it, for nobody but the device itself.
     pub fn endpoint(&self) -> &str {
         &self.endpoint
     }
 }
 
-impl fmt::Debug for Target {
+impl fmt::Debug for PushSubscription {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Target(…)")
     }
 }
 
-/// What is wrong with a [`Target`].
+/// What is wrong with a [`PushSubscription`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NotATarget {
+pub enum InvalidSubscription {
     /// The endpoint.
     #[error("must be the https:// address that the push service gave")]
     Endpoint,
@@ -66,24 +67,26 @@ pub enum NotATarget {
     Secret,
 }
 
-impl Target {
+impl PushSubscription {
     /// As a browser's `PushSubscription` names it; key and secret in Base64 of either alphabet.
     ///
     /// # Errors
     /// With the first that cannot be.
-    pub fn new(endpoint: &str, key: &str, secret: &str) -> Result<Self, NotATarget> {
-        let uri: Uri = endpoint.parse().map_err(|_| NotATarget::Endpoint)?;
-        let is_web = matches!(uri.scheme_str(), Some("https" | "http")) && uri.host().is_some();
-        if !is_web || endpoint.len() > ENDPOINT_BYTES_MAX {
-            return Err(NotATarget::Endpoint);
+    pub fn new(endpoint: &str, key: &str, secret: &str) -> Result<Self, InvalidSubscription> {
+        let uri: Uri = endpoint.parse().map_err(|_| InvalidSubscription::Endpoint)?;
+        let is_http = matches!(uri.scheme_str(), Some("https" | "http")) && uri.host().is_some();
+        if !is_http || endpoint.len() > MAX_ENDPOINT_BYTES {
+            return Err(InvalidSubscription::Endpoint);
         }
-        let bytes = |text: &str| {
+        let decode = |text: &str| {
             // The published schema allows both alphabets within one value.
             heliograph_contracts::base64::decode(&text.replace('-', "+").replace('_', "/")).ok()
         };
-        let is_point = |key: &Vec<u8>| key.len() == content::POINT_BYTES && key[0] == 4;
-        let key = bytes(key).filter(is_point).ok_or(NotATarget::Key)?;
-        let secret = bytes(secret).filter(|secret| secret.len() == 16).ok_or(NotATarget::Secret)?;
+        let is_point = |key: &Vec<u8>| key.len() == content::PUBLIC_KEY_BYTES && key[0] == 4;
+        let key = decode(key).filter(is_point).ok_or(InvalidSubscription::Key)?;
+        let secret = decode(secret)
+            .filter(|secret| secret.len() == 16)
+            .ok_or(InvalidSubscription::Secret)?;
         Ok(Self { endpoint: endpoint.to_owned(), key, secret })
     }
 }
@@ -97,25 +100,25 @@ pub enum PushError {
     Gone,
     /// The push service is busy or away: try again later.
     #[error("the push service does not take it now ({0})")]
-    Later(String),
+    Unavailable(String),
     /// It never will.
     #[error("the push service refuses it ({0})")]
-    Refused(StatusCode),
+    Rejected(StatusCode),
 }
 
 /// Calls devices.
 #[derive(Clone, Debug)]
-pub struct Pusher(Outgoing);
+pub struct PushClient(EgressClient);
 
-impl Pusher {
+impl PushClient {
     /// One that calls push services where `outgoing` may.
-    pub fn new(outgoing: Outgoing) -> Self {
-        Self(outgoing)
+    pub fn new(egress: EgressClient) -> Self {
+        Self(egress)
     }
 
     /// Whether it may call there, as far as it can be seen without asking for the name.
-    pub fn reaches(&self, target: &Target) -> bool {
-        target.endpoint.parse().is_ok_and(|uri| self.0.reaches(&uri))
+    pub fn is_allowed(&self, subscription: &PushSubscription) -> bool {
+        subscription.endpoint.parse().is_ok_and(|uri| self.0.is_allowed(&uri))
     }
 
     /// Calls a device. `now` is in seconds since the Unix epoch, `contact` a `mailto:` or `https:` address at which the
@@ -123,17 +126,22 @@ impl Pusher {
     ///
     /// # Errors
     /// See [`PushError`].
-    pub async fn call(
+    pub async fn send(
         &self,
-        target: &Target,
-        identity: &Identity,
+        subscription: &PushSubscription,
+        vapid_key: &VapidKey,
         contact: Option<&str>,
         now: u64,
     ) -> Result<(), PushError> {
-        let uri: Uri = target.endpoint.parse().map_err(|_| PushError::Gone)?;
-        let content = content::seal(CALL, &target.key, &target.secret, &SystemRandom::new());
-        let content = content.ok_or(PushError::Gone)?;
-        let authorization = identity.authorize(&uri, contact, now);
+        let uri: Uri = subscription.endpoint.parse().map_err(|_| PushError::Gone)?;
+        let payload = content::encrypt(
+            PAYLOAD,
+            &subscription.key,
+            &subscription.secret,
+            &SystemRandom::new(),
+        );
+        let payload = payload.ok_or(PushError::Gone)?;
+        let authorization = vapid_key.authorization_header(&uri, contact, now);
         let authorization =
             HeaderValue::from_str(&authorization).expect("Base64 is a header value");
         let request = Request::builder()
@@ -146,18 +154,18 @@ impl Pusher {
             .header("urgency", "high")
             // A phone that was away is called once.
             .header("topic", "waiting")
-            .body(Full::from(content))
+            .body(Full::from(payload))
             .expect("all parts were checked");
-        match self.0.ask(request, BOUNDS).await {
-            Err(Unanswered::Forbidden) => Err(PushError::Refused(StatusCode::FORBIDDEN)),
-            Err(error) => Err(PushError::Later(error.to_string())),
-            Ok(answer) => match answer.status() {
+        match self.0.send(request, REQUEST_LIMITS).await {
+            Err(RequestError::Forbidden) => Err(PushError::Rejected(StatusCode::FORBIDDEN)),
+            Err(error) => Err(PushError::Unavailable(error.to_string())),
+            Ok(response) => match response.status() {
                 status if status.is_success() => Ok(()),
                 StatusCode::NOT_FOUND | StatusCode::GONE => Err(PushError::Gone),
                 status if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => {
-                    Err(PushError::Later(status.to_string()))
+                    Err(PushError::Unavailable(status.to_string()))
                 }
-                status => Err(PushError::Refused(status)),
+                status => Err(PushError::Rejected(status)),
             },
         }
     }
@@ -170,28 +178,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_target_is_what_browsers_name() {
+    fn subscription_validates_endpoint_key_and_secret() {
         let (key, secret) = (URL_SAFE_NO_PAD.encode([4; 65]), "AAAAAAAAAAAAAAAAAAAAAA==");
-        let target = |endpoint: &str, key: &str, secret| Target::new(endpoint, key, secret);
-        assert!(target("https://push.example/x?y", &key, secret).is_ok());
+        let subscription =
+            |endpoint: &str, key: &str, secret| PushSubscription::new(endpoint, key, secret);
+        assert!(subscription("https://push.example/x?y", &key, secret).is_ok());
         for endpoint in ["", "push.example", "ftp://push.example", "https://", "/x"] {
-            assert_eq!(target(endpoint, &key, secret), Err(NotATarget::Endpoint), "{endpoint}");
+            assert_eq!(
+                subscription(endpoint, &key, secret),
+                Err(InvalidSubscription::Endpoint),
+                "{endpoint}"
+            );
         }
-        let long = format!("https://push.example/{}", "x".repeat(ENDPOINT_BYTES_MAX));
-        assert_eq!(target(&long, &key, secret), Err(NotATarget::Endpoint));
+        let long = format!("https://push.example/{}", "x".repeat(MAX_ENDPOINT_BYTES));
+        assert_eq!(subscription(&long, &key, secret), Err(InvalidSubscription::Endpoint));
         let compressed = URL_SAFE_NO_PAD.encode([2; 33]);
-        assert_eq!(target("https://push.example", &compressed, secret), Err(NotATarget::Key));
-        assert_eq!(target("https://push.example", &key, "AA"), Err(NotATarget::Secret));
+        assert_eq!(
+            subscription("https://push.example", &compressed, secret),
+            Err(InvalidSubscription::Key)
+        );
+        assert_eq!(
+            subscription("https://push.example", &key, "AA"),
+            Err(InvalidSubscription::Secret)
+        );
     }
 
     #[test]
     fn secret_may_contain_line_breaks_but_no_other_stray_characters() {
         let key = URL_SAFE_NO_PAD.encode([4; 65]);
-        let target = |secret| Target::new("https://push.example", &key, secret);
-        assert!(target("AAAAAAAAAAAAAAAAAAAAAA==\n").is_ok());
-        assert!(target("+/-_AAAAAAAAAAAAAAAAAA").is_ok());
+        let subscription = |secret| PushSubscription::new("https://push.example", &key, secret);
+        assert!(subscription("AAAAAAAAAAAAAAAAAAAAAA==\n").is_ok());
+        assert!(subscription("+/-_AAAAAAAAAAAAAAAAAA").is_ok());
         for secret in ["AAAAAAAAAAA=AAAAAAAAAAA", "AAAAAAAAAAA AAAAAAAAAAA"] {
-            assert_eq!(target(secret), Err(NotATarget::Secret), "{secret}");
+            assert_eq!(subscription(secret), Err(InvalidSubscription::Secret), "{secret}");
         }
     }
 }

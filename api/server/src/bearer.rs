@@ -6,13 +6,13 @@ use http::{HeaderMap, header};
 use crate::{Problem, codes};
 
 /// The longest token looked at: keys of this cluster have 60 characters, tokens of others some thousand.
-const TOKEN_BYTES_MAX: usize = 4096;
+const MAX_TOKEN_BYTES: usize = 4096;
 
 /// The token of a request. Whether it is valid, the cluster knows.
 ///
 /// # Errors
 /// 401 where there is none.
-pub fn bearer(headers: &HeaderMap) -> Result<ApiKey, Problem> {
+pub fn bearer_token(headers: &HeaderMap) -> Result<ApiKey, Problem> {
     let value = headers.get(header::AUTHORIZATION).ok_or(codes::TOKEN_MISSING)?;
     let text = value.to_str().map_err(|_| codes::TOKEN_INVALID)?;
     let (scheme, token) = text.split_once(' ').ok_or(codes::TOKEN_MISSING)?;
@@ -20,7 +20,7 @@ pub fn bearer(headers: &HeaderMap) -> Result<ApiKey, Problem> {
     if !scheme.eq_ignore_ascii_case("bearer") || token.is_empty() {
         return Err(codes::TOKEN_MISSING.into());
     }
-    if token.len() > TOKEN_BYTES_MAX {
+    if token.len() > MAX_TOKEN_BYTES {
         return Err(codes::TOKEN_INVALID.into());
     }
     Ok(ApiKey::from_text(token))
@@ -32,25 +32,25 @@ mod tests {
 
     use super::*;
 
-    fn with(value: &str) -> HeaderMap {
+    fn headers_with(value: &str) -> HeaderMap {
         let mut headers = HeaderMap::new();
         headers.insert(header::AUTHORIZATION, HeaderValue::from_str(value).unwrap());
         headers
     }
 
     #[test]
-    fn bearer_is_found_whatever_its_case() {
-        let token = bearer(&with("bearer  abc")).unwrap();
+    fn accepts_lowercase_scheme_and_rejects_malformed_tokens() {
+        let token = bearer_token(&headers_with("bearer  abc")).unwrap();
         assert_eq!(token.expose(), "abc");
-        for (bad, code) in [
+        for (invalid, code) in [
             ("Basic abc", codes::TOKEN_MISSING),
             ("Bearer", codes::TOKEN_MISSING),
             ("Bearer ", codes::TOKEN_MISSING),
         ] {
-            assert_eq!(bearer(&with(bad)).unwrap_err().code(), code, "{bad}");
+            assert_eq!(bearer_token(&headers_with(invalid)).unwrap_err().code(), code, "{invalid}");
         }
         let long = format!("Bearer {}", "x".repeat(10_000));
-        let problem = bearer(&with(&long)).unwrap_err();
+        let problem = bearer_token(&headers_with(&long)).unwrap_err();
         assert_eq!(problem.code(), codes::TOKEN_INVALID);
     }
 }

@@ -7,37 +7,37 @@ use http::StatusCode;
 /// What goes wrong, as clients learn it over HTTP or in an error frame. Stable: codes are added, never
 /// renamed. A door adds its own by [`codes!`](crate::codes!).
 #[derive(Clone, Copy)]
-pub struct Code(&'static Meaning);
+pub struct ProblemCode(&'static ProblemCodeInfo);
 
-/// What a [`Code`] says.
+/// What a [`ProblemCode`] says.
 #[doc(hidden)]
-pub struct Meaning {
+pub struct ProblemCodeInfo {
     code: &'static str,
     status: StatusCode,
     title: &'static str,
-    advice: &'static str,
+    default_detail: &'static str,
 }
 
 #[doc(hidden)]
-impl Meaning {
+impl ProblemCodeInfo {
     /// Only for constants, so that `status` is checked when it is compiled.
     pub const fn new(
         status: u16,
         code: &'static str,
         title: &'static str,
-        advice: &'static str,
+        default_detail: &'static str,
     ) -> Self {
         match StatusCode::from_u16(status) {
-            Ok(status) => Self { code, status, title, advice },
+            Ok(status) => Self { code, status, title, default_detail },
             Err(_) => panic!("no status of HTTP"),
         }
     }
 }
 
-impl Code {
+impl ProblemCode {
     #[doc(hidden)]
-    pub const fn new(meaning: &'static Meaning) -> Self {
-        Self(meaning)
+    pub const fn new(info: &'static ProblemCodeInfo) -> Self {
+        Self(info)
     }
 
     /// The code on the wire.
@@ -56,20 +56,20 @@ impl Code {
     }
 
     /// What to do about it, where nothing more is known.
-    pub const fn advice(self) -> &'static str {
-        self.0.advice
+    pub const fn default_detail(self) -> &'static str {
+        self.0.default_detail
     }
 }
 
-impl PartialEq for Code {
+impl PartialEq for ProblemCode {
     fn eq(&self, other: &Self) -> bool {
         self.0.code == other.0.code
     }
 }
 
-impl Eq for Code {}
+impl Eq for ProblemCode {}
 
-impl fmt::Debug for Code {
+impl fmt::Debug for ProblemCode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.0.code)
     }
@@ -80,12 +80,12 @@ impl fmt::Debug for Code {
 macro_rules! codes {
     ($($(#[doc = $doc:literal])+ $name:ident = $status:literal $code:literal, $title:literal, $advice:literal;)+) => {
         $($(#[doc = $doc])+
-        pub const $name: $crate::Code = {
-            const MEANING: $crate::Meaning = $crate::Meaning::new($status, $code, $title, $advice);
-            $crate::Code::new(&MEANING)
+        pub const $name: $crate::ProblemCode = {
+            const MEANING: $crate::ProblemCodeInfo = $crate::ProblemCodeInfo::new($status, $code, $title, $advice);
+            $crate::ProblemCode::new(&MEANING)
         };)+
 
         /// All of them.
-        pub const ALL: &[$crate::Code] = &[$($name),+];
+        pub const ALL: &[$crate::ProblemCode] = &[$($name),+];
     };
 }

@@ -27,7 +27,7 @@ crate::codes! {
     NOT_FOUND = 404 "not_found", "There is nothing here", "See the gateway's API reference for the paths.";
     /// The path exists, the method does not.
     METHOD_NOT_ALLOWED = 405 "method_not_allowed", "The method is not allowed", "Use a method named in the Allow field.";
-    /// `Accept` excludes JSON.
+    /// `AcceptFn` excludes JSON.
     NOT_ACCEPTABLE = 406 "not_acceptable", "Only application/json is offered", "Accept application/json.";
     /// The body did not come in time.
     REQUEST_TIMEOUT = 408 "request_timeout", "The request took too long to arrive", "Send the whole request at once; repeat it.";

@@ -9,50 +9,50 @@ use crate::Subnet;
 
 /// The ports of a node.
 #[derive(Debug, Clone)]
-pub struct Config {
+pub struct ServerConfig {
     /// The port for everybody.
-    pub clients: PortConfig,
+    pub client: ListenerConfig,
     /// The operators' port, where it is open.
-    pub operators: Option<PortConfig>,
+    pub admin: Option<ListenerConfig>,
     /// Where those who watch the node ask how it does, in plain HTTP; port 0 takes any free one.
     pub health: Option<SocketAddr>,
 }
 
 /// One port.
 #[derive(Debug, Clone)]
-pub struct PortConfig {
+pub struct ListenerConfig {
     /// Where to listen; port 0 takes any free one.
     pub listen: SocketAddr,
     /// TLS, or plain text where that was decided.
     pub security: Security,
     /// Limits of connections and requests.
-    pub limits: Limits,
+    pub limits: ListenerLimits,
     /// Proxies that are believed when they say where a client is and what it asked for.
     pub trusted_proxies: Vec<Subnet>,
 }
 
-impl PortConfig {
+impl ListenerConfig {
     /// A port with defaults.
     pub fn new(listen: SocketAddr, security: Security) -> Self {
-        let (limits, trusted_proxies) = (Limits::default(), Subnet::LOOPBACK.to_vec());
+        let (limits, trusted_proxies) = (ListenerLimits::default(), Subnet::LOOPBACK.to_vec());
         Self { listen, security, limits, trusted_proxies }
     }
 
     /// What a few people, their scripts and a dashboard need. Their memory is apart from what clients share, so
     /// that those keep no operator out.
-    pub fn for_few(listen: SocketAddr, security: Security) -> Self {
-        let limits = Limits {
-            connections_max: FEW_CONNECTIONS,
-            body_bytes_max: 16 * 1024,
-            memory_bytes_max: 32 * 1024 * 1024,
-            ..Limits::default()
+    pub fn internal(listen: SocketAddr, security: Security) -> Self {
+        let limits = ListenerLimits {
+            max_connections: MAX_INTERNAL_CONNECTIONS,
+            max_body_bytes: 16 * 1024,
+            max_memory_bytes: 32 * 1024 * 1024,
+            ..ListenerLimits::default()
         };
         Self { limits, ..Self::new(listen, security) }
     }
 }
 
 /// Connections at once of a port that few use.
-pub(crate) const FEW_CONNECTIONS: usize = 32;
+pub(crate) const MAX_INTERNAL_CONNECTIONS: usize = 32;
 
 /// Whether a port is encrypted.
 #[derive(Debug, Clone)]
@@ -61,25 +61,25 @@ pub enum Security {
     /// HTTPS and WSS.
     Tls(TlsConfig),
     /// The same, with certificates that somebody has issued while the port is open. Authorities look here for proofs
-    /// ([`VALIDATION`](crate::VALIDATION)).
-    Issued(Arc<dyn ResolvesServerCert>),
+    /// ([`ALPN_ACME_TLS`](crate::ALPN_ACME_TLS)).
+    Acme(Arc<dyn ResolvesServerCert>),
     /// For protocols whose two ends know each other by keys of Ed25519 and by no name. Clients may show a certificate of
     /// their own making: see [`Visitor::certificate`](crate::Visitor::certificate). Until the token falls there is no
     /// certificate yet, and clients wait.
-    Keys(Arc<dyn ResolvesServerCert>, CancellationToken),
+    SelfSigned(Arc<dyn ResolvesServerCert>, CancellationToken),
     /// HTTP and WS: for loopback, and behind a proxy that ends TLS.
-    Plain,
+    Plaintext,
 }
 
 impl Security {
     /// Falls once there is a certificate.
-    pub(crate) fn known(&self) -> CancellationToken {
-        if let Self::Keys(_, known) = self {
-            return known.clone();
+    pub(crate) fn cert_ready(&self) -> CancellationToken {
+        if let Self::SelfSigned(_, cert_ready) = self {
+            return cert_ready.clone();
         }
-        let known = CancellationToken::new();
-        known.cancel();
-        known
+        let cert_ready = CancellationToken::new();
+        cert_ready.cancel();
+        cert_ready
     }
 }
 
@@ -87,27 +87,27 @@ impl Security {
 #[derive(Debug, Clone)]
 pub struct TlsConfig {
     /// The certificate chain, PEM, the server's own first.
-    pub certificate: Pem,
+    pub certificate: PemSource,
     /// Its private key, PEM (PKCS #8, PKCS #1 or SEC1).
-    pub key: Pem,
+    pub key: PemSource,
 }
 
 /// Where PEM text comes from.
 #[derive(Clone)]
-pub enum Pem {
+pub enum PemSource {
     /// A file, read at start and at each reload.
     File(PathBuf),
     /// The text itself.
     Bytes(Vec<u8>),
 }
 
-impl From<PathBuf> for Pem {
+impl From<PathBuf> for PemSource {
     fn from(path: PathBuf) -> Self {
         Self::File(path)
     }
 }
 
-impl std::fmt::Debug for Pem {
+impl std::fmt::Debug for PemSource {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::File(path) => f.debug_tuple("File").field(path).finish(),
@@ -118,26 +118,26 @@ impl std::fmt::Debug for Pem {
 
 /// The least memory with which clients are served: the largest answer is allowed while as much again
 /// is free.
-pub const MEMORY_BYTES_MIN: usize = 16 * 1024 * 1024;
+pub const MIN_MEMORY_BYTES: usize = 16 * 1024 * 1024;
 
 /// Limits of connections and requests.
 #[derive(Debug, Clone)]
-pub struct Limits {
+pub struct ListenerLimits {
     /// Connections at once; more are answered 503 and closed.
-    pub connections_max: usize,
+    pub max_connections: usize,
     /// Bytes of request line and header fields.
-    pub head_bytes_max: usize,
+    pub max_head_bytes: usize,
     /// Header fields.
-    pub header_fields_max: usize,
+    pub max_headers: usize,
     /// Bytes of a request body.
-    pub body_bytes_max: usize,
+    pub max_body_bytes: usize,
     /// How long a TLS handshake may take.
     pub tls_timeout: Duration,
     /// How long a request's head may take; also how long a connection may idle between requests.
     pub head_timeout: Duration,
     /// Bytes that all clients may hold together: unfinished requests, messages on their way, and what
     /// slow readers have not taken. More is answered 503.
-    pub memory_bytes_max: usize,
+    pub max_memory_bytes: usize,
     /// How long a request's body may take, beside a second for each KiB that came.
     pub body_timeout: Duration,
     /// How long a client may take nothing of its response.
@@ -149,19 +149,19 @@ pub struct Limits {
     pub frontend_cpu_percent: u8,
 }
 
-impl Default for Limits {
+impl Default for ListenerLimits {
     fn default() -> Self {
         Self {
             // 50,000 idle connections take about 0.5 GB with TLS.
-            connections_max: 50_000,
+            max_connections: 50_000,
             // Ids of 10 kB still get their own answer; headers of browsers take 1–2 KiB.
-            head_bytes_max: 32 * 1024,
+            max_head_bytes: 32 * 1024,
             // Browsers and proxies send 10–30.
-            header_fields_max: 64,
+            max_headers: 64,
             // 1 MiB of content are 1.34 MiB of Base64; 1,000 ids of 128 bytes are 131 KiB.
-            body_bytes_max: 1536 * 1024,
+            max_body_bytes: 1536 * 1024,
             // What a node of 1 GiB can spare.
-            memory_bytes_max: 256 * 1024 * 1024,
+            max_memory_bytes: 256 * 1024 * 1024,
             tls_timeout: Duration::from_secs(10),
             head_timeout: Duration::from_secs(15),
             // A line that has to come back first; a slow one has more.

@@ -31,228 +31,239 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::task_tracker::TaskTrackerToken};
 
 use crate::{
-    Answer, Budget, Claim, Limits, Problem, Visitor,
-    call::Asker,
+    ConnectionContext, HttpResponse, ListenerLimits, MemoryBudget, MemoryReservation, Problem,
+    call::PeerInfo,
     codes,
-    departure::Departures,
-    facts::Facts,
-    guarded::{Guarded, is_exhausted},
-    handler::{Handler, Reply, Takeover},
+    departure::DrainController,
+    facts::ListenerState,
+    guarded::{WriteTimeoutStream, is_memory_exhausted},
+    handler::{HttpHandler, OnUpgrade, Reply},
     metrics::PANICS,
-    step::Step,
-    stream::ServeStream,
+    step::Stage,
     stream::Stream,
+    stream::StreamHandler,
 };
 
 /// hyper's own limits lie above ours, so that ours can answer in full.
-const HYPER_HEADER_FIELDS: usize = 128;
+const HYPER_MAX_HEADERS: usize = 128;
 /// How long a refused upload may go on after its answer, so that the client reads the answer
 /// instead of a reset.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long it may pause meanwhile.
-const LINGER_PAUSE: Duration = Duration::from_secs(1);
+const LINGER_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How much of it is thrown away: twice the 100 MB somebody may well try.
-const LINGER_BYTES_MAX: usize = 200 * 1024 * 1024;
+const MAX_LINGER_BYTES: usize = 200 * 1024 * 1024;
 
 /// Counts, tokens and limits of all connections of a port.
 pub(crate) struct Shared {
-    pub(crate) facts: Arc<Facts>,
+    pub(crate) state: Arc<ListenerState>,
     /// Who answers HTTP, where that is spoken.
-    pub(crate) handler: Option<Arc<dyn Handler>>,
+    pub(crate) handler: Option<Arc<dyn HttpHandler>>,
     /// Who serves other protocols, by their names in TLS.
-    pub(crate) streams: Vec<(&'static str, ServeStream)>,
+    pub(crate) stream_handlers: Vec<(&'static str, StreamHandler)>,
     /// Finish what is under way.
-    pub(crate) drain: CancellationToken,
+    pub(crate) shutdown: CancellationToken,
     /// Who has to go before that.
-    pub(crate) departures: Arc<Departures>,
+    pub(crate) drain: Arc<DrainController>,
     /// End now.
     pub(crate) kill: CancellationToken,
 }
 
 impl Shared {
-    fn visitor(&self, address: IpAddr, budget: Budget, stream: &Stream) -> Visitor {
-        let (source, departure) = (self.facts.source_at(address), self.departures.current());
-        let shown = match stream {
+    fn connection_context(
+        &self,
+        address: IpAddr,
+        budget: MemoryBudget,
+        stream: &Stream,
+    ) -> ConnectionContext {
+        let (client_addr, round) = (self.state.client_addr_for_ip(address), self.drain.current());
+        let peer_certs = match stream {
             Stream::Right(tls) => tls.get_ref().1.peer_certificates(),
             Stream::Left(_) => None,
         };
-        let certificate = shown.and_then(|shown| shown.first()).cloned();
-        Visitor { address, source, budget, departure, certificate }
+        let certificate = peer_certs.and_then(|peer_certs| peer_certs.first()).cloned();
+        ConnectionContext { address, client_addr, budget, round, certificate }
     }
 }
 
 #[derive(Default)]
-struct Slot {
-    takeover: Mutex<Option<Takeover>>,
+struct PostHttpState {
+    on_upgrade: Mutex<Option<OnUpgrade>>,
     linger: AtomicBool,
 }
 
 struct HttpService {
     shared: Arc<Shared>,
-    handler: Arc<dyn Handler>,
-    slot: Arc<Slot>,
-    asker: Asker,
+    handler: Arc<dyn HttpHandler>,
+    post_http: Arc<PostHttpState>,
+    peer: PeerInfo,
 }
 
 impl Service<Request<Incoming>> for HttpService {
-    type Response = Answer;
+    type Response = HttpResponse;
     type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Answer, Infallible>>;
+    type Future = BoxFuture<'static, Result<HttpResponse, Infallible>>;
 
     fn call(&self, mut request: Request<Incoming>) -> Self::Future {
-        request.extensions_mut().insert(self.asker.clone());
-        let (shared, slot) = (Arc::clone(&self.shared), Arc::clone(&self.slot));
-        let (handler, claim) = (Arc::clone(&self.handler), self.asker.budget.claim());
+        request.extensions_mut().insert(self.peer.clone());
+        let (shared, post_http) = (Arc::clone(&self.shared), Arc::clone(&self.post_http));
+        let (handler, reservation) = (Arc::clone(&self.handler), self.peer.budget.reservation());
         Box::pin(async move {
-            let mut response = answer(&shared, handler, &slot, request, claim).await;
+            let mut response =
+                handle_request(&shared, handler, &post_http, request, reservation).await;
             response.headers_mut().insert(header::DATE, crate::date::now());
             Ok(response)
         })
     }
 }
 
-async fn answer(
+async fn handle_request(
     shared: &Shared,
-    handler: Arc<dyn Handler>,
-    slot: &Slot,
+    handler: Arc<dyn HttpHandler>,
+    post_http: &PostHttpState,
     request: Request<Incoming>,
-    claim: Claim,
-) -> Answer {
-    if let Err(problem) = check_head(&shared.facts.limits, &request) {
-        slot.linger.store(true, Ordering::Relaxed);
-        return handler.refuse(problem);
+    reservation: MemoryReservation,
+) -> HttpResponse {
+    if let Err(problem) = check_head(&shared.state.limits, &request) {
+        post_http.linger.store(true, Ordering::Relaxed);
+        return handler.reject(problem);
     }
-    let handled = Arc::clone(&handler).handle(request);
-    let mut response = match AssertUnwindSafe(handled).catch_unwind().await {
-        Ok(Reply::Answer(response)) => response,
-        Ok(Reply::Upgrade(response, takeover)) => {
-            *slot.takeover.lock() = Some(takeover);
+    let future = Arc::clone(&handler).handle(request);
+    let mut response = match AssertUnwindSafe(future).catch_unwind().await {
+        Ok(Reply::Response(response)) => response,
+        Ok(Reply::Upgrade(response, on_upgrade)) => {
+            *post_http.on_upgrade.lock() = Some(on_upgrade);
             return response;
         }
         Err(_panic) => {
             counter!(PANICS).increment(1);
             tracing::error!("a request handler panicked; this is a defect");
-            handler.refuse(codes::INTERNAL.into())
+            handler.reject(codes::INTERNAL.into())
         }
     };
-    let (head, content) = response.into_parts();
-    response = match content.counted(claim) {
-        Ok(content) => Answer::from_parts(head, content),
+    let (head, body) = response.into_parts();
+    response = match body.with_reservation(reservation) {
+        Ok(body) => HttpResponse::from_parts(head, body),
         // The client may ask again: only what was read is so large.
-        Err(_exhausted) => handler.refuse(codes::OVERLOADED.into()),
+        Err(_exhausted) => handler.reject(codes::OVERLOADED.into()),
     };
-    let closes = response.headers().get(header::CONNECTION).is_some();
-    if closes {
-        slot.linger.store(true, Ordering::Relaxed);
-    } else if shared.departures.is_leaving() {
+    let is_closing = response.headers().get(header::CONNECTION).is_some();
+    if is_closing {
+        post_http.linger.store(true, Ordering::Relaxed);
+    } else if shared.drain.is_draining() {
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
     response
 }
 
-fn check_head(limits: &Limits, request: &Request<Incoming>) -> Result<(), Problem> {
+fn check_head(limits: &ListenerLimits, request: &Request<Incoming>) -> Result<(), Problem> {
     let headers = request.headers();
     let line = request.method().as_str().len() + request.uri().path().len();
     let query = request.uri().query().map_or(0, str::len);
     let fields: usize =
         headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum();
-    if headers.len() > limits.header_fields_max || line + query + fields > limits.head_bytes_max {
+    if headers.len() > limits.max_headers || line + query + fields > limits.max_head_bytes {
         return Err(Problem::from(codes::HEAD_TOO_LARGE).detail(format!(
             "Send at most {} header fields and {} bytes of head.",
-            limits.header_fields_max, limits.head_bytes_max
+            limits.max_headers, limits.max_head_bytes
         )));
     }
     Ok(())
 }
 
 /// What is left to do when HTTP is over.
-enum Next {
-    Nothing,
-    Takeover(Stream, Bytes, Takeover),
+enum NextStage {
+    Close,
+    Upgrade(Stream, Bytes, OnUpgrade),
     Linger(Stream),
 }
 
 /// Serves one connection to its end. `named` is the protocol that it named in its TLS handshake.
 pub(crate) fn serve(
     stream: Stream,
-    named: Option<&[u8]>,
-    asker: Asker,
+    alpn: Option<&[u8]>,
+    peer: PeerInfo,
     shared: Arc<Shared>,
-) -> Step {
-    let other = shared.streams.iter().find(|(name, _)| Some(name.as_bytes()) == named);
-    match (other, shared.handler.clone()) {
-        (None, Some(handler)) => Step::new(async move {
-            let (address, budget) = (asker.address, asker.budget.clone());
-            match serve_http(stream, handler, asker, &shared).await {
-                Next::Nothing => None,
-                Next::Linger(stream) => Some(Step::last(linger(stream))),
-                Next::Takeover(stream, read, takeover) => {
-                    let visitor = shared.visitor(address, budget, &stream);
-                    Some(owned(takeover(stream, read, visitor), &shared))
+) -> Stage {
+    let alpn_handler =
+        shared.stream_handlers.iter().find(|(name, _)| Some(name.as_bytes()) == alpn);
+    match (alpn_handler, shared.handler.clone()) {
+        (None, Some(handler)) => Stage::new(async move {
+            let (address, budget) = (peer.address, peer.budget.clone());
+            match serve_http(stream, handler, peer, &shared).await {
+                NextStage::Close => None,
+                NextStage::Linger(stream) => Some(Stage::last(linger(stream))),
+                NextStage::Upgrade(stream, read_buf, on_upgrade) => {
+                    let conn = shared.connection_context(address, budget, &stream);
+                    Some(frontend_stage(on_upgrade(stream, read_buf, conn), &shared))
                 }
             }
         }),
-        _ if shared.facts.is_banned(asker.address) => Step::last(std::future::ready(())),
-        (other, _) => {
-            let (_, serve) = other.unwrap_or_else(|| &shared.streams[0]);
-            let Asker { address, budget } = asker;
-            let visitor = shared.visitor(address, budget, &stream);
-            owned(serve(Box::new(stream), visitor), &shared)
+        _ if shared.state.is_banned(peer.address) => Stage::last(std::future::ready(())),
+        (alpn_handler, _) => {
+            let (_, serve) = alpn_handler.unwrap_or_else(|| &shared.stream_handlers[0]);
+            let PeerInfo { address, budget } = peer;
+            let conn = shared.connection_context(address, budget, &stream);
+            frontend_stage(serve(Box::new(stream), conn), &shared)
         }
     }
 }
 
 /// The life of a connection that a door serves by itself.
-fn owned(owner: BoxFuture<'static, ()>, shared: &Shared) -> Step {
-    Step::last(until_killed(owner, shared.kill.clone(), shared.departures.websocket()))
+fn frontend_stage(task: BoxFuture<'static, ()>, shared: &Shared) -> Stage {
+    Stage::last(until_killed(task, shared.kill.clone(), shared.drain.track_connection()))
 }
 
 /// Runs `owner` until it ends or the server must.
 async fn until_killed(
-    mut owner: BoxFuture<'static, ()>,
+    mut task: BoxFuture<'static, ()>,
     kill: CancellationToken,
-    _counted: TaskTrackerToken,
+    _drain_token: TaskTrackerToken,
 ) {
     let mut killed = pin!(kill.cancelled());
     poll_fn(|cx: &mut Context<'_>| {
         if killed.as_mut().poll(cx).is_ready() {
             return Poll::Ready(());
         }
-        owner.as_mut().poll(cx)
+        task.as_mut().poll(cx)
     })
     .await;
 }
 
 async fn serve_http(
     stream: Stream,
-    handler: Arc<dyn Handler>,
-    asker: Asker,
+    handler: Arc<dyn HttpHandler>,
+    peer: PeerInfo,
     shared: &Arc<Shared>,
-) -> Next {
-    let limits = &shared.facts.limits;
-    let slot = Arc::new(Slot::default());
-    let io = TokioIo::new(Guarded::new(stream, limits.write_timeout, asker.budget.claim()));
+) -> NextStage {
+    let limits = &shared.state.limits;
+    let post_http = Arc::new(PostHttpState::default());
+    let io = TokioIo::new(WriteTimeoutStream::new(
+        stream,
+        limits.write_timeout,
+        peer.budget.reservation(),
+    ));
     let service = HttpService {
         shared: Arc::clone(shared),
         handler: Arc::clone(&handler),
-        slot: Arc::clone(&slot),
-        asker,
+        post_http: Arc::clone(&post_http),
+        peer,
     };
     let mut connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(limits.head_timeout)
-        .max_headers(HYPER_HEADER_FIELDS.max(limits.header_fields_max * 2))
-        .max_buf_size(limits.head_bytes_max.saturating_mul(2).max(16 * 1024))
+        .max_headers(HYPER_MAX_HEADERS.max(limits.max_headers * 2))
+        .max_buf_size(limits.max_head_bytes.saturating_mul(2).max(16 * 1024))
         .serve_connection(io, service);
     let result = {
-        let mut drain = pin!(shared.drain.cancelled());
+        let mut shutdown = pin!(shared.shutdown.cancelled());
         let mut kill = pin!(shared.kill.cancelled());
         let mut draining = false;
         poll_fn(|cx| {
             if kill.as_mut().poll(cx).is_ready() {
                 return Poll::Ready(None);
             }
-            if !draining && drain.as_mut().poll(cx).is_ready() {
+            if !draining && shutdown.as_mut().poll(cx).is_ready() {
                 draining = true;
                 Pin::new(&mut connection).graceful_shutdown();
             }
@@ -262,32 +273,37 @@ async fn serve_http(
     };
     let parts = connection.into_parts();
     let stream = parts.io.into_inner().into_inner();
-    let takeover = slot.takeover.lock().take();
-    match (result, takeover) {
-        (Some(Ok(())), Some(takeover)) => Next::Takeover(stream, parts.read_buf, takeover),
-        (Some(Ok(())), None) if slot.linger.load(Ordering::Relaxed) => Next::Linger(stream),
-        (Some(Err(error)), None) if error.is_timeout() && !parts.read_buf.is_empty() => {
-            refuse_head(stream, handler.refuse(codes::REQUEST_TIMEOUT.into())).await
+    let on_upgrade = post_http.on_upgrade.lock().take();
+    match (result, on_upgrade) {
+        (Some(Ok(())), Some(on_upgrade)) => NextStage::Upgrade(stream, parts.read_buf, on_upgrade),
+        (Some(Ok(())), None) if post_http.linger.load(Ordering::Relaxed) => {
+            NextStage::Linger(stream)
         }
-        (Some(Err(error)), None) if is_exhausted(&error) => {
-            refuse_head(stream, handler.refuse(codes::OVERLOADED.into())).await
+        (Some(Err(error)), None) if error.is_timeout() && !parts.read_buf.is_empty() => {
+            reject_incomplete_head(stream, handler.reject(codes::REQUEST_TIMEOUT.into())).await
+        }
+        (Some(Err(error)), None) if is_memory_exhausted(&error) => {
+            reject_incomplete_head(stream, handler.reject(codes::OVERLOADED.into())).await
         }
         // hyper answered 400 or 431 itself; let the client read that.
-        (Some(Err(error)), None) if error.is_parse() => Next::Linger(stream),
-        _ => Next::Nothing,
+        (Some(Err(error)), None) if error.is_parse() => NextStage::Linger(stream),
+        _ => NextStage::Close,
     }
 }
 
 /// Answers a head that began and did not end.
-async fn refuse_head(mut stream: Stream, response: Answer) -> Next {
-    match timeout(LINGER_PAUSE, write_bare(&mut stream, response)).await {
-        Ok(Ok(())) => Next::Linger(stream),
-        _ => Next::Nothing,
+async fn reject_incomplete_head(mut stream: Stream, response: HttpResponse) -> NextStage {
+    match timeout(LINGER_IDLE_TIMEOUT, write_raw_response(&mut stream, response)).await {
+        Ok(Ok(())) => NextStage::Linger(stream),
+        _ => NextStage::Close,
     }
 }
 
 /// Writes a response to a connection that hyper has given up.
-async fn write_bare(stream: &mut (impl AsyncWrite + Unpin), response: Answer) -> io::Result<()> {
+async fn write_raw_response(
+    stream: &mut (impl AsyncWrite + Unpin),
+    response: HttpResponse,
+) -> io::Result<()> {
     let (head, body) = response.into_parts();
     let body = body.collect().await.map_err(io::Error::other)?.to_bytes();
     let mut text = format!("HTTP/1.1 {}\r\n", status_line(head.status)).into_bytes();
@@ -319,8 +335,8 @@ async fn linger(mut stream: impl AsyncRead + Unpin) {
     };
     let discard = async {
         let mut bytes = 0;
-        while bytes < LINGER_BYTES_MAX {
-            match timeout(LINGER_PAUSE, poll_fn(&mut discard_some)).await {
+        while bytes < MAX_LINGER_BYTES {
+            match timeout(LINGER_IDLE_TIMEOUT, poll_fn(&mut discard_some)).await {
                 Ok(Ok(read)) if read > 0 => bytes += read,
                 _ => break,
             }

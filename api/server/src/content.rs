@@ -16,155 +16,166 @@ use http_body_util::Full;
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::time::sleep_until;
 
-use crate::{Claim, Exhausted, Pace, Way};
+use crate::{MemoryExhausted, MemoryReservation, Throttle, TrafficDirection};
 
 /// The rest of an answer could not be read. Its connection ends, so that nobody takes a part for the whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the rest of the answer could not be read")]
-pub struct Broken;
+pub struct BodyError;
 
 /// The body of an answer.
-pub struct Content(Says);
+pub struct ResponseBody(Kind);
 
-enum Says {
-    Whole(Full<Bytes>),
-    Pieces {
+enum Kind {
+    Full(Full<Bytes>),
+    Stream {
         /// Bytes that are still to come; `None` where nobody knows.
-        left: Option<u64>,
+        remaining: Option<u64>,
         /// Bytes that are in memory meanwhile, at most.
-        memory: usize,
-        pieces: BoxStream<'static, Result<Bytes, Broken>>,
+        max_buffered: usize,
+        chunks: BoxStream<'static, Result<Bytes, BodyError>>,
     },
 }
 
-impl Content {
+impl ResponseBody {
     /// So many bytes in all, in pieces. The next one is asked for once the client has taken enough of those
     /// before; `memory` is how many bytes of them are in memory at once, at most.
-    pub fn pieces(
+    pub fn from_chunks(
         bytes: u64,
-        memory: usize,
-        pieces: impl Stream<Item = Result<Bytes, Broken>> + Send + 'static,
+        max_buffered: usize,
+        chunks: impl Stream<Item = Result<Bytes, BodyError>> + Send + 'static,
     ) -> Self {
-        Self(Says::Pieces { left: Some(bytes), memory, pieces: pieces.boxed() })
+        Self(Kind::Stream { remaining: Some(bytes), max_buffered, chunks: chunks.boxed() })
     }
 
     /// What comes as it happens, until `pieces` end. Whoever hands them out counts what they hold.
-    pub fn endless(pieces: impl Stream<Item = Result<Bytes, Broken>> + Send + 'static) -> Self {
-        Self(Says::Pieces { left: None, memory: 0, pieces: pieces.boxed() })
+    pub fn from_stream(
+        chunks: impl Stream<Item = Result<Bytes, BodyError>> + Send + 'static,
+    ) -> Self {
+        Self(Kind::Stream { remaining: None, max_buffered: 0, chunks: chunks.boxed() })
     }
 
     /// The same, no faster than `pace` allows.
-    pub(crate) fn paced(self, pace: Arc<dyn Pace>) -> Self {
-        let (left, memory, pieces) = match self.0 {
-            Says::Whole(whole) => {
-                let whole = whole.into_inner().unwrap_or_default();
-                let bytes = whole.len();
-                (Some(bytes as u64), bytes, stream::iter([Ok(whole)]).boxed())
+    pub(crate) fn throttled(self, throttle: Arc<dyn Throttle>) -> Self {
+        let (remaining, max_buffered, chunks) = match self.0 {
+            Kind::Full(full) => {
+                let full = full.into_inner().unwrap_or_default();
+                let bytes = full.len();
+                (Some(bytes as u64), bytes, stream::iter([Ok(full)]).boxed())
             }
-            Says::Pieces { left, memory, pieces } => (left, memory, pieces),
+            Kind::Stream { remaining, max_buffered, chunks } => (remaining, max_buffered, chunks),
         };
-        let next = move |(mut pieces, mut rest): (BoxStream<'static, _>, Bytes)| {
-            let pace = Arc::clone(&pace);
+        let next = move |(mut chunks, mut pending): (BoxStream<'static, _>, Bytes)| {
+            let throttle = Arc::clone(&throttle);
             async move {
-                while rest.is_empty() {
-                    match pieces.next().await? {
-                        Ok(piece) => rest = piece,
-                        Err(broken) => return Some((Err(broken), (pieces, rest))),
+                while pending.is_empty() {
+                    match chunks.next().await? {
+                        Ok(chunk) => pending = chunk,
+                        Err(error) => return Some((Err(error), (chunks, pending))),
                     }
                 }
-                let most = loop {
-                    match pace.may(Way::Out) {
-                        Ok(most) => break most,
+                let available = loop {
+                    match throttle.available(TrafficDirection::Outbound) {
+                        Ok(available) => break available,
                         Err(until) => sleep_until(until).await,
                     }
                 };
-                let part = rest.split_to(rest.len().min(most));
-                pace.went(Way::Out, part.len());
-                Some((Ok(part), (pieces, rest)))
+                let part = pending.split_to(pending.len().min(available));
+                throttle.consume(TrafficDirection::Outbound, part.len());
+                Some((Ok(part), (chunks, pending)))
             }
         };
-        let pieces = stream::unfold((pieces, Bytes::new()), next).boxed();
-        Self(Says::Pieces { left, memory, pieces })
+        let chunks = stream::unfold((chunks, Bytes::new()), next).boxed();
+        Self(Kind::Stream { remaining, max_buffered, chunks })
     }
 
     /// Counts what it has in memory until the client has taken it.
-    pub(crate) fn counted(self, mut claim: Claim) -> Result<Self, Exhausted> {
+    pub(crate) fn with_reservation(
+        self,
+        mut reservation: MemoryReservation,
+    ) -> Result<Self, MemoryExhausted> {
         let bytes = match &self.0 {
-            Says::Whole(_) => self.size_hint().lower(),
-            Says::Pieces { left, memory, .. } => left.unwrap_or(u64::MAX).min(*memory as u64),
+            Kind::Full(_) => self.size_hint().lower(),
+            Kind::Stream { remaining, max_buffered, .. } => {
+                remaining.unwrap_or(u64::MAX).min(*max_buffered as u64)
+            }
         };
-        claim.hold(usize::try_from(bytes).unwrap_or(usize::MAX))?;
-        if claim.is_free() {
+        reservation.try_resize(usize::try_from(bytes).unwrap_or(usize::MAX))?;
+        if reservation.is_untracked() {
             return Ok(self);
         }
-        let claim = Arc::new(claim);
-        let count = move |bytes| Bytes::from_owner(Counted { bytes, _claim: Arc::clone(&claim) });
+        let reservation = Arc::new(reservation);
+        let attach = move |bytes| {
+            Bytes::from_owner(ReservedBytes { bytes, _reservation: Arc::clone(&reservation) })
+        };
         Ok(match self.0 {
-            Says::Whole(whole) => whole.into_inner().map(count).unwrap_or_default().into(),
-            Says::Pieces { left, memory, pieces } => {
-                let pieces = pieces.map(move |piece| piece.map(&count)).boxed();
-                Self(Says::Pieces { left, memory, pieces })
+            Kind::Full(full) => full.into_inner().map(attach).unwrap_or_default().into(),
+            Kind::Stream { remaining, max_buffered, chunks } => {
+                let chunks = chunks.map(move |chunk| chunk.map(&attach)).boxed();
+                Self(Kind::Stream { remaining, max_buffered, chunks })
             }
         })
     }
 }
 
-struct Counted {
+struct ReservedBytes {
     bytes: Bytes,
-    _claim: Arc<Claim>,
+    _reservation: Arc<MemoryReservation>,
 }
 
-impl AsRef<[u8]> for Counted {
+impl AsRef<[u8]> for ReservedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-impl From<Bytes> for Content {
-    fn from(whole: Bytes) -> Self {
-        Self(Says::Whole(Full::new(whole)))
+impl From<Bytes> for ResponseBody {
+    fn from(full: Bytes) -> Self {
+        Self(Kind::Full(Full::new(full)))
     }
 }
 
-impl Body for Content {
+impl Body for ResponseBody {
     type Data = Bytes;
-    type Error = Broken;
+    type Error = BodyError;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Broken>>> {
-        let (left, pieces) = match &mut self.0 {
-            Says::Whole(whole) => {
-                let never = |error: Infallible| match error {};
-                return Pin::new(whole).poll_frame(cx).map_err(never);
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        let (remaining, chunks) = match &mut self.0 {
+            Kind::Full(full) => {
+                let infallible = |error: Infallible| match error {};
+                return Pin::new(full).poll_frame(cx).map_err(infallible);
             }
-            Says::Pieces { left: Some(0), .. } => return Poll::Ready(None),
-            Says::Pieces { left, pieces, .. } => (left, pieces),
+            Kind::Stream { remaining: Some(0), .. } => return Poll::Ready(None),
+            Kind::Stream { remaining, chunks, .. } => (remaining, chunks),
         };
-        let piece = match ready!(pieces.poll_next_unpin(cx)) {
-            None if left.is_none() => return Poll::Ready(None),
-            piece => piece.unwrap_or(Err(Broken)),
+        let chunk = match ready!(chunks.poll_next_unpin(cx)) {
+            None if remaining.is_none() => return Poll::Ready(None),
+            chunk => chunk.unwrap_or(Err(BodyError)),
         };
-        Poll::Ready(Some(piece.and_then(|piece| {
-            if let Some(left) = left {
-                *left = left.checked_sub(piece.len() as u64).ok_or(Broken)?;
+        Poll::Ready(Some(chunk.and_then(|chunk| {
+            if let Some(remaining) = remaining {
+                *remaining = remaining.checked_sub(chunk.len() as u64).ok_or(BodyError)?;
             }
-            Ok(Frame::data(piece))
+            Ok(Frame::data(chunk))
         })))
     }
 
     fn is_end_stream(&self) -> bool {
         match &self.0 {
-            Says::Whole(whole) => whole.is_end_stream(),
-            Says::Pieces { left, .. } => *left == Some(0),
+            Kind::Full(full) => full.is_end_stream(),
+            Kind::Stream { remaining, .. } => *remaining == Some(0),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.0 {
-            Says::Whole(whole) => whole.size_hint(),
-            Says::Pieces { left, .. } => left.map_or_else(SizeHint::default, SizeHint::with_exact),
+            Kind::Full(full) => full.size_hint(),
+            Kind::Stream { remaining, .. } => {
+                remaining.map_or_else(SizeHint::default, SizeHint::with_exact)
+            }
         }
     }
 }
@@ -174,56 +185,60 @@ mod tests {
     use http_body_util::BodyExt as _;
 
     use super::*;
-    use crate::Budget;
+    use crate::MemoryBudget;
 
     const MIB: usize = 1 << 20;
 
-    fn whole(bytes: usize) -> Content {
+    fn full(bytes: usize) -> ResponseBody {
         Bytes::from(vec![b'x'; bytes]).into()
     }
 
-    async fn read(content: Content) -> Result<usize, Broken> {
-        content.collect().await.map(|all| all.to_bytes().len())
+    async fn collected_len(body: ResponseBody) -> Result<usize, BodyError> {
+        body.collect().await.map(|collected| collected.to_bytes().len())
     }
 
     #[tokio::test]
-    async fn a_large_answer_counts_until_it_is_taken() {
-        let memory = Budget::alone(8 * MIB);
-        let answer = || whole(3 * MIB);
-        let first = answer().counted(memory.claim()).unwrap();
-        let second = answer().counted(memory.claim());
-        assert!(answer().counted(memory.claim()).is_err());
-        assert!(whole(100).counted(memory.claim()).is_ok());
+    async fn large_body_holds_memory_until_dropped() {
+        let budget = MemoryBudget::standalone(8 * MIB);
+        let body = || full(3 * MIB);
+        let first = body().with_reservation(budget.reservation()).unwrap();
+        let second = body().with_reservation(budget.reservation());
+        assert!(body().with_reservation(budget.reservation()).is_err());
+        assert!(full(100).with_reservation(budget.reservation()).is_ok());
         drop(second);
         let bytes = first.collect().await.unwrap().to_bytes();
         assert_eq!((bytes.len(), bytes[7]), (3 * MIB, b'x'));
-        assert!(whole(6 * MIB).counted(memory.claim()).is_err());
+        assert!(full(6 * MIB).with_reservation(budget.reservation()).is_err());
         drop(bytes);
-        assert!(whole(6 * MIB).counted(memory.claim()).is_ok());
+        assert!(full(6 * MIB).with_reservation(budget.reservation()).is_ok());
     }
 
     #[tokio::test]
-    async fn of_what_comes_in_pieces_some_count() {
-        let memory = Budget::alone(8 * MIB);
-        let pieces = stream::iter((0..64).map(|_| Ok(Bytes::from(vec![7; MIB]))));
-        let content = Content::pieces(64 << 20, 2 * MIB, pieces).counted(memory.claim()).unwrap();
-        assert_eq!(content.size_hint().exact(), Some(64 << 20));
-        assert!(memory.claim().hold(6 * MIB).is_ok());
-        assert!(memory.claim().hold(7 * MIB).is_err());
-        assert_eq!(read(content).await, Ok(64 * MIB));
-        assert!(memory.claim().hold(8 * MIB).is_ok());
+    async fn streamed_body_reserves_only_buffered_bytes() {
+        let budget = MemoryBudget::standalone(8 * MIB);
+        let chunks = stream::iter((0..64).map(|_| Ok(Bytes::from(vec![7; MIB]))));
+        let body = ResponseBody::from_chunks(64 << 20, 2 * MIB, chunks)
+            .with_reservation(budget.reservation())
+            .unwrap();
+        assert_eq!(body.size_hint().exact(), Some(64 << 20));
+        assert!(budget.reservation().try_resize(6 * MIB).is_ok());
+        assert!(budget.reservation().try_resize(7 * MIB).is_err());
+        assert_eq!(collected_len(body).await, Ok(64 * MIB));
+        assert!(budget.reservation().try_resize(8 * MIB).is_ok());
     }
 
     #[tokio::test]
-    async fn nobody_takes_a_part_for_the_whole() {
-        let pieces = |bytes, pieces: Vec<Result<Bytes, Broken>>| {
-            Content::pieces(bytes, MIB, stream::iter(pieces))
+    async fn stream_with_wrong_length_or_error_fails() {
+        let chunks = |bytes, chunks: Vec<Result<Bytes, BodyError>>| {
+            ResponseBody::from_chunks(bytes, MIB, stream::iter(chunks))
         };
-        let piece = || Ok(Bytes::from_static(b"abc"));
-        assert_eq!(read(pieces(6, vec![piece(), piece()])).await, Ok(6));
-        for wrong in [vec![piece()], vec![piece(), Err(Broken)], vec![piece(), piece(), piece()]] {
-            assert_eq!(read(pieces(7, wrong)).await, Err(Broken));
+        let chunk = || Ok(Bytes::from_static(b"abc"));
+        assert_eq!(collected_len(chunks(6, vec![chunk(), chunk()])).await, Ok(6));
+        for invalid in
+            [vec![chunk()], vec![chunk(), Err(BodyError)], vec![chunk(), chunk(), chunk()]]
+        {
+            assert_eq!(collected_len(chunks(7, invalid)).await, Err(BodyError));
         }
-        assert_eq!(read(pieces(0, Vec::new())).await, Ok(0));
+        assert_eq!(collected_len(chunks(0, Vec::new())).await, Ok(0));
     }
 }

@@ -21,31 +21,31 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::{Source, metrics::THROTTLED};
+use crate::{ClientAddr, metrics::THROTTLED};
 
 /// A budget saves up unused time for this long, so that short bursts are not delayed.
-const BURST: Duration = Duration::from_secs(1);
+const BURST_WINDOW: Duration = Duration::from_secs(1);
 /// Maximum cost of one poll. A longer poll means that the process was suspended, which is not the
 /// client's fault.
-const POLL_COST_MAX: Duration = Duration::from_millis(200);
+const MAX_POLL_COST: Duration = Duration::from_millis(200);
 /// Idle addresses are not removed from a table smaller than this, which takes about 150 KiB.
-const SWEEP_MIN: usize = 1024;
+const MIN_SWEEP_SIZE: usize = 1024;
 
 /// The CPU budget of one frontend. Clones share the budget. The default has no limit.
 #[derive(Clone, Default)]
-pub struct CpuBudget(Option<Arc<Frontend>>);
+pub struct CpuBudget(Option<Arc<FrontendBudget>>);
 
-struct Frontend {
+struct FrontendBudget {
     bucket: Bucket,
-    sources: Mutex<Sources>,
+    clients: Mutex<ClientBuckets>,
     throttled: Counter,
 }
 
 /// The addresses that have a task or have recently used the CPU. The limits on connections bound
 /// their number.
 #[derive(Default)]
-struct Sources {
-    buckets: HashMap<Source, Arc<Bucket>>,
+struct ClientBuckets {
+    buckets: HashMap<ClientAddr, Arc<Bucket>>,
     /// The size at which idle addresses are next removed.
     sweep_at: usize,
 }
@@ -62,8 +62,8 @@ struct Bucket {
 
 /// The two buckets that a task is charged to.
 struct Account {
-    frontend: Arc<Frontend>,
-    source: Arc<Bucket>,
+    frontend: Arc<FrontendBudget>,
+    client: Arc<Bucket>,
 }
 
 impl CpuBudget {
@@ -76,7 +76,7 @@ impl CpuBudget {
         }
         let workers = Handle::current().metrics().num_workers() as f64;
         let bucket = Bucket::new(workers * f64::from(percent.max(1)) / 100.0);
-        Self(Some(Arc::new(Frontend { bucket, sources: Mutex::default(), throttled })))
+        Self(Some(Arc::new(FrontendBudget { bucket, clients: Mutex::default(), throttled })))
     }
 
     /// Charges a task to this budget and to `source`, and pauses it while either is over its limit.
@@ -85,17 +85,17 @@ impl CpuBudget {
     /// await it inside another limited task. It may hold a place that other tasks are waiting for.
     pub fn limit(
         &self,
-        source: Source,
+        client: ClientAddr,
         mut task: BoxFuture<'static, ()>,
     ) -> BoxFuture<'static, ()> {
-        let Some(account) = self.account(source) else { return task };
+        let Some(account) = self.account(client) else { return task };
         Box::pin(async move {
             let mut waiting = None;
             poll_fn(|cx| {
                 if waiting.is_none() && !account.delay().is_zero() {
                     waiting = Some(Box::pin(account.wait_in_queue()));
                 }
-                let _place = match &mut waiting {
+                let _queue_guard = match &mut waiting {
                     Some(waiting) => Some(ready!(waiting.as_mut().poll(cx))),
                     None => None,
                 };
@@ -111,11 +111,11 @@ impl CpuBudget {
     /// Requests do not join the queue, because the HTTP server does not promise to poll a handler.
     pub(crate) async fn limit_request<T>(
         &self,
-        source: Option<Source>,
+        client: Option<ClientAddr>,
         handler: impl Future<Output = T>,
     ) -> T {
         let mut handler = pin!(handler);
-        let Some(account) = source.and_then(|source| self.account(source)) else {
+        let Some(account) = client.and_then(|client| self.account(client)) else {
             return handler.await;
         };
         let delay = account.delay();
@@ -131,27 +131,27 @@ impl CpuBudget {
         self.0.is_some()
     }
 
-    fn account(&self, source: Source) -> Option<Account> {
+    fn account(&self, client: ClientAddr) -> Option<Account> {
         let frontend = self.0.as_ref()?;
-        let mut sources = frontend.sources.lock();
-        if sources.buckets.len() >= sources.sweep_at {
+        let mut clients = frontend.clients.lock();
+        if clients.buckets.len() >= clients.sweep_at {
             // An address keeps its debt when it reconnects.
             let now = Instant::now();
-            sources
+            clients
                 .buckets
                 .retain(|_, bucket| Arc::strong_count(bucket) > 1 || *bucket.empty_at.lock() > now);
-            sources.sweep_at = SWEEP_MIN.max(2 * sources.buckets.len());
+            clients.sweep_at = MIN_SWEEP_SIZE.max(2 * clients.buckets.len());
         }
         // An address that the operator has marked as shared may use the frontend's whole share.
-        let threads = frontend.bucket.threads * f64::from(source.times(1).min(2)) / 2.0;
-        let bucket = sources.buckets.entry(source).or_insert_with(|| Bucket::new(threads).into());
-        Some(Account { frontend: Arc::clone(frontend), source: Arc::clone(bucket) })
+        let threads = frontend.bucket.threads * f64::from(client.scale_limit(1).min(2)) / 2.0;
+        let bucket = clients.buckets.entry(client).or_insert_with(|| Bucket::new(threads).into());
+        Some(Account { frontend: Arc::clone(frontend), client: Arc::clone(bucket) })
     }
 }
 
 impl Account {
     fn delay(&self) -> Duration {
-        self.source.delay().max(self.frontend.bucket.delay())
+        self.client.delay().max(self.frontend.bucket.delay())
     }
 
     /// Waits until the task may be polled once.
@@ -160,14 +160,14 @@ impl Account {
     /// many tasks they have.
     async fn wait_in_queue(&self) -> [MutexGuard<'_, ()>; 2] {
         self.frontend.throttled.increment(1);
-        [self.source.wait().await, self.frontend.bucket.wait().await]
+        [self.client.wait().await, self.frontend.bucket.wait().await]
     }
 
     fn measure<T>(&self, poll: impl FnOnce() -> T) -> T {
         let start = Instant::now();
         let result = poll();
-        let cost = start.elapsed().min(POLL_COST_MAX);
-        self.source.charge(start, cost);
+        let cost = start.elapsed().min(MAX_POLL_COST);
+        self.client.charge(start, cost);
         self.frontend.bucket.charge(start, cost);
         result
     }
@@ -185,7 +185,7 @@ impl Bucket {
 
     /// Returns the time until the bucket is within its limit.
     fn delay(&self) -> Duration {
-        let limit = Instant::now() + BURST;
+        let limit = Instant::now() + BURST_WINDOW;
         self.empty_at.lock().saturating_duration_since(limit)
     }
 
@@ -216,13 +216,17 @@ mod tests {
     const POLL: Duration = Duration::from_millis(5);
     const RUN: Duration = Duration::from_secs(60);
 
-    fn source(number: u16) -> Source {
+    fn client(number: u16) -> ClientAddr {
         let [high, low] = number.to_be_bytes();
         IpAddr::from([10, 0, high, low]).into()
     }
 
     /// Spawns tasks that never stop working, and returns a function for their percentage of `RUN`.
-    fn spawn_busy(budget: &CpuBudget, source: Source, tasks: usize) -> impl Fn() -> f64 + use<> {
+    fn spawn_busy(
+        budget: &CpuBudget,
+        client: ClientAddr,
+        tasks: usize,
+    ) -> impl Fn() -> f64 + use<> {
         let polls = Arc::new(AtomicU32::new(0));
         for _ in 0..tasks {
             let polls = Arc::clone(&polls);
@@ -232,16 +236,16 @@ mod tests {
                     advance(POLL).await;
                 }
             };
-            tokio::spawn(budget.limit(source, Box::pin(task)));
+            tokio::spawn(budget.limit(client, Box::pin(task)));
         }
         move || 100.0 * (POLL * polls.load(Relaxed)).div_duration_f64(RUN)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn many_addresses_share_the_limit_equally_whatever_their_number_of_tasks() {
+    async fn addresses_share_limit_equally_regardless_of_task_count() {
         let budget = CpuBudget::new("test", 24);
         let used = [(1, 1), (2, 1), (3, 10), (4, 640)]
-            .map(|(number, tasks)| spawn_busy(&budget, source(number), tasks));
+            .map(|(number, tasks)| spawn_busy(&budget, client(number), tasks));
         sleep(RUN).await;
         let used = used.map(|used| used());
         assert!((23.0..25.0).contains(&used.iter().sum::<f64>()), "{used:?}");
@@ -249,39 +253,39 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn hostile_address_gets_half_of_the_share_and_does_not_delay_others() {
+    async fn hostile_address_gets_half_share_without_delaying_others() {
         let budget = CpuBudget::new("test", 24);
-        let used = spawn_busy(&budget, source(1), 640);
+        let used = spawn_busy(&budget, client(1), 640);
         sleep(RUN).await;
         assert!((11.0..13.0).contains(&used()), "{}", used());
         let start = Instant::now();
-        budget.limit(source(2), Box::pin(async {})).await;
+        budget.limit(client(2), Box::pin(async {})).await;
         assert_eq!(start.elapsed(), Duration::ZERO);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn requests_are_limited_although_each_has_a_new_account() {
+    async fn limit_applies_across_separate_requests() {
         let (budget, start) = (CpuBudget::new("test", 20), Instant::now());
         for _ in 0..200 {
-            budget.limit_request(Some(source(1)), advance(POLL)).await;
+            budget.limit_request(Some(client(1)), advance(POLL)).await;
         }
         // One second of work at 10% takes ten seconds, less the burst.
         assert!((8.5..9.5).contains(&start.elapsed().as_secs_f64()), "{:?}", start.elapsed());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn suspended_process_does_not_put_a_client_in_debt_for_long() {
+    async fn cost_of_poll_during_process_suspension_is_capped() {
         let budget = CpuBudget::new("test", 20);
-        budget.limit_request(Some(source(1)), advance(RUN)).await;
-        assert_eq!(budget.account(source(1)).unwrap().delay(), Duration::ZERO);
+        budget.limit_request(Some(client(1)), advance(RUN)).await;
+        assert_eq!(budget.account(client(1)).unwrap().delay(), Duration::ZERO);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn idle_addresses_are_forgotten_and_debtors_are_not() {
+    async fn sweep_removes_idle_addresses_and_keeps_debtors() {
         let budget = CpuBudget::new("test", 20);
-        budget.limit_request(Some(source(0)), advance(POLL_COST_MAX)).await;
-        (1..10_000).for_each(|number| drop(budget.account(source(number))));
-        assert!(budget.0.as_ref().unwrap().sources.lock().buckets.len() <= SWEEP_MIN);
-        assert!(!budget.account(source(0)).unwrap().delay().is_zero());
+        budget.limit_request(Some(client(0)), advance(MAX_POLL_COST)).await;
+        (1..10_000).for_each(|number| drop(budget.account(client(number))));
+        assert!(budget.0.as_ref().unwrap().clients.lock().buckets.len() <= MIN_SWEEP_SIZE);
+        assert!(!budget.account(client(0)).unwrap().delay().is_zero());
     }
 }

@@ -18,10 +18,10 @@ thread_local! {
 /// Returns the header value for the current time.
 #[expect(clippy::disallowed_methods, reason = "the header reports this machine's wall clock")]
 pub(crate) fn now() -> HeaderValue {
-    at(SystemTime::now().max(UNIX_EPOCH))
+    format_cached(SystemTime::now().max(UNIX_EPOCH))
 }
 
-fn at(time: SystemTime) -> HeaderValue {
+fn format_cached(time: SystemTime) -> HeaderValue {
     let second = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     CACHED.with_borrow_mut(|cached| {
         cached.take_if(|(cached_second, _)| *cached_second != second);
@@ -40,8 +40,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn date_follows_a_clock_that_goes_back() {
-        let day = |number: u64| at(UNIX_EPOCH + Duration::from_secs(number * 86_400));
+    fn date_follows_backward_clock_jump() {
+        let day = |number: u64| format_cached(UNIX_EPOCH + Duration::from_secs(number * 86_400));
         assert_eq!(day(365), "Fri, 01 Jan 1971 00:00:00 GMT");
         assert_eq!(day(0), "Thu, 01 Jan 1970 00:00:00 GMT");
     }

@@ -3,7 +3,7 @@
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use heliograph_websocket::Entropy;
+use heliograph_websocket::FastRng;
 use parking_lot::{Mutex, RwLock};
 use rustls_pki_types::CertificateDer;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -12,104 +12,105 @@ use tokio_util::{
     task::{TaskTracker, task_tracker::TaskTrackerToken},
 };
 
-use crate::{Budget, Source, watchers::Watchers};
+use crate::{ClientAddr, MemoryBudget, watchers::ReadinessProbers};
 
 /// The pause between two WebSockets that are sent away, where there is time: 100 a second are
 /// nothing to a node, and a few connections are gone at once.
-const PACE: Duration = Duration::from_millis(10);
+const MAX_CLOSE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long a long poll waits that comes to a node which is leaving. A removal takes minutes, and clients ask again as soon
 /// as they are answered, each time on a new connection.
-const LATE_POLL: Duration = Duration::from_secs(1);
+const DRAINING_POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a request may wait for something to come: a long poll, or a stream of events.
 #[derive(Debug)]
 pub struct LongPoll {
     /// At most.
     pub wait: Duration,
-    began: Instant,
+    started_at: Instant,
     /// Falls when it is to be answered before that.
-    ended: CancellationToken,
+    cancelled: CancellationToken,
 }
 
 impl LongPoll {
     /// Waits until it is to be answered, with nothing, though its time is not over.
-    pub async fn ended(&self) {
-        self.ended.cancelled().await;
+    pub async fn cancelled(&self) {
+        self.cancelled.cancelled().await;
     }
 
     /// Waits until it has ended, or its time is over.
-    pub async fn over(&self) {
-        let _ = timeout(self.wait.saturating_sub(self.began.elapsed()), self.ended()).await;
+    pub async fn finished(&self) {
+        let _ =
+            timeout(self.wait.saturating_sub(self.started_at.elapsed()), self.cancelled()).await;
     }
 
-    /// Whether [`Self::over`] would not wait.
-    pub fn is_over(&self) -> bool {
-        self.ended.is_cancelled() || self.began.elapsed() >= self.wait
+    /// Whether [`Self::finished`] would not wait.
+    pub fn is_finished(&self) -> bool {
+        self.cancelled.is_cancelled() || self.started_at.elapsed() >= self.wait
     }
 }
 
 /// When the next WebSocket goes.
-struct Turns {
+struct CloseSchedule {
     next: Instant,
-    pause: Duration,
+    interval: Duration,
 }
 
 /// One going away; a node that stays after all begins anew with the next.
-pub(crate) struct Departure {
+pub(crate) struct DrainRound {
     /// HTTP clients are to go.
-    leaving: CancellationToken,
+    draining: CancellationToken,
     /// WebSockets are to go.
-    called: CancellationToken,
+    closing: CancellationToken,
     /// None: all at once.
-    turns: Mutex<Option<Turns>>,
+    schedule: Mutex<Option<CloseSchedule>>,
 }
 
-impl Departure {
-    fn new(stop: &CancellationToken) -> Arc<Self> {
-        let (leaving, called) = (stop.child_token(), stop.child_token());
-        Arc::new(Self { leaving, called, turns: Mutex::default() })
+impl DrainRound {
+    fn new(shutdown: &CancellationToken) -> Arc<Self> {
+        let (draining, closing) = (shutdown.child_token(), shutdown.child_token());
+        Arc::new(Self { draining, closing, schedule: Mutex::default() })
     }
 
     /// Falls when WebSockets are to go, each at its turn.
-    pub(crate) fn called(&self) -> WaitForCancellationFutureOwned {
-        self.called.clone().cancelled_owned()
+    pub(crate) fn closing(&self) -> WaitForCancellationFutureOwned {
+        self.closing.clone().cancelled_owned()
     }
 
     /// The next turn, somewhere within its pause.
-    pub(crate) fn turn(&self, entropy: &mut Entropy) -> Instant {
+    pub(crate) fn next_close_time(&self, entropy: &mut FastRng) -> Instant {
         let now = Instant::now();
-        let mut turns = self.turns.lock();
-        let Some(turns) = turns.as_mut() else { return now };
-        let begins = turns.next.max(now);
-        turns.next = begins + turns.pause;
-        let micros = u64::try_from(turns.pause.as_micros()).unwrap_or(u64::MAX);
-        begins + Duration::from_micros(entropy.between(0, micros))
+        let mut schedule = self.schedule.lock();
+        let Some(schedule) = schedule.as_mut() else { return now };
+        let slot_start = schedule.next.max(now);
+        schedule.next = slot_start + schedule.interval;
+        let micros = u64::try_from(schedule.interval.as_micros()).unwrap_or(u64::MAX);
+        slot_start + Duration::from_micros(entropy.next_in_range(0, micros))
     }
 }
 
 /// A connection that a door serves by itself.
-pub struct Visitor {
+pub struct ConnectionContext {
     pub(crate) address: IpAddr,
-    pub(crate) source: Source,
-    pub(crate) budget: Budget,
-    pub(crate) departure: Arc<Departure>,
+    pub(crate) client_addr: ClientAddr,
+    pub(crate) budget: MemoryBudget,
+    pub(crate) round: Arc<DrainRound>,
     pub(crate) certificate: Option<CertificateDer<'static>>,
 }
 
-impl Visitor {
+impl ConnectionContext {
     /// Where it comes from: the client's address, or the last proxy's before us.
     pub fn address(&self) -> IpAddr {
         self.address
     }
 
     /// The same for limits.
-    pub fn source(&self) -> Source {
-        self.source
+    pub fn client_addr(&self) -> ClientAddr {
+        self.client_addr
     }
 
     /// What the connection may hold.
-    pub fn budget(&self) -> &Budget {
+    pub fn budget(&self) -> &MemoryBudget {
         &self.budget
     }
 
@@ -119,96 +120,96 @@ impl Visitor {
     }
 
     /// Waits until the connection has to go, because its node does: some have longer than others.
-    pub fn called(&self) -> impl Future<Output = ()> + Send + use<> {
-        let departure = Arc::clone(&self.departure);
+    pub fn drain_requested(&self) -> impl Future<Output = ()> + Send + use<> {
+        let round = Arc::clone(&self.round);
         async move {
-            departure.called.cancelled().await;
-            let turn = departure.turn(&mut Entropy::from_system());
+            round.closing.cancelled().await;
+            let close_at = round.next_close_time(&mut FastRng::from_os_rng());
             // In a box: idle connections keep no room for it.
-            Box::pin(tokio::time::sleep_until(turn)).await;
+            Box::pin(tokio::time::sleep_until(close_at)).await;
         }
     }
 }
 
 /// Who is there and who has to go. Shared by all connections of a server.
-pub struct Departures {
-    stop: CancellationToken,
-    current: RwLock<Arc<Departure>>,
+pub struct DrainController {
+    shutdown: CancellationToken,
+    current: RwLock<Arc<DrainRound>>,
     /// Who should know first.
-    pub(crate) watchers: Watchers,
-    websockets: TaskTracker,
+    pub(crate) probers: ReadinessProbers,
+    connections: TaskTracker,
 }
 
-impl Departures {
+impl DrainController {
     /// Once `stop` falls everybody leaves at once.
-    pub(crate) fn new(stop: CancellationToken) -> Arc<Self> {
-        let current = RwLock::new(Departure::new(&stop));
+    pub(crate) fn new(shutdown: CancellationToken) -> Arc<Self> {
+        let current = RwLock::new(DrainRound::new(&shutdown));
         Arc::new(Self {
-            stop,
+            shutdown,
             current,
-            watchers: Watchers::default(),
-            websockets: TaskTracker::new(),
+            probers: ReadinessProbers::default(),
+            connections: TaskTracker::new(),
         })
     }
 
-    pub(crate) fn current(&self) -> Arc<Departure> {
+    pub(crate) fn current(&self) -> Arc<DrainRound> {
         Arc::clone(&self.current.read())
     }
 
     /// Counts a WebSocket for as long as the token lives.
-    pub(crate) fn websocket(&self) -> TaskTrackerToken {
-        self.websockets.token()
+    pub(crate) fn track_connection(&self) -> TaskTrackerToken {
+        self.connections.token()
     }
 
     /// Whether HTTP clients are to go.
-    pub fn is_leaving(&self) -> bool {
-        self.current.read().leaving.is_cancelled()
+    pub fn is_draining(&self) -> bool {
+        self.current.read().draining.is_cancelled()
     }
 
     /// For a request that would `wait` so long: until HTTP clients are to go, and who comes after that for a moment.
     pub fn long_poll(&self, wait: Duration) -> LongPoll {
-        let leaving = self.current.read().leaving.clone();
-        let (wait, ended) = match leaving.is_cancelled() {
-            true => (wait.min(LATE_POLL), self.stop()),
-            false => (wait, leaving),
+        let draining = self.current.read().draining.clone();
+        let (wait, cancelled) = match draining.is_cancelled() {
+            true => (wait.min(DRAINING_POLL_TIMEOUT), self.shutdown()),
+            false => (wait, draining),
         };
-        LongPoll { wait, began: Instant::now(), ended }
+        LongPoll { wait, started_at: Instant::now(), cancelled }
     }
 
     /// Falls when the server stops.
-    pub(crate) fn stop(&self) -> CancellationToken {
-        self.stop.clone()
+    pub(crate) fn shutdown(&self) -> CancellationToken {
+        self.shutdown.clone()
     }
 
     /// Whether the server stops.
-    pub fn is_stopping(&self) -> bool {
-        self.stop.is_cancelled()
+    pub fn is_shutting_down(&self) -> bool {
+        self.shutdown.is_cancelled()
     }
 
     /// Sends HTTP clients away.
-    pub(crate) fn leave(&self) {
-        self.current.read().leaving.cancel();
+    pub(crate) fn start(&self) {
+        self.current.read().draining.cancel();
     }
 
     /// Sends WebSockets away, the last one after `over`; answers once all are gone, or `patience`
     /// after that.
-    pub(crate) async fn send_off(&self, over: Duration, patience: Duration) {
+    pub(crate) async fn close_connections(&self, window: Duration, grace_period: Duration) {
         let now = Instant::now();
         let current = self.current();
-        let count = u32::try_from(self.websockets.len()).unwrap_or(u32::MAX).max(1);
-        let pause = PACE.min(over / count);
-        current.turns.lock().get_or_insert(Turns { next: now, pause });
-        current.called.cancel();
-        self.websockets.close();
-        let last = now + pause * count + patience;
-        if timeout_at(last, self.websockets.wait()).await.is_err() {
-            tracing::warn!(left = self.websockets.len(), "WebSockets that do not go in time");
+        let count = u32::try_from(self.connections.len()).unwrap_or(u32::MAX).max(1);
+        let interval = MAX_CLOSE_INTERVAL.min(window / count);
+        current.schedule.lock().get_or_insert(CloseSchedule { next: now, interval });
+        current.closing.cancel();
+        self.connections.close();
+        let deadline = now + interval * count + grace_period;
+        if timeout_at(deadline, self.connections.wait()).await.is_err() {
+            tracing::warn!(left = self.connections.len(), "WebSockets that do not go in time");
         }
     }
 
     /// The node stays after all: connections to come are kept.
-    pub(crate) fn stay(&self) {
-        *self.current.write() = Departure::new(&self.stop);
+    pub(crate) fn cancel(&self) {
+        *self.current.write() = DrainRound::new(&self.shutdown);
     }
 }
 
@@ -219,53 +220,54 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[tokio::test(start_paused = true)]
-    async fn a_herd_is_spread_and_a_few_are_gone_at_once() {
-        for (count, over, bound) in [(100_u32, SECOND, 1000), (1000, SECOND, 1000), (5, SECOND, 50)]
+    async fn closes_are_spread_over_window_with_capped_interval() {
+        for (count, window, max_ms) in
+            [(100_u32, SECOND, 1000), (1000, SECOND, 1000), (5, SECOND, 50)]
         {
-            let departures = Departures::new(CancellationToken::new());
-            let (departure, begun) = (departures.current(), Instant::now());
-            let sockets: Vec<_> = (0..count).map(|_| departures.websocket()).collect();
-            let mut entropy = Entropy::from_system();
-            let leaving = async {
-                departure.called().await;
-                let mut before = begun;
-                let pause = PACE.min(over / count);
+            let drain = DrainController::new(CancellationToken::new());
+            let (round, start) = (drain.current(), Instant::now());
+            let sockets: Vec<_> = (0..count).map(|_| drain.track_connection()).collect();
+            let mut entropy = FastRng::from_os_rng();
+            let draining = async {
+                round.closing().await;
+                let mut latest = start;
+                let interval = MAX_CLOSE_INTERVAL.min(window / count);
                 for (index, socket) in (0..count).zip(sockets) {
-                    let turn = departure.turn(&mut entropy);
-                    assert!(turn >= begun + pause * index, "not before its turn");
-                    assert!(turn <= begun + pause * (index + 1), "not after it");
-                    before = before.max(turn);
+                    let close_at = round.next_close_time(&mut entropy);
+                    assert!(close_at >= start + interval * index, "not before its turn");
+                    assert!(close_at <= start + interval * (index + 1), "not after it");
+                    latest = latest.max(close_at);
                     drop(socket);
                 }
-                before
+                latest
             };
-            let (last, ()) = tokio::join!(leaving, departures.send_off(over, SECOND));
-            assert!(last <= begun + Duration::from_millis(bound));
-            assert_eq!(Instant::now(), begun, "over as soon as all are gone");
+            let (last, ()) = tokio::join!(draining, drain.close_connections(window, SECOND));
+            assert!(last <= start + Duration::from_millis(max_ms));
+            assert_eq!(Instant::now(), start, "over as soon as all are gone");
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_that_does_not_go_is_not_waited_for() {
-        let departures = Departures::new(CancellationToken::new());
-        let (socket, begun) = (departures.websocket(), Instant::now());
-        departures.send_off(SECOND, SECOND).await;
-        assert_eq!(begun.elapsed(), SECOND + PACE);
+    async fn drain_stops_waiting_after_grace_period() {
+        let drain = DrainController::new(CancellationToken::new());
+        let (socket, start) = (drain.track_connection(), Instant::now());
+        drain.close_connections(SECOND, SECOND).await;
+        assert_eq!(start.elapsed(), SECOND + MAX_CLOSE_INTERVAL);
         drop(socket);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_that_stops_sends_all_away_and_one_that_stays_none() {
-        let stop = CancellationToken::new();
-        let departures = Departures::new(stop.clone());
-        departures.leave();
-        assert!(departures.is_leaving());
-        departures.stay();
-        assert!(!departures.is_leaving());
-        let departure = departures.current();
-        stop.cancel();
-        departure.called().await;
-        assert!(departures.is_leaving());
-        assert_eq!(departure.turn(&mut Entropy::from_system()), Instant::now());
+    async fn cancel_resets_drain_and_shutdown_closes_immediately() {
+        let shutdown = CancellationToken::new();
+        let drain = DrainController::new(shutdown.clone());
+        drain.start();
+        assert!(drain.is_draining());
+        drain.cancel();
+        assert!(!drain.is_draining());
+        let round = drain.current();
+        shutdown.cancel();
+        round.closing().await;
+        assert!(drain.is_draining());
+        assert_eq!(round.next_close_time(&mut FastRng::from_os_rng()), Instant::now());
     }
 }

@@ -4,12 +4,12 @@ use bytes::Bytes;
 use http::StatusCode;
 use serde_json::{Map, Value, json};
 
-use crate::{Answer, Call, Problem, answer_as};
+use crate::{HttpResponse, Problem, RequestContext, bytes_response};
 
 /// See the module.
-pub(crate) struct Document(Value);
+pub(crate) struct OpenApiSpec(Value);
 
-impl Default for Document {
+impl Default for OpenApiSpec {
     fn default() -> Self {
         let info = json!({
             "title": "Heliograph",
@@ -21,48 +21,49 @@ impl Default for Document {
     }
 }
 
-impl Document {
+impl OpenApiSpec {
     /// Adds a door's part; answers what was there already.
-    pub(crate) fn add(&mut self, part: &str) -> Result<(), String> {
-        let part: Value = serde_json::from_str(part).expect("doors describe themselves in JSON");
-        let Value::Object(part) = part else { panic!("a part of a document is an object") };
-        let whole = self.0.as_object_mut().expect("it was made as one");
-        merge(whole, part, 0, "")
+    pub(crate) fn add(&mut self, fragment: &str) -> Result<(), String> {
+        let fragment: Value =
+            serde_json::from_str(fragment).expect("doors describe themselves in JSON");
+        let Value::Object(fragment) = fragment else { panic!("a part of a document is an object") };
+        let target = self.0.as_object_mut().expect("it was made as one");
+        merge(target, fragment, 0, "")
     }
 
     /// As it is answered from now on.
-    pub(crate) fn publish(self) -> Published {
-        Published(self.0.to_string().into())
+    pub(crate) fn render(self) -> RenderedSpec {
+        RenderedSpec(self.0.to_string().into())
     }
 }
 
 /// The whole document, written once.
-pub(crate) struct Published(Bytes);
+pub(crate) struct RenderedSpec(Bytes);
 
-impl Published {
-    pub(crate) async fn answer(&self, _: &mut Call) -> Result<Answer, Problem> {
-        Ok(answer_as(StatusCode::OK, "application/json", self.0.clone()))
+impl RenderedSpec {
+    pub(crate) async fn serve(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        Ok(bytes_response(StatusCode::OK, "application/json", self.0.clone()))
     }
 }
 
 /// How deep parts are put together: `paths` and its paths, `components`, its kinds and their names.
-const DEPTH: u8 = 2;
+const MAX_MERGE_DEPTH: u8 = 2;
 
 fn merge(
-    whole: &mut Map<String, Value>,
-    part: Map<String, Value>,
+    target: &mut Map<String, Value>,
+    fragment: Map<String, Value>,
     depth: u8,
-    place: &str,
+    pointer: &str,
 ) -> Result<(), String> {
-    for (name, value) in part {
-        let place = format!("{place}/{name}");
-        match (whole.get_mut(&name), value) {
-            (None, value) => drop(whole.insert(name, value)),
-            (Some(Value::Object(known)), Value::Object(more)) if depth < DEPTH => {
-                merge(known, more, depth + 1, &place)?;
+    for (name, value) in fragment {
+        let pointer = format!("{pointer}/{name}");
+        match (target.get_mut(&name), value) {
+            (None, value) => drop(target.insert(name, value)),
+            (Some(Value::Object(existing)), Value::Object(added)) if depth < MAX_MERGE_DEPTH => {
+                merge(existing, added, depth + 1, &pointer)?;
             }
-            (Some(Value::Array(known)), Value::Array(more)) => known.extend(more),
-            _ => return Err(format!("{place} of the OpenAPI document")),
+            (Some(Value::Array(existing)), Value::Array(added)) => existing.extend(added),
+            _ => return Err(format!("{pointer} of the OpenAPI document")),
         }
     }
     Ok(())
@@ -73,16 +74,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_make_one_document_and_nothing_is_there_twice() {
-        let mut document = Document::default();
-        document.add(r#"{"paths": {"/a": {"get": {}}}, "tags": [{"name": "a"}]}"#).unwrap();
-        document
-            .add(r#"{"paths": {"/a": {"post": {}}, "/b": {}}, "tags": [{"name": "b"}]}"#)
-            .unwrap();
-        let paths = &document.0["paths"];
+    fn fragments_merge_and_duplicates_are_rejected() {
+        let mut spec = OpenApiSpec::default();
+        spec.add(r#"{"paths": {"/a": {"get": {}}}, "tags": [{"name": "a"}]}"#).unwrap();
+        spec.add(r#"{"paths": {"/a": {"post": {}}, "/b": {}}, "tags": [{"name": "b"}]}"#).unwrap();
+        let paths = &spec.0["paths"];
         assert_eq!(paths, &json!({ "/a": { "get": {}, "post": {} }, "/b": {} }));
-        assert_eq!(document.0["tags"].as_array().unwrap().len(), 2);
-        let twice = document.add(r#"{"paths": {"/a": {"get": {}}}}"#);
-        assert_eq!(twice, Err("/paths//a/get of the OpenAPI document".into()));
+        assert_eq!(spec.0["tags"].as_array().unwrap().len(), 2);
+        let duplicate = spec.add(r#"{"paths": {"/a": {"get": {}}}}"#);
+        assert_eq!(duplicate, Err("/paths//a/get of the OpenAPI document".into()));
     }
 }

@@ -8,29 +8,30 @@ use http::{HeaderValue, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use serde::Serialize;
 
-use crate::{Broken, Content, Problem, Visitor, stream::Stream};
+use crate::{BodyError, ConnectionContext, Problem, ResponseBody, stream::Stream};
 
 /// A response.
-pub type Answer = Response<Content>;
+pub type HttpResponse = Response<ResponseBody>;
 
 /// Owns a connection after its upgrade: gets the stream, and what was read beyond the request.
-pub(crate) type Takeover = Box<dyn FnOnce(Stream, Bytes, Visitor) -> BoxFuture<'static, ()> + Send>;
+pub(crate) type OnUpgrade =
+    Box<dyn FnOnce(Stream, Bytes, ConnectionContext) -> BoxFuture<'static, ()> + Send>;
 
 /// What becomes of a request.
 pub(crate) enum Reply {
     /// A response.
-    Answer(Answer),
+    Response(HttpResponse),
     /// `101 Switching Protocols`, then the connection belongs to another.
-    Upgrade(Answer, Takeover),
+    Upgrade(HttpResponse, OnUpgrade),
 }
 
 /// Answers requests.
-pub(crate) trait Handler: Send + Sync + 'static {
+pub(crate) trait HttpHandler: Send + Sync + 'static {
     /// Answers one request. The future is dropped when the client goes away.
     fn handle(self: Arc<Self>, request: Request<Incoming>) -> BoxFuture<'static, Reply>;
 
-    /// Answers in place of [`Handler::handle`]: for a request that does not get there, or whose answer is of no use.
-    fn refuse(&self, problem: Problem) -> Answer {
+    /// Answers in place of [`HttpHandler::handle`]: for a request that does not get there, or whose answer is of no use.
+    fn reject(&self, problem: Problem) -> HttpResponse {
         problem.into_response()
     }
 
@@ -41,8 +42,8 @@ pub(crate) trait Handler: Send + Sync + 'static {
 }
 
 /// A JSON answer.
-pub fn answer_json(status: StatusCode, value: &impl Serialize) -> Answer {
-    answer_as(
+pub fn json_response(status: StatusCode, value: &impl Serialize) -> HttpResponse {
+    bytes_response(
         status,
         "application/json",
         serde_json::to_vec(value).expect("answers are plain JSON"),
@@ -50,22 +51,26 @@ pub fn answer_json(status: StatusCode, value: &impl Serialize) -> Answer {
 }
 
 /// Server-Sent Events (WHATWG HTML, section 9.2) as they happen. Whoever hands them out counts what they hold.
-pub fn answer_events(
-    events: impl futures_util::Stream<Item = Result<Bytes, Broken>> + Send + 'static,
-) -> Answer {
-    let mut answer = answer_as(StatusCode::OK, "text/event-stream", Bytes::new());
-    *answer.body_mut() = Content::endless(events);
+pub fn sse_response(
+    events: impl futures_util::Stream<Item = Result<Bytes, BodyError>> + Send + 'static,
+) -> HttpResponse {
+    let mut response = bytes_response(StatusCode::OK, "text/event-stream", Bytes::new());
+    *response.body_mut() = ResponseBody::from_stream(events);
     // nginx would gather some kilobytes first.
-    answer.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
-    answer
+    response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
+    response
 }
 
 /// An answer of this media type, which nobody keeps.
-pub fn answer_as(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Answer {
-    let mut response = Response::new(Content::from(body.into()));
+pub fn bytes_response(
+    status: StatusCode,
+    content_type: &'static str,
+    body: impl Into<Bytes>,
+) -> HttpResponse {
+    let mut response = Response::new(ResponseBody::from(body.into()));
     *response.status_mut() = status;
     let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
 }

@@ -8,93 +8,101 @@ use http::{HeaderValue, Response, header};
 use metrics_exporter_prometheus::PrometheusHandle;
 
 use crate::{
-    Answer, Answers, Call, Content, Door, House, Port, Problem, Subnet, codes,
-    departure::Departures, watchers::Who,
+    Frontend, FrontendContext, HttpResponse, Port, Problem, RequestContext, ResponseBody,
+    ServerBuilder, Subnet, codes, departure::DrainController, watchers::ProberId,
 };
 
 /// Answers load balancers, orchestrators and Prometheus.
-pub struct Health {
+pub struct HealthFrontend {
     metrics: PrometheusHandle,
-    watchers: Vec<Subnet>,
+    monitoring_networks: Vec<Subnet>,
 }
 
-impl Health {
+impl HealthFrontend {
     /// Shows `metrics`; on the clients' port to `watchers` alone.
-    pub fn new(metrics: PrometheusHandle, watchers: Vec<Subnet>) -> Self {
-        Self { metrics, watchers }
+    pub fn new(metrics: PrometheusHandle, monitoring_networks: Vec<Subnet>) -> Self {
+        Self { metrics, monitoring_networks }
     }
 }
 
-impl Door for Health {
+impl Frontend for HealthFrontend {
     fn name(&self) -> &'static str {
         "health"
     }
 
-    fn open(self: Box<Self>, house: &House, answers: &mut Answers<'_>) {
-        let relay = Arc::clone(&house.cluster.relay);
-        let Self { metrics, watchers } = *self;
-        let desk =
-            Arc::new(Desk { metrics, watchers, relay, departures: Arc::clone(&house.departures) });
-        answers
-            .on(Port::Health)
-            .for_watchers()
-            .get("/livez", "livez", &desk, Desk::live)
-            .get("/readyz", "readyz", &desk, Desk::ready)
-            .get("/metrics", "metrics", &desk, Desk::metrics);
-        answers
-            .on(Port::Clients)
-            .for_watchers()
-            .get("/livez", "livez", &desk, Desk::live)
-            .get("/readyz", "readyz", &desk, Desk::ready_for_anybody)
-            .get("/metrics", "metrics", &desk, Desk::metrics_for_watchers);
+    fn register(self: Box<Self>, context: &FrontendContext, builder: &mut ServerBuilder<'_>) {
+        let relay = Arc::clone(&context.cluster.relay);
+        let Self { metrics, monitoring_networks } = *self;
+        let state = Arc::new(HealthState {
+            metrics,
+            monitoring_networks,
+            relay,
+            drain: Arc::clone(&context.drain),
+        });
+        builder
+            .routes(Port::Health)
+            .probes()
+            .get("/livez", "livez", &state, HealthState::livez)
+            .get("/readyz", "readyz", &state, HealthState::readyz)
+            .get("/metrics", "metrics", &state, HealthState::metrics);
+        builder
+            .routes(Port::Client)
+            .probes()
+            .get("/livez", "livez", &state, HealthState::livez)
+            .get("/readyz", "readyz", &state, HealthState::public_readyz)
+            .get("/metrics", "metrics", &state, HealthState::restricted_metrics);
     }
 }
 
-struct Desk {
+struct HealthState {
     metrics: PrometheusHandle,
-    watchers: Vec<Subnet>,
+    monitoring_networks: Vec<Subnet>,
     relay: Arc<dyn Relay>,
-    departures: Arc<Departures>,
+    drain: Arc<DrainController>,
 }
 
-impl Desk {
-    async fn live(&self, _: &mut Call) -> Result<Answer, Problem> {
-        Ok(text("ok\n"))
+impl HealthState {
+    async fn livez(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        Ok(text_response("ok\n"))
     }
 
-    async fn ready(&self, call: &mut Call) -> Result<Answer, Problem> {
-        self.tell(call.asker(), excludes_certificate(call))
+    async fn readyz(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        self.report_readiness(ctx.prober_id(), excludes_certificate(ctx))
     }
 
     /// Strangers are told, and not remembered: they would hold up a restart, and take the places of proxies.
-    async fn ready_for_anybody(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let is_proxy = call.is_from_proxy() || call.is_from(&self.watchers);
-        self.tell(call.asker().filter(|_| is_proxy), excludes_certificate(call))
+    async fn public_readyz(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        let is_trusted = ctx.is_from_proxy() || ctx.is_from(&self.monitoring_networks);
+        self.report_readiness(ctx.prober_id().filter(|_| is_trusted), excludes_certificate(ctx))
     }
 
-    fn tell(&self, who: Option<Who>, excludes_certificate: bool) -> Result<Answer, Problem> {
-        let reason = match self.departures.is_stopping() {
+    fn report_readiness(
+        &self,
+        prober: Option<ProberId>,
+        excludes_certificate: bool,
+    ) -> Result<HttpResponse, Problem> {
+        let reason = match self.drain.is_shutting_down() {
             true => Some("the node is shutting down"),
-            false => self.relay.status().not_ready,
+            false => self.relay.status().not_ready_reason,
         };
         let reason =
             reason.filter(|reason| !(excludes_certificate && *reason == NO_CLIENT_CERTIFICATE));
-        if let Some(who) = who {
-            self.departures.watchers.answered(who, reason.is_none());
+        if let Some(prober) = prober {
+            self.drain.probers.record_probe(prober, reason.is_none());
         }
         match reason {
-            None => Ok(text("ready\n")),
+            None => Ok(text_response("ready\n")),
             Some(reason) => Err(Problem::from(codes::NOT_READY).detail(reason)),
         }
     }
 
-    async fn metrics(&self, _: &mut Call) -> Result<Answer, Problem> {
-        Ok(text(self.metrics.render()))
+    async fn metrics(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        Ok(text_response(self.metrics.render()))
     }
 
-    async fn metrics_for_watchers(&self, call: &mut Call) -> Result<Answer, Problem> {
-        match call.is_from(&self.watchers) {
-            true => self.metrics(call).await,
+    async fn restricted_metrics(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        match ctx.is_from(&self.monitoring_networks) {
+            true => self.metrics(ctx).await,
             false => Err(codes::FOR_WATCHERS.into()),
         }
     }
@@ -104,14 +112,14 @@ impl Desk {
 ///
 /// A load balancer that also carries ACME challenges must route to nodes that have no certificate
 /// yet, or the cluster would never get one.
-fn excludes_certificate(call: &Call) -> bool {
-    let query = call.parts.uri.query().unwrap_or_default();
+fn excludes_certificate(ctx: &RequestContext) -> bool {
+    let query = ctx.parts.uri.query().unwrap_or_default();
     query.split('&').any(|parameter| parameter == "exclude=certificate")
 }
 
-fn text(body: impl Into<Bytes>) -> Answer {
-    let mut response = Response::new(Content::from(body.into()));
-    let plain = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
-    response.headers_mut().insert(header::CONTENT_TYPE, plain);
+fn text_response(body: impl Into<Bytes>) -> HttpResponse {
+    let mut response = Response::new(ResponseBody::from(body.into()));
+    let content_type = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
     response
 }

@@ -13,15 +13,15 @@ use rustls_pki_types::{CertificateDer, UnixTime};
 /// Lets everybody in: who shows no certificate, and who shows one of any name that they have the key to. What that key may
 /// do its door decides.
 #[derive(Debug)]
-pub(crate) struct AnyKey(WebPkiSupportedAlgorithms);
+pub(crate) struct AnyClientCertVerifier(WebPkiSupportedAlgorithms);
 
-impl AnyKey {
+impl AnyClientCertVerifier {
     pub(crate) fn new(provider: &CryptoProvider) -> Self {
         Self(provider.signature_verification_algorithms)
     }
 }
 
-impl ClientCertVerifier for AnyKey {
+impl ClientCertVerifier for AnyClientCertVerifier {
     fn client_auth_mandatory(&self) -> bool {
         false
     }

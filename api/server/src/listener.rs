@@ -23,26 +23,26 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::task::TaskTracker;
 
 use crate::{
-    Answer, Problem, Subnet,
-    call::Asker,
+    HttpResponse, Problem, Subnet,
+    call::PeerInfo,
     codes,
     connection::{Shared, serve},
-    facts::Admitted,
-    handler::{Handler, Reply},
-    metrics::{ACCEPT_ERRORS, CONNECTIONS, CONNECTIONS_REFUSED, Held, PANICS, TLS_FAILURES},
-    step::Step,
+    facts::AdmissionPermit,
+    handler::{HttpHandler, Reply},
+    metrics::{ACCEPT_ERRORS, CONNECTIONS, CONNECTIONS_REJECTED, GaugeGuard, PANICS, TLS_FAILURES},
+    step::Stage,
     stream::Stream,
-    tls::VALIDATION,
+    tls::ALPN_ACME_TLS,
 };
 
 /// First and longest pause after `accept` failed for want of descriptors or memory.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
-const ACCEPT_PAUSE_MAX: Duration = Duration::from_secs(1);
+const INITIAL_ACCEPT_BACKOFF: Duration = Duration::from_millis(10);
+const MAX_ACCEPT_BACKOFF: Duration = Duration::from_secs(1);
 /// Connections over the limit that are there at once, to be told so or to ask how the node does. The
 /// next one takes the place of the oldest: probes get through a crowd that says nothing.
-pub(crate) const REFUSALS_MAX: usize = 32;
+pub(crate) const MAX_OVERFLOW_CONNECTIONS: usize = 32;
 /// How long such a connection may take.
-const REFUSAL_TIMEOUT: Duration = Duration::from_secs(3);
+const OVERFLOW_TIMEOUT: Duration = Duration::from_secs(3);
 /// A peer's machine that vanished is found by TCP after 60 + 4 × 15 s at the latest.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
@@ -50,62 +50,68 @@ const KEEPALIVE_RETRIES: u32 = 4;
 /// A peer that takes nothing of what was sent to it is gone after as long: while something is on its way TCP asks no
 /// more whether it lives, and would try for a quarter of an hour. A phone that changed its network is one.
 #[cfg(target_os = "linux")]
-const SILENT_MAX: Duration = Duration::from_secs(120);
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(120);
 /// What a socket takes beyond what is on its way to the client. The kernel would take megabytes: of a
 /// client that reads slowly we would hear nothing for minutes, and one that stops would cost them.
 #[cfg(target_os = "linux")]
-const UNSENT_BYTES_MAX: u32 = 64 * 1024;
+const MAX_UNSENT_BYTES: u32 = 64 * 1024;
 
 /// Accepts connections until the drain token falls.
-pub(crate) struct Listener {
+pub(crate) struct AcceptLoop {
     pub(crate) socket: TcpListener,
     pub(crate) shared: Arc<Shared>,
     /// For connections over the limit: answers probes, and 503 to all else.
-    pub(crate) refusing: Arc<Shared>,
+    pub(crate) overflow_shared: Arc<Shared>,
     pub(crate) tls: Option<Arc<RwLock<TlsAcceptor>>>,
-    /// See [`Spoken`](crate::port::Spoken).
-    pub(crate) plain_from: Option<Vec<Subnet>>,
+    /// See [`ListenerProtocols`](crate::port::ListenerProtocols).
+    pub(crate) plaintext_networks: Option<Vec<Subnet>>,
     pub(crate) connections: TaskTracker,
 }
 
-impl Listener {
+impl AcceptLoop {
     pub(crate) async fn run(self) {
-        let over = Arc::new(Over::default());
-        let mut pause = ACCEPT_PAUSE;
+        let overflow = Arc::new(OverflowPool::default());
+        let mut backoff = INITIAL_ACCEPT_BACKOFF;
         loop {
             let accepted = tokio::select! {
                 // Stopping comes first: a busy port must not keep the node up.
                 biased;
-                () = self.shared.drain.cancelled() => break,
+                () = self.shared.shutdown.cancelled() => break,
                 accepted = self.socket.accept() => accepted,
             };
             match accepted {
                 Ok((tcp, peer)) => {
-                    pause = ACCEPT_PAUSE;
+                    backoff = INITIAL_ACCEPT_BACKOFF;
                     let address = peer.ip();
-                    if self.shared.facts.keeps_out(address) {
+                    if self.shared.state.should_drop(address) {
                         continue;
                     }
-                    if let Some(admitted) = self.shared.facts.admit(address) {
-                        self.spawn(tcp, address, Arc::clone(&self.shared), admitted, None);
+                    if let Some(admission) = self.shared.state.admit(address) {
+                        self.spawn(tcp, address, Arc::clone(&self.shared), admission, None);
                         continue;
                     }
-                    counter!(CONNECTIONS_REFUSED).increment(1);
+                    counter!(CONNECTIONS_REJECTED).increment(1);
                     // Where nobody can be told why, the connection just ends.
-                    if self.refusing.handler.is_some() {
-                        let admitted = Admitted::over(over.place().await);
-                        let refusing = Arc::clone(&self.refusing);
-                        self.spawn(tcp, address, refusing, admitted, Some(Arc::clone(&over)));
+                    if self.overflow_shared.handler.is_some() {
+                        let admission = AdmissionPermit::overflow(overflow.acquire().await);
+                        let overflow_shared = Arc::clone(&self.overflow_shared);
+                        self.spawn(
+                            tcp,
+                            address,
+                            overflow_shared,
+                            admission,
+                            Some(Arc::clone(&overflow)),
+                        );
                     }
                 }
-                Err(error) if is_of_one_connection(&error) => {}
+                Err(error) if is_connection_error(&error) => {}
                 Err(error) => {
                     counter!(ACCEPT_ERRORS).increment(1);
-                    if pause == ACCEPT_PAUSE {
+                    if backoff == INITIAL_ACCEPT_BACKOFF {
                         tracing::warn!(%error, "cannot accept connections, pausing until it works");
                     }
-                    sleep(pause).await;
-                    pause = (pause * 2).min(ACCEPT_PAUSE_MAX);
+                    sleep(backoff).await;
+                    backoff = (backoff * 2).min(MAX_ACCEPT_BACKOFF);
                 }
             }
         }
@@ -116,27 +122,27 @@ impl Listener {
         tcp: TcpStream,
         address: IpAddr,
         shared: Arc<Shared>,
-        admitted: Admitted,
-        over: Option<Arc<Over>>,
+        admission: AdmissionPermit,
+        overflow: Option<Arc<OverflowPool>>,
     ) {
-        tune(&tcp);
+        set_socket_options(&tcp);
         let tls = self.tls.as_ref().map(|tls| tls.read().clone());
-        let may_be_plain = match &self.plain_from {
+        let allow_plaintext = match &self.plaintext_networks {
             Some(networks) => Subnet::any_contains(networks, address),
             None => tls.is_none(),
         };
-        let tls = Tls { acceptor: tls, may_be_plain };
-        let asker = Asker { address, budget: shared.facts.budget(&admitted) };
+        let tls = TlsPolicy { acceptor: tls, allow_plaintext };
+        let peer = PeerInfo { address, budget: shared.state.budget(&admission) };
         self.connections.spawn(async move {
-            let _admitted = admitted;
-            let _held = Held::new(CONNECTIONS);
-            let served = Step::new(secure_and_serve(tcp, tls, asker, shared));
-            let served = AssertUnwindSafe(served).catch_unwind();
-            let ended = match over {
-                None => served.await,
-                Some(over) => Box::pin(over.while_there_is_time(served)).await,
+            let _admission = admission;
+            let _gauge = GaugeGuard::new(CONNECTIONS);
+            let task = Stage::new(handshake_and_serve(tcp, tls, peer, shared));
+            let task = AssertUnwindSafe(task).catch_unwind();
+            let result = match overflow {
+                None => task.await,
+                Some(overflow) => Box::pin(overflow.run_until_evicted(task)).await,
             };
-            if ended.is_err() {
+            if result.is_err() {
                 counter!(PANICS).increment(1);
                 tracing::error!("a connection's task panicked; this is a defect");
             }
@@ -145,85 +151,90 @@ impl Listener {
 }
 
 /// The connections over the limit.
-struct Over {
-    places: Arc<Semaphore>,
+struct OverflowPool {
+    permits: Arc<Semaphore>,
     /// Wakes the one that waits longest.
-    oldest: Notify,
+    evict_oldest: Notify,
 }
 
-impl Default for Over {
+impl Default for OverflowPool {
     fn default() -> Self {
-        Self { places: Arc::new(Semaphore::new(REFUSALS_MAX)), oldest: Notify::new() }
+        Self {
+            permits: Arc::new(Semaphore::new(MAX_OVERFLOW_CONNECTIONS)),
+            evict_oldest: Notify::new(),
+        }
     }
 }
 
-impl Over {
+impl OverflowPool {
     /// A place for one more, if need be that of the oldest.
-    async fn place(&self) -> OwnedSemaphorePermit {
-        let places = Arc::clone(&self.places);
-        if places.available_permits() == 0 {
-            self.oldest.notify_one();
+    async fn acquire(&self) -> OwnedSemaphorePermit {
+        let permits = Arc::clone(&self.permits);
+        if permits.available_permits() == 0 {
+            self.evict_oldest.notify_one();
         }
-        places.acquire_owned().await.expect("never closed")
+        permits.acquire_owned().await.expect("never closed")
     }
 
-    async fn while_there_is_time<E>(
+    async fn run_until_evicted<E>(
         &self,
-        served: impl Future<Output = Result<(), E>>,
+        task: impl Future<Output = Result<(), E>>,
     ) -> Result<(), E> {
         tokio::select! {
             biased; // who is done takes nobody's turn
-            ended = served => ended,
-            () = self.oldest.notified() => Ok(()),
-            () = sleep(REFUSAL_TIMEOUT) => Ok(()),
+            result = task => result,
+            () = self.evict_oldest.notified() => Ok(()),
+            () = sleep(OVERFLOW_TIMEOUT) => Ok(()),
         }
     }
 }
 
 /// How a connection is secured.
-struct Tls {
+struct TlsPolicy {
     acceptor: Option<TlsAcceptor>,
-    may_be_plain: bool,
+    allow_plaintext: bool,
 }
 
-impl Tls {
+impl TlsPolicy {
     async fn accept(self, tcp: TcpStream) -> io::Result<Stream> {
         match self.acceptor {
-            None if self.may_be_plain => Ok(Stream::Left(tcp)),
+            None if self.allow_plaintext => Ok(Stream::Left(tcp)),
             None => Err(io::ErrorKind::PermissionDenied.into()),
-            Some(_) if self.may_be_plain && !begins_tls(&tcp).await? => Ok(Stream::Left(tcp)),
+            Some(_) if self.allow_plaintext && !starts_with_tls_handshake(&tcp).await? => {
+                Ok(Stream::Left(tcp))
+            }
             Some(tls) => Ok(Stream::Right(Box::new(tls.accept(tcp).await?))),
         }
     }
 }
 
 /// Whether the client begins with a handshake's record (RFC 8446, 5.1).
-async fn begins_tls(tcp: &TcpStream) -> io::Result<bool> {
+async fn starts_with_tls_handshake(tcp: &TcpStream) -> io::Result<bool> {
     const HANDSHAKE: u8 = 22;
     let mut first = [0];
     tcp.peek(&mut first).await?;
     Ok(first == [HANDSHAKE])
 }
 
-async fn secure_and_serve(
+async fn handshake_and_serve(
     tcp: TcpStream,
-    tls: Tls,
-    asker: Asker,
+    tls: TlsPolicy,
+    peer: PeerInfo,
     shared: Arc<Shared>,
-) -> Option<Step> {
-    let stream = secure(tcp, tls, shared.facts.limits.tls_timeout).await?;
-    let named = match &stream {
+) -> Option<Stage> {
+    let stream = handshake(tcp, tls, shared.state.limits.tls_timeout).await?;
+    let alpn = match &stream {
         Stream::Right(tls) => tls.get_ref().1.alpn_protocol().map(<[u8]>::to_vec),
         Stream::Left(_) => None,
     };
-    if named.as_deref() == Some(VALIDATION) {
+    if alpn.as_deref() == Some(ALPN_ACME_TLS) {
         return None;
     }
-    Some(serve(stream, named.as_deref(), asker, shared))
+    Some(serve(stream, alpn.as_deref(), peer, shared))
 }
 
-async fn secure(tcp: TcpStream, tls: Tls, time_max: Duration) -> Option<Stream> {
-    match timeout(time_max, tls.accept(tcp)).await {
+async fn handshake(tcp: TcpStream, tls: TlsPolicy, time_limit: Duration) -> Option<Stream> {
+    match timeout(time_limit, tls.accept(tcp)).await {
         Ok(Ok(stream)) => Some(stream),
         Ok(Err(error)) => {
             counter!(TLS_FAILURES).increment(1);
@@ -238,40 +249,40 @@ async fn secure(tcp: TcpStream, tls: Tls, time_max: Duration) -> Option<Stream> 
 }
 
 /// Best effort: a socket without these options still works.
-fn tune(tcp: &TcpStream) {
+fn set_socket_options(tcp: &TcpStream) {
     let keepalive = TcpKeepalive::new()
         .with_time(KEEPALIVE_TIME)
         .with_interval(KEEPALIVE_INTERVAL)
         .with_retries(KEEPALIVE_RETRIES);
-    let tuned = tcp.set_nodelay(true).and(SockRef::from(tcp).set_tcp_keepalive(&keepalive));
+    let result = tcp.set_nodelay(true).and(SockRef::from(tcp).set_tcp_keepalive(&keepalive));
     #[cfg(target_os = "linux")]
-    let tuned = tuned
-        .and(SockRef::from(tcp).set_tcp_notsent_lowat(UNSENT_BYTES_MAX))
-        .and(SockRef::from(tcp).set_tcp_user_timeout(Some(SILENT_MAX)));
-    if let Err(error) = tuned {
+    let result = result
+        .and(SockRef::from(tcp).set_tcp_notsent_lowat(MAX_UNSENT_BYTES))
+        .and(SockRef::from(tcp).set_tcp_user_timeout(Some(TCP_USER_TIMEOUT)));
+    if let Err(error) = result {
         tracing::debug!(%error, "cannot set socket options");
     }
 }
 
 /// Whether `accept` failed for the one connection only.
-fn is_of_one_connection(error: &io::Error) -> bool {
+fn is_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
     matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset)
 }
 
 /// Answers 503 to everything but probes.
-pub(crate) struct Refuse(pub(crate) Arc<dyn Handler>);
+pub(crate) struct OverflowHandler(pub(crate) Arc<dyn HttpHandler>);
 
-impl Handler for Refuse {
+impl HttpHandler for OverflowHandler {
     fn handle(self: Arc<Self>, request: Request<Incoming>) -> BoxFuture<'static, Reply> {
         if self.0.is_probe(request.uri().path()) {
             return Arc::clone(&self.0).handle(request);
         }
-        Box::pin(async move { Reply::Answer(self.refuse(codes::CONNECTION_LIMIT.into())) })
+        Box::pin(async move { Reply::Response(self.reject(codes::CONNECTION_LIMIT.into())) })
     }
 
-    fn refuse(&self, problem: Problem) -> Answer {
-        self.0.refuse(problem)
+    fn reject(&self, problem: Problem) -> HttpResponse {
+        self.0.reject(problem)
     }
 }
 

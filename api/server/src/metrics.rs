@@ -7,7 +7,7 @@ use metrics::{Gauge, Label, Unit, counter, gauge, histogram};
 /// Open client connections, WebSockets included.
 pub const CONNECTIONS: &str = "heliograph_server_connections";
 /// Connections refused because the node is full.
-pub const CONNECTIONS_REFUSED: &str = "heliograph_server_connections_refused_total";
+pub const CONNECTIONS_REJECTED: &str = "heliograph_server_connections_refused_total";
 /// Failed `accept` calls (mostly: no file descriptors left).
 pub const ACCEPT_ERRORS: &str = "heliograph_server_accept_errors_total";
 /// TLS handshakes that failed or took too long.
@@ -26,19 +26,19 @@ pub const THROTTLED: &str = "heliograph_server_cpu_throttled_total";
 /// Bytes that clients hold: unfinished requests, messages on their way, what slow readers have not taken.
 pub const MEMORY_BYTES: &str = "heliograph_server_client_memory_bytes";
 /// Requests, messages and pushes refused because clients hold too much.
-pub const MEMORY_REFUSED: &str = "heliograph_server_client_memory_refusals_total";
+pub const MEMORY_REJECTIONS: &str = "heliograph_server_client_memory_refusals_total";
 
 /// What this crate measures.
-pub const METRICS: Metrics = Metrics {
+pub const METRICS: MetricSet = MetricSet {
     counters: &[
-        (CONNECTIONS_REFUSED, "Connections refused because the node is full"),
+        (CONNECTIONS_REJECTED, "Connections refused because the node is full"),
         (ACCEPT_ERRORS, "Failed accepts, mostly for want of file descriptors"),
         (TLS_FAILURES, "TLS handshakes that failed or took too long"),
         (PANICS, "Connection tasks that panicked; each is a defect"),
         (REQUESTS, "Requests, by route and status"),
         (RATE_LIMITED, "Requests and frames over a device's rate"),
         (THROTTLED, "Times that work was delayed by a frontend's CPU limit, by frontend"),
-        (MEMORY_REFUSED, "What was refused because clients hold too much"),
+        (MEMORY_REJECTIONS, "What was refused because clients hold too much"),
     ],
     gauges: &[
         (CONNECTIONS, "Open client connections, WebSockets included"),
@@ -56,41 +56,41 @@ pub const METRICS: Metrics = Metrics {
 };
 
 /// Metrics and what they mean.
-pub type Meanings = &'static [(&'static str, &'static str)];
+pub type Descriptions = &'static [(&'static str, &'static str)];
 /// Metrics, a label of theirs, and its values that are there from the start.
 pub type Labels = &'static [(&'static str, &'static str, &'static [&'static str])];
 
 /// What a crate measures.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Metrics {
+pub struct MetricSet {
     /// Counters.
-    pub counters: Meanings,
+    pub counters: Descriptions,
     /// Gauges.
-    pub gauges: Meanings,
+    pub gauges: Descriptions,
     /// Histograms.
-    pub histograms: Meanings,
+    pub histograms: Descriptions,
     /// Labels.
     pub labels: Labels,
 }
 
-impl Metrics {
+impl MetricSet {
     /// Describes them and begins each: one that appeared with its first event would have no rate then.
-    pub fn begin(&self) {
+    pub fn register(&self) {
         let Self { counters, gauges, histograms, labels } = self;
-        for &(name, meaning) in *counters {
-            metrics::describe_counter!(name, unit(name), meaning);
+        for &(name, description) in *counters {
+            metrics::describe_counter!(name, unit(name), description);
             for labels in series(name, labels) {
                 metrics::counter!(name, labels).increment(0);
             }
         }
-        for &(name, meaning) in *gauges {
-            metrics::describe_gauge!(name, unit(name), meaning);
+        for &(name, description) in *gauges {
+            metrics::describe_gauge!(name, unit(name), description);
             for labels in series(name, labels) {
                 metrics::gauge!(name, labels).increment(0.0);
             }
         }
-        for &(name, meaning) in *histograms {
-            metrics::describe_histogram!(name, unit(name), meaning);
+        for &(name, description) in *histograms {
+            metrics::describe_histogram!(name, unit(name), description);
             for labels in series(name, labels) {
                 drop(metrics::histogram!(name, labels));
             }
@@ -109,25 +109,25 @@ fn unit(name: &str) -> Unit {
 
 /// Every combination of the labels of `name`: one without any where it has none.
 fn series(name: &str, labels: Labels) -> Vec<Vec<Label>> {
-    let own = labels.iter().filter(|(metric, ..)| *metric == name);
-    own.fold(vec![Vec::new()], |series, &(_, label, values)| {
-        let with = |known: &Vec<Label>| {
-            let known = known.clone();
+    let matching = labels.iter().filter(|(metric, ..)| *metric == name);
+    matching.fold(vec![Vec::new()], |series, &(_, label, values)| {
+        let extend = |base: &Vec<Label>| {
+            let base = base.clone();
             values.iter().map(move |value| {
-                let mut all = known.clone();
-                all.push(Label::from_static_parts(label, value));
-                all
+                let mut combined = base.clone();
+                combined.push(Label::from_static_parts(label, value));
+                combined
             })
         };
-        series.iter().flat_map(with).collect()
+        series.iter().flat_map(extend).collect()
     })
 }
 
 /// A gauge that counts holders: up while it lives.
 #[derive(Debug)]
-pub struct Held(&'static str);
+pub struct GaugeGuard(&'static str);
 
-impl Held {
+impl GaugeGuard {
     /// Counts one more holder of what `name` measures.
     pub fn new(name: &'static str) -> Self {
         gauge!(name).increment(1.0);
@@ -135,7 +135,7 @@ impl Held {
     }
 }
 
-impl Drop for Held {
+impl Drop for GaugeGuard {
     fn drop(&mut self) {
         gauge!(self.0).decrement(1.0);
     }
@@ -145,21 +145,21 @@ impl Drop for Held {
 static CLIENT_MEMORY: LazyLock<Gauge> = LazyLock::new(|| gauge!(MEMORY_BYTES));
 
 /// Clients hold so many bytes more.
-pub(crate) fn memory_taken(bytes: usize) {
+pub(crate) fn record_memory_reserved(bytes: usize) {
     CLIENT_MEMORY.increment(bytes as f64);
 }
 
 /// Clients hold so many bytes less.
-pub(crate) fn memory_returned(bytes: usize) {
+pub(crate) fn record_memory_released(bytes: usize) {
     CLIENT_MEMORY.decrement(bytes as f64);
 }
 
 /// A client got no memory.
-pub(crate) fn memory_refused() {
-    counter!(MEMORY_REFUSED).increment(1);
+pub(crate) fn record_memory_rejection() {
+    counter!(MEMORY_REJECTIONS).increment(1);
 }
 
-pub(crate) fn request(route: &'static str, status: u16, seconds: f64) {
+pub(crate) fn record_request(route: &'static str, status: u16, seconds: f64) {
     counter!(REQUESTS, "route" => route, "status" => status_label(status)).increment(1);
     histogram!(REQUEST_DURATION, "route" => route).record(seconds);
 }

@@ -3,22 +3,22 @@
 use serde_json::Value;
 
 /// The whole number that this one is; `None` for one with a fraction, and where a neighbour would be written the same.
-pub fn whole(number: f64) -> Option<i64> {
+pub fn exact_integer(number: f64) -> Option<i64> {
     /// Up to here each whole number is one of floating point, and none stands for its neighbour.
-    const MAX: f64 = 9_007_199_254_740_992.0;
-    (number.fract() == 0.0 && number.abs() < MAX).then_some(number as i64)
+    const MAX_EXACT: f64 = 9_007_199_254_740_992.0;
+    (number.fract() == 0.0 && number.abs() < MAX_EXACT).then_some(number as i64)
 }
 
 /// Writes all whole numbers in `value` without a point.
-pub(crate) fn make_whole(value: &mut Value) {
+pub(crate) fn normalize_integers(value: &mut Value) {
     match value {
         Value::Number(number) if number.is_f64() => {
-            if let Some(whole) = number.as_f64().and_then(whole) {
-                *value = whole.into();
+            if let Some(integer) = number.as_f64().and_then(exact_integer) {
+                *value = integer.into();
             }
         }
-        Value::Array(values) => values.iter_mut().for_each(make_whole),
-        Value::Object(fields) => fields.values_mut().for_each(make_whole),
+        Value::Array(values) => values.iter_mut().for_each(normalize_integers),
+        Value::Object(fields) => fields.values_mut().for_each(normalize_integers),
         _ => {}
     }
 }
@@ -30,9 +30,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whole_numbers_may_be_written_with_a_point() {
+    fn integral_floats_are_normalized_to_integers() {
         let mut value = json!({ "a": [7.0, -1.0, 7.5, 1e300], "b": 3 });
-        make_whole(&mut value);
+        normalize_integers(&mut value);
         assert_eq!(value, json!({ "a": [7, -1, 7.5, 1e300], "b": 3 }));
     }
 }

@@ -23,7 +23,7 @@ pub struct Origin {
 /// As a request came from `peer` to a port with this `scheme`. Only `trusted` proxies are believed:
 /// `Forwarded` (RFC 7239) before `X-Forwarded-Proto` and `X-Forwarded-Host`. Where several proxies wrote,
 /// the first is the one that the client spoke to.
-pub(crate) fn of(
+pub(crate) fn request_origin(
     headers: &HeaderMap,
     scheme: Scheme,
     peer: Option<IpAddr>,
@@ -34,18 +34,18 @@ pub(crate) fn of(
         value.split(',').next().map(str::trim)
     };
     let is_trusted = peer.is_some_and(|peer| Subnet::any_contains(trusted, peer));
-    let (mut said_scheme, mut said_host) = (None, None);
+    let (mut forwarded_scheme, mut forwarded_host) = (None, None);
     if is_trusted {
         let forwarded = first(&header::FORWARDED).unwrap_or_default();
-        said_scheme = parameter(forwarded, "proto").or_else(|| first(&FORWARDED_PROTO));
-        said_host = parameter(forwarded, "host").or_else(|| first(&FORWARDED_HOST));
+        forwarded_scheme = parameter(forwarded, "proto").or_else(|| first(&FORWARDED_PROTO));
+        forwarded_host = parameter(forwarded, "host").or_else(|| first(&FORWARDED_HOST));
     }
-    let scheme = match said_scheme {
-        Some(word) if word.eq_ignore_ascii_case("https") => Scheme::Tls,
-        Some(word) if word.eq_ignore_ascii_case("http") => Scheme::Plain,
+    let scheme = match forwarded_scheme {
+        Some(proto) if proto.eq_ignore_ascii_case("https") => Scheme::Tls,
+        Some(proto) if proto.eq_ignore_ascii_case("http") => Scheme::Plaintext,
         _ => scheme,
     };
-    let host = said_host.filter(|host| is_host(host));
+    let host = forwarded_host.filter(|host| is_host(host));
     let host = host.or_else(|| first(&header::HOST).filter(|host| is_host(host)));
     Origin { scheme, host: host.unwrap_or("localhost").to_owned() }
 }
@@ -53,24 +53,28 @@ pub(crate) fn of(
 /// Where a request came from that `peer` sent. Of what proxies say counts what those wrote that are
 /// `trusted`, from the last one on. `None` where nobody knows: somebody is said to stand behind a peer that is
 /// not trusted, or a proxy names nobody.
-pub(crate) fn client(headers: &HeaderMap, peer: IpAddr, trusted: &[Subnet]) -> Option<IpAddr> {
+pub(crate) fn client_ip(headers: &HeaderMap, peer: IpAddr, trusted: &[Subnet]) -> Option<IpAddr> {
     let forwarded = elements(headers, &header::FORWARDED);
     let forwarded = forwarded.map(|element| element.and_then(|text| parameter(text, "for")));
     let lists = [forwarded.collect(), elements(headers, &FORWARDED_FOR).collect::<Vec<_>>()];
     let lists = lists.iter().filter(|list| !list.is_empty());
-    let mut clients = lists.map(|list| behind(list, peer, trusted));
-    let Some(client) = clients.next() else {
+    let mut clients = lists.map(|list| first_untrusted_hop(list, peer, trusted));
+    let Some(client_ip) = clients.next() else {
         return (!has_any(headers, [&FORWARDED_HOST, &FORWARDED_PROTO])).then_some(peer);
     };
     // A proxy writes one of the two, and passes on what a stranger wrote into the other.
-    clients.all(|other| other == client).then_some(client).flatten()
+    clients.all(|other| other == client_ip).then_some(client_ip).flatten()
 }
 
 /// The address that a request counts for, and whether a trusted proxy brings it that leaves unclear for whom: strangers
 /// can bring that about, so those count together, apart from what is the proxy's own.
-pub(crate) fn counted(headers: &HeaderMap, peer: IpAddr, trusted: &[Subnet]) -> (IpAddr, bool) {
-    match client(headers, peer, trusted) {
-        Some(client) => (client, false),
+pub(crate) fn rate_limit_ip(
+    headers: &HeaderMap,
+    peer: IpAddr,
+    trusted: &[Subnet],
+) -> (IpAddr, bool) {
+    match client_ip(headers, peer, trusted) {
+        Some(client_ip) => (client_ip, false),
         None => (peer, Subnet::any_contains(trusted, peer)),
     }
 }
@@ -90,30 +94,30 @@ fn elements<'a>(
     elements.map(|element| std::str::from_utf8(element).ok().map(str::trim))
 }
 
-fn behind(said: &[Option<&str>], peer: IpAddr, trusted: &[Subnet]) -> Option<IpAddr> {
-    let mut client = peer;
-    for said in said.iter().rev() {
-        if !Subnet::any_contains(trusted, client) {
-            return (client != peer).then_some(client);
+fn first_untrusted_hop(hops: &[Option<&str>], peer: IpAddr, trusted: &[Subnet]) -> Option<IpAddr> {
+    let mut client_ip = peer;
+    for hops in hops.iter().rev() {
+        if !Subnet::any_contains(trusted, client_ip) {
+            return (client_ip != peer).then_some(client_ip);
         }
-        client = said.and_then(address)?;
+        client_ip = hops.and_then(parse_address)?;
     }
-    Some(client)
+    Some(client_ip)
 }
 
 /// An address as proxies write it: IPv6 in brackets, and maybe with a port.
-fn address(text: &str) -> Option<IpAddr> {
+fn parse_address(text: &str) -> Option<IpAddr> {
     let in_brackets = text.strip_prefix('[').and_then(|text| text.split(']').next());
-    let plain = in_brackets.unwrap_or(text);
-    let before_port = || plain.rsplit_once(':').and_then(|(address, _)| address.parse().ok());
-    plain.parse().ok().or_else(before_port)
+    let host = in_brackets.unwrap_or(text);
+    let before_port = || host.rsplit_once(':').and_then(|(address, _)| address.parse().ok());
+    host.parse().ok().or_else(before_port)
 }
 
 /// The value of a parameter in an element of `Forwarded`. None of ours holds a semicolon.
 fn parameter<'a>(element: &'a str, name: &str) -> Option<&'a str> {
     element.split(';').find_map(|pair| {
-        let (found, value) = pair.split_once('=')?;
-        found.trim().eq_ignore_ascii_case(name).then(|| value.trim().trim_matches('"'))
+        let (key, value) = pair.split_once('=')?;
+        key.trim().eq_ignore_ascii_case(name).then(|| value.trim().trim_matches('"'))
     })
 }
 
@@ -136,35 +140,38 @@ mod tests {
             map.insert(*name, value.parse().unwrap());
         }
         let peer = peer.parse().ok();
-        let Origin { scheme, host } = of(&map, Scheme::Plain, peer, &Subnet::LOOPBACK);
+        let Origin { scheme, host } =
+            request_origin(&map, Scheme::Plaintext, peer, &Subnet::LOOPBACK);
         (scheme, host)
     }
 
     #[test]
-    fn a_trusted_proxy_says_what_the_client_asked_for() {
+    fn origin_uses_forwarded_headers_from_trusted_proxy() {
         let tls = |host: &str| (Scheme::Tls, host.to_owned());
-        let x = [("x-forwarded-proto", "https"), ("x-forwarded-host", "relay.example.org")];
-        assert_eq!(origin(&x, PROXY), tls("relay.example.org"));
+        let x_forwarded =
+            [("x-forwarded-proto", "https"), ("x-forwarded-host", "relay.example.org")];
+        assert_eq!(origin(&x_forwarded, PROXY), tls("relay.example.org"));
         let chain = [("x-forwarded-proto", "https, http"), ("x-forwarded-host", "a.org, b.org")];
         assert_eq!(origin(&chain, PROXY), tls("a.org"));
-        let standard = "for=1.2.3.4;Proto=https;host=\"a.org:444\", for=10.0.0.1;host=b.org";
-        assert_eq!(origin(&[("forwarded", standard), x[1]], PROXY), tls("a.org:444"));
+        let rfc7239 = "for=1.2.3.4;Proto=https;host=\"a.org:444\", for=10.0.0.1;host=b.org";
+        assert_eq!(origin(&[("forwarded", rfc7239), x_forwarded[1]], PROXY), tls("a.org:444"));
         assert_eq!(origin(&[("x-forwarded-proto", "https")], PROXY), tls("node-1:8443"));
     }
 
     #[test]
-    fn strangers_and_nonsense_are_not_believed() {
-        let own = (Scheme::Plain, "node-1:8443".to_owned());
-        let x = [("x-forwarded-proto", "https"), ("x-forwarded-host", "evil.example.org")];
-        assert_eq!(origin(&x, "192.0.2.1"), own);
-        assert_eq!(origin(&x, "unknown"), own);
-        let nonsense = [("x-forwarded-proto", "gopher"), ("x-forwarded-host", "a@b c/d")];
-        assert_eq!(origin(&nonsense, PROXY), own);
+    fn origin_ignores_untrusted_or_malformed_headers() {
+        let direct = (Scheme::Plaintext, "node-1:8443".to_owned());
+        let x_forwarded =
+            [("x-forwarded-proto", "https"), ("x-forwarded-host", "evil.example.org")];
+        assert_eq!(origin(&x_forwarded, "192.0.2.1"), direct);
+        assert_eq!(origin(&x_forwarded, "unknown"), direct);
+        let malformed = [("x-forwarded-proto", "gopher"), ("x-forwarded-host", "a@b c/d")];
+        assert_eq!(origin(&malformed, PROXY), direct);
         assert_eq!(origin(&[("host", "me@there")], PROXY).1, "localhost");
     }
 
     #[test]
-    fn the_client_is_whom_the_last_trusted_proxy_saw() {
+    fn client_ip_is_first_hop_outside_trusted_proxies() {
         let client = |headers: &[(&'static str, &str)], peer: &str| {
             let mut map = HeaderMap::new();
             for (name, value) in headers {
@@ -173,45 +180,54 @@ mod tests {
                 map.append(*name, HeaderValue::from_bytes(&value).unwrap());
             }
             let trusted = ["127.0.0.0/8", "10.0.0.0/8"].map(|subnet| subnet.parse().unwrap());
-            let client = client(&map, peer.parse().unwrap(), &trusted);
+            let client = client_ip(&map, peer.parse().unwrap(), &trusted);
             client.map(|client| client.to_string())
         };
-        let is = |address: &str| Some(address.to_owned());
-        let x = |list| [("x-forwarded-for", list)];
-        assert_eq!(client(&[], "192.0.2.1"), is("192.0.2.1"));
-        assert_eq!(client(&x("192.0.2.9"), "127.0.0.1"), is("192.0.2.9"));
-        assert_eq!(client(&x("1.1.1.1, 192.0.2.9, 10.0.0.3"), "127.0.0.1"), is("192.0.2.9"));
-        assert_eq!(client(&x("10.0.0.4"), "127.0.0.1"), is("10.0.0.4"));
-        assert_eq!(client(&x("192.0.2.9"), "192.0.2.1"), None, "whoever says so");
-        assert_eq!(client(&x("unknown"), "127.0.0.1"), None);
-        let standard = "for=\"[2001:db8::7]:4711\";proto=https, for=10.0.0.3:80";
-        assert_eq!(client(&[("forwarded", standard)], "127.0.0.1"), is("2001:db8::7"));
+        let expect_ip = |address: &str| Some(address.to_owned());
+        let x_forwarded = |list| [("x-forwarded-for", list)];
+        assert_eq!(client(&[], "192.0.2.1"), expect_ip("192.0.2.1"));
+        assert_eq!(client(&x_forwarded("192.0.2.9"), "127.0.0.1"), expect_ip("192.0.2.9"));
+        assert_eq!(
+            client(&x_forwarded("1.1.1.1, 192.0.2.9, 10.0.0.3"), "127.0.0.1"),
+            expect_ip("192.0.2.9")
+        );
+        assert_eq!(client(&x_forwarded("10.0.0.4"), "127.0.0.1"), expect_ip("10.0.0.4"));
+        assert_eq!(client(&x_forwarded("192.0.2.9"), "192.0.2.1"), None, "whoever says so");
+        assert_eq!(client(&x_forwarded("unknown"), "127.0.0.1"), None);
+        let rfc7239 = "for=\"[2001:db8::7]:4711\";proto=https, for=10.0.0.3:80";
+        assert_eq!(client(&[("forwarded", rfc7239)], "127.0.0.1"), expect_ip("2001:db8::7"));
         // What a stranger wrote, and the proxy passes on beside its own.
-        assert_eq!(client(&x("\u{ff}, 192.0.2.9"), "127.0.0.1"), is("192.0.2.9"));
+        assert_eq!(client(&x_forwarded("\u{ff}, 192.0.2.9"), "127.0.0.1"), expect_ip("192.0.2.9"));
         let lines = [("x-forwarded-for", "10.0.0.1"), ("x-forwarded-for", "192.0.2.9")];
-        assert_eq!(client(&lines, "127.0.0.1"), is("192.0.2.9"));
+        assert_eq!(client(&lines, "127.0.0.1"), expect_ip("192.0.2.9"));
         let both = [("forwarded", "for=127.0.0.1"), ("x-forwarded-for", "192.0.2.9")];
         assert_eq!(client(&both, "127.0.0.1"), None, "one of them lies");
         let both = [("forwarded", "for=192.0.2.9"), ("x-forwarded-for", "192.0.2.9")];
-        assert_eq!(client(&both, "127.0.0.1"), is("192.0.2.9"));
+        assert_eq!(client(&both, "127.0.0.1"), expect_ip("192.0.2.9"));
         assert_eq!(client(&[("x-forwarded-proto", "https")], "127.0.0.1"), None, "who knows");
     }
 
     #[test]
-    fn whoever_is_unclear_counts_apart_from_the_proxy() {
-        let counted = |headers: &[(&'static str, &str)], peer: &str| {
+    fn ambiguous_client_is_counted_separately_from_proxy() {
+        let rate_limit_ip = |headers: &[(&'static str, &str)], peer: &str| {
             let headers = headers.iter().map(|(name, value)| (*name, value.parse().unwrap()));
             let headers = headers.map(|(name, value)| (HeaderName::from_static(name), value));
-            counted(&headers.collect(), peer.parse().unwrap(), &Subnet::LOOPBACK)
+            rate_limit_ip(&headers.collect(), peer.parse().unwrap(), &Subnet::LOOPBACK)
         };
-        let is = |address: &str| (address.parse::<IpAddr>().unwrap(), false);
-        let unclear = (is(PROXY).0, true);
-        assert_eq!(counted(&[("x-forwarded-for", "192.0.2.9")], PROXY), is("192.0.2.9"));
-        assert_eq!(counted(&[("x-forwarded-for", "192.0.2.9")], "192.0.2.1"), is("192.0.2.1"));
-        assert_eq!(counted(&[("x-forwarded-for", "unknown")], PROXY), unclear);
+        let expect_ip = |address: &str| (address.parse::<IpAddr>().unwrap(), false);
+        let ambiguous = (expect_ip(PROXY).0, true);
+        assert_eq!(
+            rate_limit_ip(&[("x-forwarded-for", "192.0.2.9")], PROXY),
+            expect_ip("192.0.2.9")
+        );
+        assert_eq!(
+            rate_limit_ip(&[("x-forwarded-for", "192.0.2.9")], "192.0.2.1"),
+            expect_ip("192.0.2.1")
+        );
+        assert_eq!(rate_limit_ip(&[("x-forwarded-for", "unknown")], PROXY), ambiguous);
         let both = [("forwarded", "for=1.1.1.1"), ("x-forwarded-for", "192.0.2.9")];
-        assert_eq!(counted(&both, PROXY), unclear);
-        assert_eq!(counted(&[], PROXY), is(PROXY), "as any other address");
-        assert_eq!(counted(&[("x-forwarded-proto", "https")], PROXY), unclear);
+        assert_eq!(rate_limit_ip(&both, PROXY), ambiguous);
+        assert_eq!(rate_limit_ip(&[], PROXY), expect_ip(PROXY), "as any other address");
+        assert_eq!(rate_limit_ip(&[("x-forwarded-proto", "https")], PROXY), ambiguous);
     }
 }

@@ -11,103 +11,109 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    Security, StartError, Subnet, TlsError,
-    answers::HTTP,
+    Security, ServerStartError, Subnet, TlsError,
+    answers::ALPN_HTTP1,
     connection::Shared,
-    departure::Departures,
-    facts::Facts,
-    handler::Handler,
-    listener::{self, Listener, Refuse},
-    stream::ServeStream,
+    departure::DrainController,
+    facts::ListenerState,
+    handler::HttpHandler,
+    listener::{self, AcceptLoop, OverflowHandler},
+    stream::StreamHandler,
     tls,
 };
 
 /// What is spoken at a port.
-pub(crate) struct Spoken {
+pub(crate) struct ListenerProtocols {
     /// HTTP, where a client says nothing else.
-    pub(crate) http: Option<Arc<dyn Handler>>,
+    pub(crate) http: Option<Arc<dyn HttpHandler>>,
     /// By their names in TLS; the first one where nothing is said and HTTP is not spoken.
-    pub(crate) streams: Vec<(&'static str, ServeStream)>,
+    pub(crate) stream_handlers: Vec<(&'static str, StreamHandler)>,
     /// From where it may be spoken without TLS; all or none do without, as the port is secured, where nothing is said.
-    pub(crate) plain_from: Option<Vec<Subnet>>,
+    pub(crate) plaintext_networks: Option<Vec<Subnet>>,
 }
 
-impl Spoken {
-    fn names(&self) -> Vec<&'static str> {
-        let http = self.http.as_ref().map(|_| HTTP);
-        http.into_iter().chain(self.streams.iter().map(|(name, _)| *name)).collect()
+impl ListenerProtocols {
+    fn alpn_names(&self) -> Vec<&'static str> {
+        let http = self.http.as_ref().map(|_| ALPN_HTTP1);
+        http.into_iter().chain(self.stream_handlers.iter().map(|(name, _)| *name)).collect()
     }
 }
 
 /// An open port.
-pub(crate) struct OpenPort {
+pub(crate) struct ListenerHandle {
     pub(crate) local_addr: SocketAddr,
     connections: TaskTracker,
     kill: CancellationToken,
-    drain: CancellationToken,
+    shutdown: CancellationToken,
     tls: Option<Arc<RwLock<TlsAcceptor>>>,
     protocols: Vec<&'static str>,
     drain_timeout: Duration,
 }
 
-impl OpenPort {
+impl ListenerHandle {
     /// Opens a port; `name` is for the log. It stops when the departures do.
-    pub(crate) fn open(
+    pub(crate) fn bind(
         name: &str,
-        facts: &Arc<Facts>,
-        listen: SocketAddr,
+        state: &Arc<ListenerState>,
+        address: SocketAddr,
         security: &Security,
-        spoken: Spoken,
-        departures: &Arc<Departures>,
-    ) -> Result<Self, StartError> {
-        let (drain, kill) = (departures.stop(), CancellationToken::new());
-        let protocols = spoken.names();
-        let tls = tls::server(security, &protocols)?;
+        handlers: ListenerProtocols,
+        drain: &Arc<DrainController>,
+    ) -> Result<Self, ServerStartError> {
+        let (shutdown, kill) = (drain.shutdown(), CancellationToken::new());
+        let protocols = handlers.alpn_names();
+        let tls = tls::server_config(security, &protocols)?;
         let tls = tls.map(|tls| Arc::new(RwLock::new(TlsAcceptor::from(tls))));
-        let cannot = |source| StartError::Listen { address: listen, source };
-        let socket = listener::bind(listen).map_err(cannot)?;
-        let local_addr = socket.local_addr().map_err(cannot)?;
+        let listen_error = |source| ServerStartError::Listen { address: address, source };
+        let socket = listener::bind(address).map_err(listen_error)?;
+        let local_addr = socket.local_addr().map_err(listen_error)?;
         // HTTP says why it refuses; what else is spoken just ends.
-        let end: ServeStream = Arc::new(|_, _| Box::pin(async {}));
-        let ends = spoken.streams.iter().map(|(name, _)| (*name, Arc::clone(&end))).collect();
-        let shared = |handler, streams| {
+        let close: StreamHandler = Arc::new(|_, _| Box::pin(async {}));
+        let closing_handlers =
+            handlers.stream_handlers.iter().map(|(name, _)| (*name, Arc::clone(&close))).collect();
+        let shared = |handler, stream_handlers| {
             Arc::new(Shared {
-                facts: Arc::clone(facts),
+                state: Arc::clone(state),
                 handler,
-                streams,
-                drain: drain.clone(),
-                departures: Arc::clone(departures),
+                stream_handlers,
+                shutdown: shutdown.clone(),
+                drain: Arc::clone(drain),
                 kill: kill.clone(),
             })
         };
         let connections = TaskTracker::new();
-        let refusing = spoken.http.clone().map(|door| Arc::new(Refuse(door)) as Arc<dyn Handler>);
-        let listener = Listener {
+        let overflow_handler = handlers
+            .http
+            .clone()
+            .map(|handler| Arc::new(OverflowHandler(handler)) as Arc<dyn HttpHandler>);
+        let listener = AcceptLoop {
             socket,
-            shared: shared(spoken.http, spoken.streams),
-            refusing: shared(refusing, ends),
+            shared: shared(handlers.http, handlers.stream_handlers),
+            overflow_shared: shared(overflow_handler, closing_handlers),
             tls: tls.clone(),
-            plain_from: spoken.plain_from,
+            plaintext_networks: handlers.plaintext_networks,
             connections: connections.clone(),
         };
-        let known = security.known();
+        let cert_ready = security.cert_ready();
         connections.spawn(async move {
-            listener.shared.drain.run_until_cancelled(known.cancelled()).await;
+            listener.shared.shutdown.run_until_cancelled(cert_ready.cancelled()).await;
             listener.run().await;
         });
         tracing::info!(%local_addr, tls = tls.is_some(), "{name} open");
-        let drain_timeout = facts.limits.drain_timeout;
-        Ok(Self { local_addr, connections, kill, drain, tls, protocols, drain_timeout })
+        let drain_timeout = state.limits.drain_timeout;
+        Ok(Self { local_addr, connections, kill, shutdown, tls, protocols, drain_timeout })
     }
 
     /// Tasks of open connections, and the one that accepts them while it does.
-    pub(crate) fn tasks(&self) -> usize {
+    pub(crate) fn task_count(&self) -> usize {
         self.connections.len()
     }
 
     /// Takes another certificate for connections to come. A port without TLS ignores it.
     pub(crate) fn reload_tls(&self, security: &Security) -> Result<(), TlsError> {
-        if let (Some(tls), Some(renewed)) = (&self.tls, tls::server(security, &self.protocols)?) {
+        if let (Some(tls), Some(renewed)) =
+            (&self.tls, tls::server_config(security, &self.protocols)?)
+        {
             *tls.write() = TlsAcceptor::from(renewed);
         }
         Ok(())
@@ -116,15 +122,19 @@ impl OpenPort {
     /// Waits until the port is to stop, then until every connection has ended, at most the drain
     /// timeout; what is left then is cut.
     pub(crate) async fn stopped(self) {
-        self.drain.cancelled().await;
-        ended(&self.connections, &self.kill, self.drain_timeout).await;
+        self.shutdown.cancelled().await;
+        wait_for_connections(&self.connections, &self.kill, self.drain_timeout).await;
     }
 }
 
 /// Waits until all of these have ended; what is left after `patience` is cut by `kill`.
-pub(crate) async fn ended(connections: &TaskTracker, kill: &CancellationToken, patience: Duration) {
+pub(crate) async fn wait_for_connections(
+    connections: &TaskTracker,
+    kill: &CancellationToken,
+    grace_period: Duration,
+) {
     connections.close();
-    if timeout(patience, connections.wait()).await.is_err() {
+    if timeout(grace_period, connections.wait()).await.is_err() {
         tracing::warn!(left = connections.len(), "connections did not drain in time");
         kill.cancel();
         connections.wait().await;

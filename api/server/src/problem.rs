@@ -5,20 +5,20 @@ use std::borrow::Cow;
 use heliograph_contracts::{
     RelayError,
     blobs::BlobError,
-    entities::{ChangeError, EntityError, Stop},
+    entities::{ChangeError, EntityError, TxnError},
 };
 use http::{HeaderName, HeaderValue, StatusCode, header};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-use crate::{Answer, Code, Limit, answer_as, codes};
+use crate::{HttpResponse, LimitPolicy, ProblemCode, bytes_response, codes};
 
 /// Seconds a client should wait after 503: longer than an election (2–4 s) seldom takes.
 const RETRY_AFTER_SECONDS: u32 = 2;
 /// Seconds a sender should wait when something is full: somebody must read first.
 const RETRY_AFTER_FULL_SECONDS: u32 = 30;
 /// After these the connection closes: what is left of such a request is never read as the next one.
-const CLOSING: [Code; 5] = [
+const CONNECTION_CLOSING_CODES: [ProblemCode; 5] = [
     codes::BODY_TOO_LARGE,
     codes::REQUEST_TIMEOUT,
     codes::HEAD_TOO_LARGE,
@@ -40,16 +40,16 @@ pub struct FieldError {
 /// A problem on its way to a client.
 #[derive(Debug, Clone)]
 pub struct Problem {
-    code: Code,
+    code: ProblemCode,
     detail: Option<Cow<'static, str>>,
     errors: Vec<FieldError>,
-    more: Map<String, Value>,
+    extensions: Map<String, Value>,
     retry_after: Option<u32>,
     headers: Vec<(HeaderName, HeaderValue)>,
 }
 
 #[derive(Serialize)]
-struct Document<'a> {
+struct ProblemDocument<'a> {
     r#type: String,
     title: &'a str,
     status: u16,
@@ -58,11 +58,11 @@ struct Document<'a> {
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     errors: &'a [FieldError],
     #[serde(flatten)]
-    more: &'a Map<String, Value>,
+    extensions: &'a Map<String, Value>,
 }
 
-impl From<Code> for Problem {
-    fn from(code: Code) -> Self {
+impl From<ProblemCode> for Problem {
+    fn from(code: ProblemCode) -> Self {
         let retry_after = match code.status() {
             StatusCode::SERVICE_UNAVAILABLE => Some(RETRY_AFTER_SECONDS),
             StatusCode::TOO_MANY_REQUESTS => Some(RETRY_AFTER_FULL_SECONDS),
@@ -72,7 +72,7 @@ impl From<Code> for Problem {
             code,
             detail: None,
             errors: Vec::new(),
-            more: Map::new(),
+            extensions: Map::new(),
             retry_after,
             headers: Vec::new(),
         }
@@ -81,24 +81,24 @@ impl From<Code> for Problem {
 
 impl From<RelayError> for Problem {
     fn from(error: RelayError) -> Self {
-        Code::from(&error).into()
+        ProblemCode::from(&error).into()
     }
 }
 
-impl From<&RelayError> for Code {
+impl From<&RelayError> for ProblemCode {
     fn from(error: &RelayError) -> Self {
         match error {
             RelayError::Unauthenticated => codes::TOKEN_INVALID,
             RelayError::Banned => codes::DEVICE_BANNED,
             RelayError::DeviceTaken => codes::DEVICE_TAKEN,
-            RelayError::RecoveryInvalid => codes::RECOVERY_INVALID,
-            RelayError::RecoveryFull => codes::RECOVERY_FULL,
-            RelayError::LinksFull => codes::LINKS_FULL,
+            RelayError::InvalidRecoveryCode => codes::RECOVERY_INVALID,
+            RelayError::TooManyRecoveryCodes => codes::RECOVERY_FULL,
+            RelayError::TooManyLinks => codes::LINKS_FULL,
             RelayError::MessageConflict => codes::MESSAGE_CONFLICT,
             RelayError::MailboxFull => codes::MAILBOX_FULL,
-            RelayError::SenderFull => codes::SENDER_FULL,
+            RelayError::SenderQuotaExceeded => codes::SENDER_FULL,
             RelayError::NotAccepted => codes::NOT_ACCEPTED,
-            RelayError::ContactsFull => codes::CONTACTS_FULL,
+            RelayError::TooManyContacts => codes::CONTACTS_FULL,
             RelayError::Overloaded => codes::OVERLOADED,
             RelayError::NoSpace => codes::NO_SPACE,
             RelayError::Storage => codes::STORAGE_FAILED,
@@ -136,15 +136,15 @@ impl From<EntityError> for Problem {
 impl<E: Into<Self>> From<ChangeError<E>> for Problem {
     fn from(error: ChangeError<E>) -> Self {
         match error {
-            ChangeError::Refused(refusal) => refusal.into(),
+            ChangeError::Rejected(rejection) => rejection.into(),
             ChangeError::Failed(error) => error.into(),
         }
     }
 }
 
-impl From<Stop> for Problem {
-    fn from(stop: Stop) -> Self {
-        EntityError::from(stop).into()
+impl From<TxnError> for Problem {
+    fn from(error: TxnError) -> Self {
+        EntityError::from(error).into()
     }
 }
 
@@ -164,8 +164,8 @@ impl Problem {
 
     /// With one more member (RFC 9457, section 3.2).
     #[must_use]
-    pub fn with(mut self, name: &'static str, value: impl Into<Value>) -> Self {
-        self.more.insert(name.to_owned(), value.into());
+    pub fn extension(mut self, name: &'static str, value: impl Into<Value>) -> Self {
+        self.extensions.insert(name.to_owned(), value.into());
         self
     }
 
@@ -185,13 +185,13 @@ impl Problem {
 
     /// Since nothing is left of this limit, until the time of its `Retry-After`.
     #[must_use]
-    pub fn over(mut self, limit: Limit) -> Self {
-        self.headers.extend(limit.fields(0, self.retry_after.unwrap_or_default()));
+    pub fn limit_exceeded(mut self, limit: LimitPolicy) -> Self {
+        self.headers.extend(limit.to_headers(0, self.retry_after.unwrap_or_default()));
         self
     }
 
     /// Its code.
-    pub fn code(&self) -> Code {
+    pub fn code(&self) -> ProblemCode {
         self.code
     }
 
@@ -202,7 +202,7 @@ impl Problem {
 
     /// What to do about it.
     pub fn detail_text(&self) -> &str {
-        self.detail.as_deref().unwrap_or(self.code.advice())
+        self.detail.as_deref().unwrap_or(self.code.default_detail())
     }
 
     /// Seconds after which to try again.
@@ -211,19 +211,19 @@ impl Problem {
     }
 
     /// The HTTP response.
-    pub fn into_response(self) -> Answer {
+    pub fn into_response(self) -> HttpResponse {
         let status = self.code.status();
-        let document = Document {
+        let document = ProblemDocument {
             r#type: format!("urn:heliograph:problem:{}", self.code.as_str()),
             title: self.code.title(),
             status: status.as_u16(),
             detail: self.detail_text(),
             code: self.code.as_str(),
             errors: &self.errors,
-            more: &self.more,
+            extensions: &self.extensions,
         };
         let body = serde_json::to_vec(&document).expect("a problem document is plain JSON");
-        let mut response = answer_as(status, "application/problem+json", body);
+        let mut response = bytes_response(status, "application/problem+json", body);
         let headers = response.headers_mut();
         if let Some(seconds) = self.retry_after {
             headers.insert(header::RETRY_AFTER, seconds.into());
@@ -234,7 +234,7 @@ impl Problem {
                 HeaderValue::from_static("Bearer realm=\"heliograph\""),
             );
         }
-        if CLOSING.contains(&self.code) {
+        if CONNECTION_CLOSING_CODES.contains(&self.code) {
             headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         for (name, value) in self.headers {

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_contracts::Terms;
+use heliograph_contracts::ClientPolicy;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use metrics::counter;
 use parking_lot::Mutex;
@@ -15,10 +15,10 @@ use tokio::time::Instant;
 use crate::{Problem, codes, metrics::RATE_LIMITED};
 
 /// Locks are taken for well under a microsecond; 16 keep threads apart.
-const PARTS: usize = 16;
+const STRIPES: usize = 16;
 /// Devices remembered a part. When a part is full of devices that are all above their long-time
 /// rate, further ones pass uncounted: the limit guards against a few wild clients.
-const DEVICES_PER_PART_MAX: usize = 8_192;
+const MAX_KEYS_PER_STRIPE: usize = 8_192;
 
 /// How often one device may ask.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,25 +29,25 @@ pub struct Rate {
     pub burst: u32,
 }
 
-impl From<Terms> for Rate {
-    fn from(terms: Terms) -> Self {
-        Self { per_second: terms.requests_per_second, burst: terms.requests_burst }
+impl From<ClientPolicy> for Rate {
+    fn from(policy: ClientPolicy) -> Self {
+        Self { per_second: policy.requests_per_second, burst: policy.requests_burst }
     }
 }
 
 /// What one request did to its device's allowance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Allowance {
+pub struct RateLimitStatus {
     /// Requests left at once.
     remaining: u32,
     /// Until everything is allowed again.
-    full_after: Duration,
+    reset_after: Duration,
     /// Until one more is allowed; zero when this one was.
     retry_after: Duration,
     rate: Rate,
 }
 
-impl Allowance {
+impl RateLimitStatus {
     /// Refuses what is over the rate.
     ///
     /// # Errors
@@ -61,32 +61,39 @@ impl Allowance {
     }
 
     /// Adds `RateLimit` and `RateLimit-Policy`.
-    pub fn write(&self, headers: &mut HeaderMap) {
+    pub fn write_headers(&self, headers: &mut HeaderMap) {
         let Rate { per_second, burst } = self.rate;
-        let limit =
-            Limit { name: "device", most: burst, seconds: Some(burst.div_ceil(per_second)) };
-        headers.extend(limit.fields(self.remaining, ceil_seconds(self.full_after)));
+        let limit = LimitPolicy {
+            name: "device",
+            quota: burst,
+            window_secs: Some(burst.div_ceil(per_second)),
+        };
+        headers.extend(limit.to_headers(self.remaining, ceil_seconds(self.reset_after)));
     }
 }
 
 /// A limit as clients are told of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limit {
+pub struct LimitPolicy {
     /// What it is called.
     pub name: &'static str,
     /// So many may be there at once …
-    pub most: u32,
+    pub quota: u32,
     /// … or come in as many seconds.
-    pub seconds: Option<u32>,
+    pub window_secs: Option<u32>,
 }
 
-impl Limit {
+impl LimitPolicy {
     /// `RateLimit-Policy` and `RateLimit` (draft-ietf-httpapi-ratelimit-headers) where so many are left, and until when.
-    pub(crate) fn fields(self, left: u32, seconds: u32) -> [(HeaderName, HeaderValue); 2] {
-        let Self { name, most, seconds: window } = self;
+    pub(crate) fn to_headers(
+        self,
+        remaining: u32,
+        reset_secs: u32,
+    ) -> [(HeaderName, HeaderValue); 2] {
+        let Self { name, quota, window_secs: window } = self;
         let window = window.map_or(String::new(), |window| format!(";w={window}"));
-        let policy = format!("\"{name}\";q={most}{window}");
-        let state = format!("\"{name}\";r={left};t={seconds}");
+        let policy = format!("\"{name}\";q={quota}{window}");
+        let state = format!("\"{name}\";r={remaining};t={reset_secs}");
         [("ratelimit-policy", policy), ("ratelimit", state)].map(|(name, value)| {
             let value = HeaderValue::from_str(&value).expect("digits and ASCII words");
             (HeaderName::from_static(name), value)
@@ -102,7 +109,7 @@ fn ceil_seconds(duration: Duration) -> u32 {
 /// Counts the requests of each `K`.
 pub struct RateLimiter<K> {
     hasher: RandomState,
-    parts: [Mutex<HashMap<K, Instant>>; PARTS],
+    stripes: [Mutex<HashMap<K, Instant>>; STRIPES],
 }
 
 impl<K: Clone + Eq + Hash> RateLimiter<K> {
@@ -111,57 +118,64 @@ impl<K: Clone + Eq + Hash> RateLimiter<K> {
     pub fn new() -> Self {
         Self {
             hasher: RandomState::new(),
-            parts: std::array::from_fn(|_| Mutex::new(HashMap::new())),
+            stripes: std::array::from_fn(|_| Mutex::new(HashMap::new())),
         }
     }
 
     /// Takes one request from the allowance of `who` at this `rate`, if there is one.
-    pub fn take(&self, who: &K, rate: Rate, now: Instant) -> Allowance {
-        self.take_some(who, 1, rate, now)
+    pub fn acquire(&self, key: &K, rate: Rate, now: Instant) -> RateLimitStatus {
+        self.acquire_many(key, 1, rate, now)
     }
 
-    /// Returns whether [`RateLimiter::take_some`] would succeed, without taking anything.
-    pub fn would_allow(&self, who: &K, count: u32, rate: Rate, now: Instant) -> bool {
+    /// Returns whether [`RateLimiter::acquire_many`] would succeed, without taking anything.
+    pub fn would_allow(&self, key: &K, count: u32, rate: Rate, now: Instant) -> bool {
         let interval = Duration::from_secs(1) / rate.per_second.max(1);
-        let part = self.parts[self.hasher.hash_one(who) as usize % PARTS].lock();
-        let used = part.get(who).map_or(Duration::ZERO, |until| until.duration_since(now));
+        let stripe = self.stripes[self.hasher.hash_one(key) as usize % STRIPES].lock();
+        let used = stripe.get(key).map_or(Duration::ZERO, |until| until.duration_since(now));
         used + interval * count <= interval * rate.burst
     }
 
     /// Takes so many at once, or none.
-    pub fn take_some(&self, who: &K, count: u32, rate: Rate, now: Instant) -> Allowance {
-        self.update(who, count, rate, now, false)
+    pub fn acquire_many(&self, key: &K, count: u32, rate: Rate, now: Instant) -> RateLimitStatus {
+        self.update(key, count, rate, now, false)
     }
 
     /// Charges for work that is already done, even beyond the allowance. Later requests are
     /// rejected until the debt is paid off.
-    pub fn overdraw(&self, who: &K, count: u32, rate: Rate, now: Instant) {
-        self.update(who, count, rate, now, true);
+    pub fn overdraw(&self, key: &K, count: u32, rate: Rate, now: Instant) {
+        self.update(key, count, rate, now, true);
     }
 
-    fn update(&self, who: &K, count: u32, rate: Rate, now: Instant, overdraw: bool) -> Allowance {
+    fn update(
+        &self,
+        key: &K,
+        count: u32,
+        rate: Rate,
+        now: Instant,
+        overdraw: bool,
+    ) -> RateLimitStatus {
         // The time that one request takes from the allowance.
         let interval = Duration::from_secs(1) / rate.per_second.max(1);
         let capacity = interval * rate.burst;
-        let part = self.hasher.hash_one(who) as usize % PARTS;
-        let mut part = self.parts[part].lock();
-        let used_until = part.get(who).copied().unwrap_or(now).max(now);
+        let stripe = self.hasher.hash_one(key) as usize % STRIPES;
+        let mut stripe = self.stripes[stripe].lock();
+        let used_until = stripe.get(key).copied().unwrap_or(now).max(now);
         let next = used_until + interval * count;
         let used = next.duration_since(now);
         if used > capacity && !overdraw {
             let retry_after = used - capacity;
-            let full_after = used_until.duration_since(now);
-            return Allowance { remaining: 0, full_after, retry_after, rate };
+            let reset_after = used_until.duration_since(now);
+            return RateLimitStatus { remaining: 0, reset_after, retry_after, rate };
         }
-        if part.len() >= DEVICES_PER_PART_MAX && !part.contains_key(who) {
-            part.retain(|_, until| *until > now);
+        if stripe.len() >= MAX_KEYS_PER_STRIPE && !stripe.contains_key(key) {
+            stripe.retain(|_, until| *until > now);
         }
-        if part.len() < DEVICES_PER_PART_MAX || part.contains_key(who) {
-            part.insert(who.clone(), next);
+        if stripe.len() < MAX_KEYS_PER_STRIPE || stripe.contains_key(key) {
+            stripe.insert(key.clone(), next);
         }
-        let left = capacity.saturating_sub(used).as_nanos() / interval.as_nanos().max(1);
-        let remaining = u32::try_from(left).unwrap_or(u32::MAX);
-        Allowance { remaining, full_after: used, retry_after: Duration::ZERO, rate }
+        let available = capacity.saturating_sub(used).as_nanos() / interval.as_nanos().max(1);
+        let remaining = u32::try_from(available).unwrap_or(u32::MAX);
+        RateLimitStatus { remaining, reset_after: used, retry_after: Duration::ZERO, rate }
     }
 }
 
@@ -174,59 +188,59 @@ mod tests {
     const RATE: Rate = Rate { per_second: 10, burst: 3 };
 
     #[test]
-    fn burst_passes_then_one_an_interval() {
+    fn allows_burst_then_one_request_per_interval() {
         let limiter = RateLimiter::new();
         let now = Instant::now();
         let device = DeviceId::new("a").unwrap();
         let remaining: Vec<_> =
-            (0..3).map(|_| limiter.take(&device, RATE, now).remaining).collect();
+            (0..3).map(|_| limiter.acquire(&device, RATE, now).remaining).collect();
         assert_eq!(remaining, [2, 1, 0]);
-        let refused = limiter.take(&device, RATE, now);
-        assert_eq!(refused.retry_after, Duration::from_millis(100));
-        assert_eq!(refused.check().unwrap_err().code(), codes::RATE_LIMITED);
+        let rejected = limiter.acquire(&device, RATE, now);
+        assert_eq!(rejected.retry_after, Duration::from_millis(100));
+        assert_eq!(rejected.check().unwrap_err().code(), codes::RATE_LIMITED);
         let later = now + Duration::from_millis(100);
-        assert!(limiter.take(&device, RATE, later).check().is_ok());
-        assert!(limiter.take(&device, RATE, later).check().is_err());
+        assert!(limiter.acquire(&device, RATE, later).check().is_ok());
+        assert!(limiter.acquire(&device, RATE, later).check().is_err());
     }
 
     #[test]
-    fn another_rate_is_in_force_at_once() {
+    fn changed_rate_applies_immediately() {
         let limiter = RateLimiter::new();
         let now = Instant::now();
         let device = DeviceId::new("a").unwrap();
-        (0..3).for_each(|_| drop(limiter.take(&device, RATE, now).check()));
-        assert!(limiter.take(&device, RATE, now).check().is_err());
-        let more = Rate { per_second: 10, burst: 5 };
-        assert!(limiter.take(&device, more, now).check().is_ok());
-        assert!(limiter.take(&device, RATE, now).check().is_err());
+        (0..3).for_each(|_| drop(limiter.acquire(&device, RATE, now).check()));
+        assert!(limiter.acquire(&device, RATE, now).check().is_err());
+        let higher = Rate { per_second: 10, burst: 5 };
+        assert!(limiter.acquire(&device, higher, now).check().is_ok());
+        assert!(limiter.acquire(&device, RATE, now).check().is_err());
     }
 
     #[test]
-    fn several_are_taken_together_or_not_at_all() {
+    fn acquire_many_is_all_or_nothing() {
         let (limiter, now) = (RateLimiter::new(), Instant::now());
-        assert!(limiter.take_some(&1, 2, RATE, now).check().is_ok());
-        assert!(limiter.take_some(&1, 2, RATE, now).check().is_err());
-        assert!(limiter.take(&1, RATE, now).check().is_ok());
-        assert!(limiter.take(&1, RATE, now).check().is_err());
+        assert!(limiter.acquire_many(&1, 2, RATE, now).check().is_ok());
+        assert!(limiter.acquire_many(&1, 2, RATE, now).check().is_err());
+        assert!(limiter.acquire(&1, RATE, now).check().is_ok());
+        assert!(limiter.acquire(&1, RATE, now).check().is_err());
     }
 
     #[test]
-    fn overdraft_is_paid_off_before_the_next_request_passes() {
+    fn overdraft_delays_next_request() {
         let (limiter, now) = (RateLimiter::new(), Instant::now());
         limiter.overdraw(&1, 12, RATE, now);
-        assert_eq!(limiter.take(&1, RATE, now).retry_after, Duration::from_secs(1));
-        assert!(limiter.take(&1, RATE, now + Duration::from_secs(1)).check().is_ok());
+        assert_eq!(limiter.acquire(&1, RATE, now).retry_after, Duration::from_secs(1));
+        assert!(limiter.acquire(&1, RATE, now + Duration::from_secs(1)).check().is_ok());
     }
 
     #[test]
-    fn devices_do_not_share() {
+    fn devices_have_independent_limits() {
         let limiter = RateLimiter::new();
         let now = Instant::now();
         let (a, b) = (DeviceId::new("a").unwrap(), DeviceId::new("b").unwrap());
         for _ in 0..4 {
-            limiter.take(&a, RATE, now);
+            limiter.acquire(&a, RATE, now);
         }
-        assert!(limiter.take(&a, RATE, now).check().is_err());
-        assert!(limiter.take(&b, RATE, now).check().is_ok());
+        assert!(limiter.acquire(&a, RATE, now).check().is_err());
+        assert!(limiter.acquire(&b, RATE, now).check().is_ok());
     }
 }

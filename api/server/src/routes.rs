@@ -7,70 +7,70 @@ use heliograph_websocket as websocket;
 use http::{Method, request::Parts};
 
 use crate::{
-    Answer, Call, CpuBudget, Problem,
-    table::{Asked, Resource, Table},
-    upgrade::{Accept, SubProtocol, Upgrade},
+    CpuBudget, HttpResponse, Problem, RequestContext,
+    table::{AuditEvent, Resource, Router},
+    upgrade::{AcceptFn, SubProtocol, UpgradeRequest},
 };
 
 /// Two doors want to answer the same.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{what} is declared by `{door}` and was declared before: each thing has one door")]
-pub struct DeclaredTwice {
+#[error("{resource} is declared by `{frontend}` and was declared before: each thing has one door")]
+pub struct DuplicateRegistration {
     /// What, in words.
-    pub what: String,
+    pub resource: String,
     /// Who came second.
-    pub door: &'static str,
+    pub frontend: &'static str,
 }
 
 /// What answers a call: an `async fn(&D, &mut Call) -> Result<Answer, Problem>`.
-pub trait Handle<'a, D: 'a>: Send + Sync {
+pub trait RouteHandler<'a, D: 'a>: Send + Sync {
     /// What it answers.
-    type Answered: Future<Output = Result<Answer, Problem>> + Send + 'a;
+    type ResponseFuture: Future<Output = Result<HttpResponse, Problem>> + Send + 'a;
 
     /// Answers.
-    fn call(&self, door: &'a D, call: &'a mut Call) -> Self::Answered;
+    fn call(&self, state: &'a D, ctx: &'a mut RequestContext) -> Self::ResponseFuture;
 }
 
-impl<'a, D: 'a, F, A> Handle<'a, D> for F
+impl<'a, D: 'a, F, A> RouteHandler<'a, D> for F
 where
-    F: Fn(&'a D, &'a mut Call) -> A + Send + Sync,
-    A: Future<Output = Result<Answer, Problem>> + Send + 'a,
+    F: Fn(&'a D, &'a mut RequestContext) -> A + Send + Sync,
+    A: Future<Output = Result<HttpResponse, Problem>> + Send + 'a,
 {
-    type Answered = A;
+    type ResponseFuture = A;
 
-    fn call(&self, door: &'a D, call: &'a mut Call) -> A {
-        self(door, call)
+    fn call(&self, state: &'a D, ctx: &'a mut RequestContext) -> A {
+        self(state, ctx)
     }
 }
 
 /// The HTTP routes of one port, as one door adds to them.
 pub struct Routes<'a> {
-    pub(crate) table: &'a mut Table,
-    pub(crate) door: &'static str,
-    pub(crate) twice: &'a mut Option<DeclaredTwice>,
+    pub(crate) router: &'a mut Router,
+    pub(crate) frontend: &'static str,
+    pub(crate) conflict: &'a mut Option<DuplicateRegistration>,
     /// The budget that these routes are charged to.
     pub(crate) cpu: CpuBudget,
-    /// See [`Routes::for_watchers`].
-    pub(crate) is_for_watchers: bool,
-    /// See [`Routes::for_everybody`].
-    pub(crate) is_for_everybody: bool,
+    /// See [`Routes::probes`].
+    pub(crate) is_probe: bool,
+    /// See [`Routes::public`].
+    pub(crate) is_public: bool,
 }
 
 impl Routes<'_> {
-    /// Answers GET (and HEAD) of a path. `{name}` in it stands for one part: see [`Call::parameter`]. `name`
+    /// Answers GET (and HEAD) of a path. `{name}` in it stands for one part: see [`RequestContext::path_param`]. `name`
     /// is the route's in metrics.
     pub fn get<D, H>(
         &mut self,
         path: &str,
         name: &'static str,
-        door: &Arc<D>,
-        handle: H,
+        state: &Arc<D>,
+        handler: H,
     ) -> &mut Self
     where
         D: Send + Sync + 'static,
-        H: for<'a> Handle<'a, D> + 'static,
+        H: for<'a> RouteHandler<'a, D> + 'static,
     {
-        self.route(Method::GET, path, name, door, handle)
+        self.route(Method::GET, path, name, state, handler)
     }
 
     /// Answers POST of a path; otherwise as [`Routes::get`].
@@ -78,14 +78,14 @@ impl Routes<'_> {
         &mut self,
         path: &str,
         name: &'static str,
-        door: &Arc<D>,
-        handle: H,
+        state: &Arc<D>,
+        handler: H,
     ) -> &mut Self
     where
         D: Send + Sync + 'static,
-        H: for<'a> Handle<'a, D> + 'static,
+        H: for<'a> RouteHandler<'a, D> + 'static,
     {
-        self.route(Method::POST, path, name, door, handle)
+        self.route(Method::POST, path, name, state, handler)
     }
 
     /// Answers a method of a path; otherwise as [`Routes::get`].
@@ -94,32 +94,34 @@ impl Routes<'_> {
         method: Method,
         path: &str,
         name: &'static str,
-        door: &Arc<D>,
-        handle: H,
+        state: &Arc<D>,
+        handler: H,
     ) -> &mut Self
     where
         D: Send + Sync + 'static,
-        H: for<'a> Handle<'a, D> + 'static,
+        H: for<'a> RouteHandler<'a, D> + 'static,
     {
-        let (door, handle, cpu) = (Arc::clone(door), Arc::new(handle), self.cpu.clone());
-        let handle = move |mut call: Call| -> BoxFuture<'static, _> {
-            let (door, handle, cpu) = (Arc::clone(&door), Arc::clone(&handle), cpu.clone());
+        let (state, handler, cpu) = (Arc::clone(state), Arc::new(handler), self.cpu.clone());
+        let handler = move |mut ctx: RequestContext| -> BoxFuture<'static, _> {
+            let (state, handler, cpu) = (Arc::clone(&state), Arc::clone(&handler), cpu.clone());
             Box::pin(async move {
-                let mut answered = if cpu.is_limited() {
+                let mut result = if cpu.is_limited() {
                     // Boxed, so that routes without a limit do not reserve memory for it.
-                    Box::pin(cpu.limit_request(call.source(), handle.call(&door, &mut call))).await
+                    Box::pin(cpu.limit_request(ctx.client_addr(), handler.call(&state, &mut ctx)))
+                        .await
                 } else {
-                    handle.call(&door, &mut call).await
+                    handler.call(&state, &mut ctx).await
                 };
-                if let Some(pace) = call.pace.take() {
-                    answered = answered.map(|answer| answer.map(|said| said.paced(pace)));
+                if let Some(throttle) = ctx.throttle.take() {
+                    result = result.map(|response| response.map(|body| body.throttled(throttle)));
                 }
-                (answered, call.answer)
+                (result, ctx.response_headers)
             })
         };
-        let what = format!("{method} {path}");
-        let is_new = self.at(path, name).is_some_and(|resource| resource.add(method, handle));
-        self.check(is_new, what)
+        let description = format!("{method} {path}");
+        let is_new =
+            self.resource(path, name).is_some_and(|resource| resource.add_method(method, handler));
+        self.check_conflict(is_new, description)
     }
 
     /// Speaks a sub-protocol of WebSocket at a path. The first one that is declared there is spoken with
@@ -128,69 +130,70 @@ impl Routes<'_> {
         &mut self,
         path: &str,
         protocol: &'static str,
-        config: websocket::Config,
-        door: &Arc<D>,
-        accept: impl Fn(&Arc<D>, Upgrade<'_>) -> Result<Box<dyn websocket::Protocol>, Problem>
+        config: websocket::WebSocketConfig,
+        state: &Arc<D>,
+        accept: impl Fn(&Arc<D>, UpgradeRequest<'_>) -> Result<Box<dyn websocket::Protocol>, Problem>
         + Send
         + Sync
         + 'static,
     ) -> &mut Self {
-        let door = Arc::clone(door);
-        let accept: Accept = Box::new(move |upgrade| accept(&door, upgrade));
+        let state = Arc::clone(state);
+        let accept: AcceptFn = Box::new(move |upgrade| accept(&state, upgrade));
         let cpu = self.cpu.clone();
         let protocol = SubProtocol { name: protocol, config: Arc::new(config), accept, cpu };
-        let what = format!("the WebSocket sub-protocol `{}` of {path}", protocol.name);
-        let resource = self.at(path, "websocket");
-        let is_new = resource.is_some_and(|resource| resource.speak(protocol));
-        self.check(is_new, what)
+        let description = format!("the WebSocket sub-protocol `{}` of {path}", protocol.name);
+        let resource = self.resource(path, "websocket");
+        let is_new = resource.is_some_and(|resource| resource.add_protocol(protocol));
+        self.check_conflict(is_new, description)
     }
 
     /// Has the routes that follow answered also when there are too many connections, and to no pages of others:
     /// they are for those who watch the node.
-    pub(crate) fn for_watchers(&mut self) -> &mut Self {
-        self.is_for_watchers = true;
+    pub(crate) fn probes(&mut self) -> &mut Self {
+        self.is_probe = true;
         self
     }
 
     /// Has the routes that follow answered without asking the port's guard.
-    pub fn for_everybody(&mut self) -> &mut Self {
-        self.is_for_everybody = true;
+    pub fn public(&mut self) -> &mut Self {
+        self.is_public = true;
         self
     }
 
     /// Checks everybody who asks at this port, whatever they ask for but what is [for
-    /// everybody](Self::for_everybody).
+    /// everybody](Self::public).
     pub fn guard<D: Send + Sync + 'static>(
         &mut self,
-        door: &Arc<D>,
+        state: &Arc<D>,
         check: impl Fn(&D, &Parts) -> Result<(), Problem> + Send + Sync + 'static,
     ) -> &mut Self {
-        let door = Arc::clone(door);
-        let before = self.table.guard.replace(Box::new(move |parts| check(&door, parts)));
-        self.check(before.is_none(), "the guard of a port".to_owned())
+        let state = Arc::clone(state);
+        let previous = self.router.guard.replace(Box::new(move |parts| check(&state, parts)));
+        self.check_conflict(previous.is_none(), "the guard of a port".to_owned())
     }
 
     /// Tells `hear` of each change that is asked for at this port, by whichever door it is made.
     pub fn audit<D: Send + Sync + 'static>(
         &mut self,
-        door: &Arc<D>,
-        hear: impl Fn(&D, Asked) + Send + Sync + 'static,
+        state: &Arc<D>,
+        record: impl Fn(&D, AuditEvent) + Send + Sync + 'static,
     ) -> &mut Self {
-        let door = Arc::clone(door);
-        let before = self.table.auditor.replace(Box::new(move |asked| hear(&door, asked)));
-        self.check(before.is_none(), "the audit of a port".to_owned())
+        let state = Arc::clone(state);
+        let previous = self.router.audit_sink.replace(Box::new(move |event| record(&state, event)));
+        self.check_conflict(previous.is_none(), "the audit of a port".to_owned())
     }
 
-    fn at(&mut self, path: &str, name: &'static str) -> Option<&mut Resource> {
-        let resource = self.table.at(path, name)?;
-        resource.is_for_watchers |= self.is_for_watchers;
-        resource.is_for_everybody |= self.is_for_everybody;
+    fn resource(&mut self, path: &str, name: &'static str) -> Option<&mut Resource> {
+        let resource = self.router.resource_mut(path, name)?;
+        resource.is_probe |= self.is_probe;
+        resource.is_public |= self.is_public;
         Some(resource)
     }
 
-    fn check(&mut self, is_new: bool, what: String) -> &mut Self {
+    fn check_conflict(&mut self, is_new: bool, resource: String) -> &mut Self {
         if !is_new {
-            self.twice.get_or_insert(DeclaredTwice { what, door: self.door });
+            self.conflict
+                .get_or_insert(DuplicateRegistration { resource, frontend: self.frontend });
         }
         self
     }

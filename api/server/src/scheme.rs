@@ -6,17 +6,17 @@ use crate::Security;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scheme {
     /// It does not.
-    Plain,
+    Plaintext,
     /// It does.
     Tls,
 }
 
 impl Scheme {
     /// That of a port with this security.
-    pub(crate) fn of(security: &Security) -> Self {
+    pub(crate) fn from_security(security: &Security) -> Self {
         match security {
-            Security::Plain => Self::Plain,
-            Security::Tls(_) | Security::Issued(_) | Security::Keys(..) => Self::Tls,
+            Security::Plaintext => Self::Plaintext,
+            Security::Tls(_) | Security::Acme(_) | Security::SelfSigned(..) => Self::Tls,
         }
     }
 }

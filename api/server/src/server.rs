@@ -7,24 +7,25 @@ use heliograph_contracts::Cluster;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    Config, DeclaredTwice, Door, House, Port, PortConfig, Security, TlsError,
-    answers::Declared,
-    departure::Departures,
-    facts::Facts,
-    handler::Handler,
-    port::{OpenPort, Spoken},
-    quic::QuicPort,
-    table::{Desk, Table},
+    DuplicateRegistration, Frontend, FrontendContext, ListenerConfig, Port, Security, ServerConfig,
+    TlsError,
+    answers::Registrations,
+    departure::DrainController,
+    facts::ListenerState,
+    handler::HttpHandler,
+    port::{ListenerHandle, ListenerProtocols},
+    quic::QuicListener,
+    table::{Dispatcher, Router},
 };
 
 /// How long the last WebSocket that is sent away may take: its own last words and the closing
 /// handshake.
-const SEND_OFF_PATIENCE: Duration = Duration::from_secs(5);
+const CLOSE_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Why the server did not start.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum StartError {
+pub enum ServerStartError {
     /// The address cannot be listened on.
     #[error("cannot listen on {address}")]
     Listen {
@@ -43,22 +44,22 @@ pub enum StartError {
     QuicWithoutTls(&'static str),
     /// Anybody could enter.
     #[error("the operators' port has no guard: a door must check who enters")]
-    Unguarded,
+    MissingAdminGuard,
     /// Two doors want the same.
     #[error(transparent)]
-    DeclaredTwice(#[from] DeclaredTwice),
+    DuplicateRegistration(#[from] DuplicateRegistration),
 }
 
 /// The open ports of a node. They stop by the token they were started with.
 pub struct Server {
-    clients: OpenPort,
+    client: ListenerHandle,
     /// With what secures each; as clients' connections where nothing is said.
-    quic: Vec<(QuicPort, Option<Security>)>,
-    operators: Option<OpenPort>,
-    health: Option<OpenPort>,
+    quic: Vec<(QuicListener, Option<Security>)>,
+    admin: Option<ListenerHandle>,
+    health: Option<ListenerHandle>,
     /// Of single doors, with what secures each.
-    own: Vec<(OpenPort, Security)>,
-    departures: Arc<Departures>,
+    dedicated: Vec<(ListenerHandle, Security)>,
+    drain: Arc<DrainController>,
 }
 
 impl std::fmt::Debug for Server {
@@ -73,82 +74,110 @@ impl Server {
     ///
     /// # Errors
     /// When a port or a certificate cannot be used, or two doors declare the same.
-    pub fn open(
-        config: Config,
+    pub fn start(
+        config: ServerConfig,
         cluster: Cluster,
-        doors: impl IntoIterator<Item = Box<dyn Door>>,
+        frontends: impl IntoIterator<Item = Box<dyn Frontend>>,
         shutdown: CancellationToken,
-    ) -> Result<Self, StartError> {
-        let (departures, relay) = (Departures::new(shutdown), Arc::clone(&cluster.relay));
-        let house = House { cluster, departures: Arc::clone(&departures) };
-        let mut declared = Declared::default();
-        declared.frontend_cpu_percent = config.clients.limits.frontend_cpu_percent;
-        for door in doors {
-            let name = door.name();
-            door.open(&house, &mut declared.by(name));
+    ) -> Result<Self, ServerStartError> {
+        let (drain, relay) = (DrainController::new(shutdown), Arc::clone(&cluster.relay));
+        let context = FrontendContext { cluster, drain: Arc::clone(&drain) };
+        let mut registrations = Registrations::default();
+        registrations.frontend_cpu_percent = config.client.limits.frontend_cpu_percent;
+        for frontend in frontends {
+            let name = frontend.name();
+            frontend.register(&context, &mut registrations.builder_for(name));
         }
-        declared.by("server").publish();
-        let Declared { clients, operators, health, streams, sessions, own, own_quic, .. } =
-            declared.check()?;
-        if config.operators.is_some() && operators.guard.is_none() {
-            return Err(StartError::Unguarded);
+        registrations.builder_for("server").serve_openapi();
+        let Registrations {
+            client_routes: client,
+            admin_routes: admin,
+            health_routes,
+            stream_handlers,
+            quic_handlers,
+            dedicated,
+            dedicated_quic,
+            ..
+        } = registrations.validate()?;
+        if config.admin.is_some() && admin.guard.is_none() {
+            return Err(ServerStartError::MissingAdminGuard);
         }
-        let PortConfig { listen, security, .. } = &config.clients;
-        if let (Security::Plain, Some((name, _))) = (security, sessions.first()) {
-            return Err(StartError::QuicWithoutTls(name));
+        let ListenerConfig { listen, security, .. } = &config.client;
+        if let (Security::Plaintext, Some((name, _))) = (security, quic_handlers.first()) {
+            return Err(ServerStartError::QuicWithoutTls(name));
         }
-        let facts = Facts::of(&config.clients, Some(relay));
-        let http = Some(Arc::new(Desk::new(clients, Arc::clone(&facts), true)) as Arc<dyn Handler>);
-        let spoken = Spoken { http, streams, plain_from: None };
-        let clients =
-            OpenPort::open("client port", &facts, *listen, security, spoken, &departures)?;
+        let state = ListenerState::new(&config.client, Some(relay));
+        let http = Some(
+            Arc::new(Dispatcher::new(client, Arc::clone(&state), true)) as Arc<dyn HttpHandler>
+        );
+        let protocols = ListenerProtocols { http, stream_handlers, plaintext_networks: None };
+        let client =
+            ListenerHandle::bind("client port", &state, *listen, security, protocols, &drain)?;
         let mut quic = Vec::new();
-        if !sessions.is_empty() {
+        if !quic_handlers.is_empty() {
             // Where clients were told to come, also where the system chose the port.
-            let listen = clients.local_addr;
-            quic.push((QuicPort::open(listen, security, &facts, sessions, &departures)?, None));
+            let listen = client.local_addr;
+            quic.push((QuicListener::bind(listen, security, &state, quic_handlers, &drain)?, None));
         }
-        for own in own_quic {
-            let sessions = vec![(own.protocol, own.serve)];
-            let port = QuicPort::open(own.listen, &own.security, &facts, sessions, &departures)?;
-            tracing::info!(local_addr = %own.listen, "{} port open", own.protocol);
-            quic.push((port, Some(own.security)));
+        for dedicated in dedicated_quic {
+            let quic_handlers = vec![(dedicated.protocol, dedicated.serve)];
+            let port = QuicListener::bind(
+                dedicated.address,
+                &dedicated.security,
+                &state,
+                quic_handlers,
+                &drain,
+            )?;
+            tracing::info!(local_addr = %dedicated.address, "{} port open", dedicated.protocol);
+            quic.push((port, Some(dedicated.security)));
         }
-        let few = |name, port: Option<PortConfig>, table| -> Result<_, StartError> {
-            port.map(|port| open_for_few(name, &port, table, &departures)).transpose()
-        };
-        let health_port = config.health.map(|listen| PortConfig::for_few(listen, Security::Plain));
-        let operators = few("admin port", config.operators, operators)?;
-        let health = few("health port", health_port, health)?;
-        let own = own.into_iter().map(|own| {
-            let streams = vec![(own.name, own.serve)];
-            let spoken = Spoken { http: None, streams, plain_from: own.plain_from };
-            let port =
-                OpenPort::open(own.name, &facts, own.listen, &own.security, spoken, &departures)?;
-            Ok((port, own.security))
+        let bind_optional =
+            |name, port: Option<ListenerConfig>, router| -> Result<_, ServerStartError> {
+                port.map(|port| bind_internal(name, &port, router, &drain)).transpose()
+            };
+        let health_port =
+            config.health.map(|listen| ListenerConfig::internal(listen, Security::Plaintext));
+        let admin = bind_optional("admin port", config.admin, admin)?;
+        let health = bind_optional("health port", health_port, health_routes)?;
+        let dedicated = dedicated.into_iter().map(|dedicated| {
+            let stream_handlers = vec![(dedicated.name, dedicated.serve)];
+            let protocols = ListenerProtocols {
+                http: None,
+                stream_handlers,
+                plaintext_networks: dedicated.plaintext_networks,
+            };
+            let port = ListenerHandle::bind(
+                dedicated.name,
+                &state,
+                dedicated.address,
+                &dedicated.security,
+                protocols,
+                &drain,
+            )?;
+            Ok((port, dedicated.security))
         });
-        let own = own.collect::<Result<_, StartError>>()?;
-        Ok(Self { clients, quic, operators, health, own, departures })
+        let dedicated = dedicated.collect::<Result<_, ServerStartError>>()?;
+        Ok(Self { client, quic, admin, health, dedicated, drain })
     }
 
     /// Where clients are served.
     pub fn local_addr(&self) -> SocketAddr {
-        self.clients.local_addr
+        self.client.local_addr
     }
 
     /// Where a port listens; `None` where it is not open.
     pub fn address(&self, port: Port) -> Option<SocketAddr> {
         let port = match port {
-            Port::Clients => Some(&self.clients),
-            Port::Operators => self.operators.as_ref(),
+            Port::Client => Some(&self.client),
+            Port::Admin => self.admin.as_ref(),
             Port::Health => self.health.as_ref(),
         };
         port.map(|port| port.local_addr)
     }
 
     /// Tasks of clients' open connections, and the one that accepts them while it does.
-    pub fn tasks(&self) -> usize {
-        self.clients.tasks()
+    pub fn task_count(&self) -> usize {
+        self.client.task_count()
     }
 
     /// Takes other certificates for connections to come: one for clients, one for operators, and for a door's own
@@ -156,58 +185,62 @@ impl Server {
     ///
     /// # Errors
     /// When a certificate cannot be used; the old one stays.
-    pub fn reload_tls(&self, clients: &Security, operators: &Security) -> Result<(), TlsError> {
-        self.clients.reload_tls(clients)?;
+    pub fn reload_tls(&self, client: &Security, admin: &Security) -> Result<(), TlsError> {
+        self.client.reload_tls(client)?;
         for (port, security) in &self.quic {
-            port.reload_tls(security.as_ref().unwrap_or(clients))?;
+            port.reload_tls(security.as_ref().unwrap_or(client))?;
         }
-        for (port, security) in &self.own {
+        for (port, security) in &self.dedicated {
             port.reload_tls(security)?;
         }
-        self.operators.as_ref().map_or(Ok(()), |port| port.reload_tls(operators))
+        self.admin.as_ref().map_or(Ok(()), |port| port.reload_tls(admin))
     }
 
     /// Begins to go away: HTTP clients are asked with each answer to close their connection, long
     /// polls are answered now. New requests and connections are still served.
-    pub fn leave(&self) {
-        self.departures.leave();
+    pub fn start_drain(&self) {
+        self.drain.start();
     }
 
     /// Waits until those who ask again and again whether the node is ready have heard that it is not, as far as
     /// they ask before `patience` ends: until then proxies bring it clients.
-    pub async fn noticed(&self, patience: Duration) {
-        self.departures.watchers.told(patience).await;
+    pub async fn wait_for_probers(&self, timeout: Duration) {
+        self.drain.probers.wait_until_notified(timeout).await;
     }
 
     /// Sends WebSockets away, each with 1012 and a hint where to go on, one after the other, the
     /// last one after `over`. Answers once all are gone, or some time after that.
-    pub async fn send_off(&self, over: Duration) {
-        self.departures.send_off(over, SEND_OFF_PATIENCE).await;
+    pub async fn close_connections(&self, window: Duration) {
+        self.drain.close_connections(window, CLOSE_GRACE_PERIOD).await;
     }
 
-    /// Keeps clients again after [`Server::leave`]: the node stays.
-    pub fn stay(&self) {
-        self.departures.stay();
+    /// Keeps clients again after [`Server::start_drain`]: the node stays.
+    pub fn cancel_drain(&self) {
+        self.drain.cancel();
     }
 
     /// Waits for the shutdown token, then until every connection has ended, at most the drain
     /// timeout; what is left then is cut.
     pub async fn stopped(self) {
-        let ports = [Some(self.clients), self.operators, self.health].into_iter().flatten();
-        let ports = ports.chain(self.own.into_iter().map(|(port, _)| port)).map(OpenPort::stopped);
+        let ports = [Some(self.client), self.admin, self.health].into_iter().flatten();
+        let ports = ports
+            .chain(self.dedicated.into_iter().map(|(port, _)| port))
+            .map(ListenerHandle::stopped);
         let quic = self.quic.into_iter().map(|(port, _)| port.stopped());
         tokio::join!(join_all(ports), join_all(quic));
     }
 }
 
-fn open_for_few(
+fn bind_internal(
     name: &str,
-    port: &PortConfig,
-    table: Table,
-    departures: &Arc<Departures>,
-) -> Result<OpenPort, StartError> {
-    let facts = Facts::of(port, None);
-    let http = Some(Arc::new(Desk::new(table, Arc::clone(&facts), false)) as Arc<dyn Handler>);
-    let spoken = Spoken { http, streams: Vec::new(), plain_from: None };
-    OpenPort::open(name, &facts, port.listen, &port.security, spoken, departures)
+    port: &ListenerConfig,
+    router: Router,
+    drain: &Arc<DrainController>,
+) -> Result<ListenerHandle, ServerStartError> {
+    let state = ListenerState::new(port, None);
+    let http =
+        Some(Arc::new(Dispatcher::new(router, Arc::clone(&state), false)) as Arc<dyn HttpHandler>);
+    let protocols =
+        ListenerProtocols { http, stream_handlers: Vec::new(), plaintext_networks: None };
+    ListenerHandle::bind(name, &state, port.listen, &port.security, protocols, drain)
 }

@@ -10,9 +10,9 @@ use std::{
 use futures_util::future::BoxFuture;
 
 /// A part, and in its turn what follows from it. As a future it is all of them.
-pub(crate) struct Step(BoxFuture<'static, Option<Step>>);
+pub(crate) struct Stage(BoxFuture<'static, Option<Stage>>);
 
-impl Step {
+impl Stage {
     /// The part that `future` is; it answers what follows.
     pub(crate) fn new(future: impl Future<Output = Option<Self>> + Send + 'static) -> Self {
         Self(Box::pin(future))
@@ -27,7 +27,7 @@ impl Step {
     }
 }
 
-impl Future for Step {
+impl Future for Stage {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
@@ -49,21 +49,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_follow_each_other_and_what_is_over_is_gone() {
+    fn stages_run_in_order_and_finished_stages_are_dropped() {
         let (first, second) = (Arc::new(()), Arc::new(()));
-        let (held, held_too) = (Arc::clone(&first), Arc::clone(&second));
-        let (go, waits) = tokio::sync::oneshot::channel::<()>();
-        let mut life = Step::new(async move {
-            let _held = held;
-            Some(Step::last(async move {
-                let _held = held_too;
-                assert!(waits.await.is_ok());
+        let (first_ref, second_ref) = (Arc::clone(&first), Arc::clone(&second));
+        let (tx, rx) = tokio::sync::oneshot::channel::<()>();
+        let mut stages = Stage::new(async move {
+            let _held = first_ref;
+            Some(Stage::last(async move {
+                let _held = second_ref;
+                assert!(rx.await.is_ok());
             }))
         });
-        assert_eq!((&mut life).now_or_never(), None);
+        assert_eq!((&mut stages).now_or_never(), None);
         assert_eq!((Arc::strong_count(&first), Arc::strong_count(&second)), (1, 2));
-        assert!(go.send(()).is_ok());
-        assert_eq!((&mut life).now_or_never(), Some(()));
+        assert!(tx.send(()).is_ok());
+        assert_eq!((&mut stages).now_or_never(), Some(()));
         assert_eq!(Arc::strong_count(&second), 1);
     }
 }

@@ -10,7 +10,7 @@ use tokio::{
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
-use crate::Visitor;
+use crate::ConnectionContext;
 
 /// A client's connection: TCP, with or without TLS.
 pub(crate) type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
@@ -21,5 +21,5 @@ pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
 /// Serves a stream to its end.
-pub(crate) type ServeStream =
-    Arc<dyn Fn(Box<dyn Io>, Visitor) -> BoxFuture<'static, ()> + Send + Sync>;
+pub(crate) type StreamHandler =
+    Arc<dyn Fn(Box<dyn Io>, ConnectionContext) -> BoxFuture<'static, ()> + Send + Sync>;

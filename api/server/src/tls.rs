@@ -10,12 +10,12 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 
 use crate::{
-    config::{Pem, Security, TlsConfig},
-    keys::AnyKey,
+    config::{PemSource, Security, TlsConfig},
+    keys::AnyClientCertVerifier,
 };
 
 /// The protocol of certificate authorities that look whether a name is ours: the handshake is all there is (RFC 8737).
-pub const VALIDATION: &[u8] = b"acme-tls/1";
+pub const ALPN_ACME_TLS: &[u8] = b"acme-tls/1";
 
 /// Why the certificate cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -31,22 +31,22 @@ pub enum TlsError {
     },
     /// The certificate file is no PEM, or has no certificate.
     #[error("the certificate file holds no usable PEM certificate")]
-    Certificate,
+    InvalidCertificate,
     /// The key file is no PEM, or has no private key.
     #[error("the key file holds no usable PEM private key")]
-    Key,
+    InvalidKey,
     /// The provider of cryptography lacks what QUIC needs.
     #[error("TLS 1.3 is missing, without which there is no QUIC")]
-    Quic,
+    QuicUnsupported,
     /// The two do not fit.
     #[error("the certificate and key cannot be used together")]
-    Pair(#[from] rustls::Error),
+    KeyMismatch(#[from] rustls::Error),
 }
 
-fn read(pem: &Pem) -> Result<Vec<u8>, TlsError> {
+fn read_pem(pem: &PemSource) -> Result<Vec<u8>, TlsError> {
     match pem {
-        Pem::Bytes(bytes) => Ok(bytes.clone()),
-        Pem::File(path) => {
+        PemSource::Bytes(bytes) => Ok(bytes.clone()),
+        PemSource::File(path) => {
             std::fs::read(path).map_err(|source| TlsError::Read { path: path.clone(), source })
         }
     }
@@ -54,40 +54,45 @@ fn read(pem: &Pem) -> Result<Vec<u8>, TlsError> {
 
 /// What TLS needs for a server that speaks these protocols; nothing for one without it. Reads certificate and key, small
 /// files.
-pub(crate) fn server(
+pub(crate) fn server_config(
     security: &Security,
     protocols: &[&str],
 ) -> Result<Option<Arc<rustls::ServerConfig>>, TlsError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut protocols: Vec<_> = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
-    let certificates: Arc<dyn ResolvesServerCert> = match security {
-        Security::Plain => return Ok(None),
-        Security::Issued(certificates) => {
-            protocols.push(VALIDATION.to_vec());
-            Arc::clone(certificates)
+    let resolver: Arc<dyn ResolvesServerCert> = match security {
+        Security::Plaintext => return Ok(None),
+        Security::Acme(resolver) => {
+            protocols.push(ALPN_ACME_TLS.to_vec());
+            Arc::clone(resolver)
         }
-        Security::Keys(certificates, _) => Arc::clone(certificates),
-        Security::Tls(tls) => Arc::new(SingleCertAndKey::from(pair(tls, &provider)?)),
+        Security::SelfSigned(resolver, _) => Arc::clone(resolver),
+        Security::Tls(tls) => Arc::new(SingleCertAndKey::from(load_certified_key(tls, &provider)?)),
     };
-    let any_key = matches!(security, Security::Keys(..)).then(|| AnyKey::new(&provider));
+    let verifier =
+        matches!(security, Security::SelfSigned(..)).then(|| AnyClientCertVerifier::new(&provider));
     let tls = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?;
-    let tls = match any_key {
-        Some(any_key) => tls.with_client_cert_verifier(Arc::new(any_key)),
+    let tls = match verifier {
+        Some(verifier) => tls.with_client_cert_verifier(Arc::new(verifier)),
         None => tls.with_no_client_auth(),
     };
-    let mut tls = tls.with_cert_resolver(certificates);
+    let mut tls = tls.with_cert_resolver(resolver);
     tls.alpn_protocols = protocols;
     Ok(Some(Arc::new(tls)))
 }
 
-fn pair(config: &TlsConfig, provider: &CryptoProvider) -> Result<CertifiedKey, TlsError> {
-    let certificates = CertificateDer::pem_slice_iter(&read(&config.certificate)?)
+fn load_certified_key(
+    config: &TlsConfig,
+    provider: &CryptoProvider,
+) -> Result<CertifiedKey, TlsError> {
+    let certificates = CertificateDer::pem_slice_iter(&read_pem(&config.certificate)?)
         .collect::<Result<Vec<_>, _>>()
-        .map_err(|_| TlsError::Certificate)?;
+        .map_err(|_| TlsError::InvalidCertificate)?;
     if certificates.is_empty() {
-        return Err(TlsError::Certificate);
+        return Err(TlsError::InvalidCertificate);
     }
-    let key = PrivateKeyDer::from_pem_slice(&read(&config.key)?).map_err(|_| TlsError::Key)?;
+    let key =
+        PrivateKeyDer::from_pem_slice(&read_pem(&config.key)?).map_err(|_| TlsError::InvalidKey)?;
     Ok(CertifiedKey::from_der(certificates, key, provider)?)
 }

@@ -10,7 +10,7 @@ use std::{
 
 use base64::Engine as _;
 use bytes::Bytes;
-use heliograph_websocket::{self as websocket, Entropy, Host, accept_key};
+use heliograph_websocket::{self as websocket, ConnectionHost, FastRng, accept_key};
 use http::{
     HeaderMap, HeaderName, HeaderValue, Response, StatusCode, Version, header, request::Parts,
 };
@@ -18,44 +18,44 @@ use tokio::time::Instant;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use crate::{
-    Answer, Budget, Claim, CpuBudget, Origin, Problem, Source, Visitor, codes,
-    departure::Departure, source::Visit,
+    ClientAddr, ConnectionContext, CpuBudget, HttpResponse, MemoryBudget, MemoryReservation,
+    Origin, Problem, codes, departure::DrainRound, source::ConnectionPermit,
 };
 
 /// A request to change to WebSocket.
-pub struct Upgrade<'a> {
+pub struct UpgradeRequest<'a> {
     /// The request's head.
     pub request: &'a Parts,
     /// Further header fields of the answer.
-    pub answer: &'a mut HeaderMap,
+    pub response_headers: &'a mut HeaderMap,
     /// What the connection may hold.
-    pub budget: Budget,
+    pub budget: MemoryBudget,
     /// What the client asked for: as we give out addresses.
     pub origin: Origin,
     /// Where it comes from, for limits.
-    pub source: Source,
+    pub client_addr: ClientAddr,
 }
 
 /// A sub-protocol of WebSocket (RFC 6455, section 1.9).
 pub(crate) struct SubProtocol {
     pub(crate) name: &'static str,
-    pub(crate) config: Arc<websocket::Config>,
-    pub(crate) accept: Accept,
+    pub(crate) config: Arc<websocket::WebSocketConfig>,
+    pub(crate) accept: AcceptFn,
     pub(crate) cpu: CpuBudget,
 }
 
-pub(crate) type Accept =
-    Box<dyn Fn(Upgrade<'_>) -> Result<Box<dyn websocket::Protocol>, Problem> + Send + Sync>;
+pub(crate) type AcceptFn =
+    Box<dyn Fn(UpgradeRequest<'_>) -> Result<Box<dyn websocket::Protocol>, Problem> + Send + Sync>;
 
 /// Whether a client asks for WebSocket; some ask for other things at the same place.
-pub(crate) fn is_wanted(headers: &HeaderMap) -> bool {
+pub(crate) fn is_requested(headers: &HeaderMap) -> bool {
     has_token(headers, &header::UPGRADE, "websocket")
 }
 
 /// Checks a handshake and answers `101 Switching Protocols`.
-pub(crate) fn accept(parts: &Parts) -> Result<Answer, Problem> {
+pub(crate) fn accept(parts: &Parts) -> Result<HttpResponse, Problem> {
     let headers = &parts.headers;
-    if !is_wanted(headers) {
+    if !is_requested(headers) {
         let problem = Problem::from(codes::UPGRADE_REQUIRED);
         return Err(problem.header(header::UPGRADE, HeaderValue::from_static("websocket")));
     }
@@ -78,10 +78,10 @@ pub(crate) fn accept(parts: &Parts) -> Result<Answer, Problem> {
     let mut response = Response::new(Bytes::new().into());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     let accept = HeaderValue::from_str(&accept_key(key)).expect("Base64 is a header value");
-    let answers = response.headers_mut();
-    answers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
-    answers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
-    answers.insert(header::SEC_WEBSOCKET_ACCEPT, accept);
+    let response_headers = response.headers_mut();
+    response_headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
+    response_headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
+    response_headers.insert(header::SEC_WEBSOCKET_ACCEPT, accept);
     Ok(response)
 }
 
@@ -93,43 +93,43 @@ fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
 
 /// The sub-protocol that is spoken, and whether the client named it. The client's order counts; who names none
 /// that is known gets the first.
-pub(crate) fn choose<'a>(
+pub(crate) fn select_protocol<'a>(
     headers: &HeaderMap,
     protocols: &'a [SubProtocol],
 ) -> (&'a SubProtocol, bool) {
     let fields = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter();
     let names = fields.filter_map(|value| value.to_str().ok()).flat_map(|field| field.split(','));
-    let known = |name: &str| protocols.iter().find(|known| known.name == name.trim());
-    match names.filter_map(known).next() {
-        Some(named) => (named, true),
+    let supported = |name: &str| protocols.iter().find(|supported| supported.name == name.trim());
+    match names.filter_map(supported).next() {
+        Some(requested) => (requested, true),
         None => (&protocols[0], false),
     }
 }
 
 /// A connection's place at this node.
-pub(crate) struct Place {
-    claim: Claim,
-    called: Pin<Box<WaitForCancellationFutureOwned>>,
-    departure: Arc<Departure>,
+pub(crate) struct WebSocketHost {
+    reservation: MemoryReservation,
+    closing: Pin<Box<WaitForCancellationFutureOwned>>,
+    round: Arc<DrainRound>,
     /// Where a proxy brought the client.
-    _visit: Option<Visit>,
+    _permit: Option<ConnectionPermit>,
 }
 
-impl Place {
-    pub(crate) fn new(visitor: Visitor, visit: Option<Visit>) -> Self {
-        let Visitor { budget, departure, .. } = visitor;
-        let called = Box::pin(departure.called());
-        Self { claim: budget.claim(), called, departure, _visit: visit }
+impl WebSocketHost {
+    pub(crate) fn new(conn: ConnectionContext, permit: Option<ConnectionPermit>) -> Self {
+        let ConnectionContext { budget, round, .. } = conn;
+        let closing = Box::pin(round.closing());
+        Self { reservation: budget.reservation(), closing, round, _permit: permit }
     }
 }
 
-impl Host for Place {
-    fn hold(&mut self, bytes: usize) -> bool {
-        self.claim.hold(bytes).is_ok()
+impl ConnectionHost for WebSocketHost {
+    fn try_reserve(&mut self, bytes: usize) -> bool {
+        self.reservation.try_resize(bytes).is_ok()
     }
 
-    fn poll_called(&mut self, entropy: &mut Entropy, cx: &mut Context<'_>) -> Poll<Instant> {
-        ready!(self.called.as_mut().poll(cx));
-        Poll::Ready(self.departure.turn(entropy))
+    fn poll_drain(&mut self, entropy: &mut FastRng, cx: &mut Context<'_>) -> Poll<Instant> {
+        ready!(self.closing.as_mut().poll(cx));
+        Poll::Ready(self.round.next_close_time(entropy))
     }
 }

@@ -10,81 +10,88 @@ use tokio::{
 };
 
 /// Who is remembered at most: a few proxies, an orchestrator.
-const WATCHERS_MAX: usize = 64;
+const MAX_PROBERS: usize = 64;
 /// Who is later than it used to be by more than this has stopped to ask.
-const SLACK: Duration = Duration::from_millis(250);
+const PROBE_TOLERANCE: Duration = Duration::from_millis(250);
 /// Until whoever was told acts on it, and what it had sent before has come.
-const SETTLING: Duration = Duration::from_millis(250);
+const SETTLE_DELAY: Duration = Duration::from_millis(250);
 
 /// Who asks: an address, and the name that it gives itself.
-pub(crate) type Who = (IpAddr, String);
+pub(crate) type ProberId = (IpAddr, String);
 
-struct Rhythm {
-    last: Instant,
-    pause: Option<Duration>,
-    is_told: bool,
+struct ProbeHistory {
+    last_probe: Instant,
+    interval: Option<Duration>,
+    saw_not_ready: bool,
 }
 
-impl Rhythm {
+impl ProbeHistory {
     /// When it asks next, if it still does.
-    fn next(&self, now: Instant) -> Option<Instant> {
-        let next = self.last + self.pause?;
-        (now < next + SLACK).then_some(next)
+    fn next_probe(&self, now: Instant) -> Option<Instant> {
+        let next_probe = self.last_probe + self.interval?;
+        (now < next_probe + PROBE_TOLERANCE).then_some(next_probe)
     }
 }
 
 /// See the module.
 #[derive(Default)]
-pub(crate) struct Watchers {
-    asking: Mutex<HashMap<Who, Rhythm>>,
-    asked: Notify,
+pub(crate) struct ReadinessProbers {
+    probers: Mutex<HashMap<ProberId, ProbeHistory>>,
+    probed: Notify,
 }
 
-impl Watchers {
+impl ReadinessProbers {
     /// Somebody asked, and was told whether the node is ready.
-    pub(crate) fn answered(&self, who: Who, is_ready: bool) {
+    pub(crate) fn record_probe(&self, prober: ProberId, is_ready: bool) {
         let now = Instant::now();
-        let mut asking = self.asking.lock();
-        if asking.len() >= WATCHERS_MAX && !asking.contains_key(&who) {
-            asking.retain(|_, rhythm| rhythm.next(now).is_some());
-            if asking.len() >= WATCHERS_MAX {
+        let mut probers = self.probers.lock();
+        if probers.len() >= MAX_PROBERS && !probers.contains_key(&prober) {
+            probers.retain(|_, history| history.next_probe(now).is_some());
+            if probers.len() >= MAX_PROBERS {
                 return;
             }
         }
-        let rhythm = asking.entry(who).or_insert(Rhythm { last: now, pause: None, is_told: false });
-        if rhythm.last < now {
-            rhythm.pause = Some(now - rhythm.last);
+        let history = probers.entry(prober).or_insert(ProbeHistory {
+            last_probe: now,
+            interval: None,
+            saw_not_ready: false,
+        });
+        if history.last_probe < now {
+            history.interval = Some(now - history.last_probe);
         }
-        (rhythm.last, rhythm.is_told) = (now, !is_ready);
-        drop(asking);
-        self.asked.notify_waiters();
+        (history.last_probe, history.saw_not_ready) = (now, !is_ready);
+        drop(probers);
+        self.probed.notify_waiters();
     }
 
     /// Waits until all who ask regularly have heard that the node is not ready, as far as they ask before
     /// `patience` ends.
-    pub(crate) async fn told(&self, patience: Duration) {
-        let end = Instant::now() + patience;
+    pub(crate) async fn wait_until_notified(&self, timeout: Duration) {
+        let deadline = Instant::now() + timeout;
         let mut has_waited = false;
         loop {
-            let asked = self.asked.notified();
-            tokio::pin!(asked);
-            asked.as_mut().enable();
-            let Some(next) = self.next_untold(end) else { break };
+            let probed = self.probed.notified();
+            tokio::pin!(probed);
+            probed.as_mut().enable();
+            let Some(next_probe) = self.last_pending_probe(deadline) else { break };
             has_waited = true;
             // Whoever does not come in its time has stopped to ask.
-            let _ = timeout_at((next + SLACK).min(end), asked).await;
+            let _ = timeout_at((next_probe + PROBE_TOLERANCE).min(deadline), probed).await;
         }
         if has_waited {
-            sleep(SETTLING).await;
+            sleep(SETTLE_DELAY).await;
         }
     }
 
     /// When the last one asks who does not know it yet, and does before `end`.
-    fn next_untold(&self, end: Instant) -> Option<Instant> {
+    fn last_pending_probe(&self, deadline: Instant) -> Option<Instant> {
         let now = Instant::now();
-        let asking = self.asking.lock();
-        let untold = asking.values().filter(|rhythm| !rhythm.is_told);
-        untold.filter_map(|rhythm| rhythm.next(now)).filter(|next| now < end && *next < end).max()
+        let probers = self.probers.lock();
+        let pending = probers.values().filter(|history| !history.saw_not_ready);
+        pending
+            .filter_map(|history| history.next_probe(now))
+            .filter(|next_probe| now < deadline && *next_probe < deadline)
+            .max()
     }
 }
 
@@ -96,57 +103,62 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn who(name: &str) -> Who {
+    fn prober(name: &str) -> ProberId {
         ([127, 0, 0, 1].into(), name.to_owned())
     }
 
     /// Asks `count` times, each second.
-    async fn ask(watchers: Arc<Watchers>, name: &'static str, count: usize, is_ready: bool) {
+    async fn probe(
+        probers: Arc<ReadinessProbers>,
+        name: &'static str,
+        count: usize,
+        is_ready: bool,
+    ) {
         for _ in 0..count {
-            watchers.answered(who(name), is_ready);
+            probers.record_probe(prober(name), is_ready);
             sleep(SECOND).await;
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_asks_regularly_hears_of_it_first() {
-        let watchers = Arc::new(Watchers::default());
+    async fn waits_until_regular_probers_see_not_ready() {
+        let probers = Arc::new(ReadinessProbers::default());
         tokio::join!(
-            ask(Arc::clone(&watchers), "caddy", 3, true),
-            ask(Arc::clone(&watchers), "kubelet", 3, true)
+            probe(Arc::clone(&probers), "caddy", 3, true),
+            probe(Arc::clone(&probers), "kubelet", 3, true)
         );
-        let begun = Instant::now();
-        let asking = async {
+        let start = Instant::now();
+        let probing = async {
             sleep(SECOND / 10).await;
             tokio::join!(
-                ask(Arc::clone(&watchers), "caddy", 1, false),
-                ask(Arc::clone(&watchers), "kubelet", 1, false)
+                probe(Arc::clone(&probers), "caddy", 1, false),
+                probe(Arc::clone(&probers), "kubelet", 1, false)
             )
         };
-        let ((), _) = tokio::join!(watchers.told(5 * SECOND), asking);
-        assert!(begun.elapsed() <= 2 * SECOND, "{:?}", begun.elapsed());
-        let begun = Instant::now();
-        watchers.told(5 * SECOND).await;
-        assert_eq!(begun.elapsed(), Duration::ZERO, "they know");
+        let ((), _) = tokio::join!(probers.wait_until_notified(5 * SECOND), probing);
+        assert!(start.elapsed() <= 2 * SECOND, "{:?}", start.elapsed());
+        let start = Instant::now();
+        probers.wait_until_notified(5 * SECOND).await;
+        assert_eq!(start.elapsed(), Duration::ZERO, "they know");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nobody_waits_for_who_asks_no_more_or_too_seldom() {
-        let watchers = Arc::new(Watchers::default());
-        let begun = Instant::now();
-        watchers.told(5 * SECOND).await;
-        watchers.answered(who("curl"), true);
-        watchers.told(5 * SECOND).await;
-        assert_eq!(begun.elapsed(), Duration::ZERO);
-        ask(Arc::clone(&watchers), "caddy", 3, true).await;
-        let begun = Instant::now();
-        watchers.told(5 * SECOND).await;
-        assert!(begun.elapsed() < SECOND, "it is late already");
-        watchers.answered(who("slow"), true);
+    async fn does_not_wait_for_stopped_or_infrequent_probers() {
+        let probers = Arc::new(ReadinessProbers::default());
+        let start = Instant::now();
+        probers.wait_until_notified(5 * SECOND).await;
+        probers.record_probe(prober("curl"), true);
+        probers.wait_until_notified(5 * SECOND).await;
+        assert_eq!(start.elapsed(), Duration::ZERO);
+        probe(Arc::clone(&probers), "caddy", 3, true).await;
+        let start = Instant::now();
+        probers.wait_until_notified(5 * SECOND).await;
+        assert!(start.elapsed() < SECOND, "it is late already");
+        probers.record_probe(prober("slow"), true);
         sleep(30 * SECOND).await;
-        watchers.answered(who("slow"), true);
-        let begun = Instant::now();
-        watchers.told(5 * SECOND).await;
-        assert_eq!(begun.elapsed(), Duration::ZERO, "it comes when we are gone");
+        probers.record_probe(prober("slow"), true);
+        let start = Instant::now();
+        probers.wait_until_notified(5 * SECOND).await;
+        assert_eq!(start.elapsed(), Duration::ZERO, "it comes when we are gone");
     }
 }

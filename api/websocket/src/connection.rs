@@ -18,225 +18,225 @@ use tokio::{
 };
 
 use crate::{
-    Config, Entropy, Host, Outbox, Protocol,
-    codec::{CloseCode, Decoder, Event, Flow, ProtocolError, Role},
+    ConnectionHost, FastRng, Protocol, SendBuffer, WebSocketConfig,
+    codec::{CloseCode, DecodeEvent, Decoder, EndpointRole, Flow, ProtocolError},
     metrics::{self, CLOSES},
     scratch,
 };
 
 /// Keep-alive Pings that may go unanswered.
-const MISSED_MAX: u8 = 2;
+const MAX_MISSED_PINGS: u8 = 2;
 /// As many where the peer has a lot to read before it comes to them. What a socket holds beside the
 /// Ping, some 64 KiB, takes 44 s at 12 kbit/s; the fourth silent pause ends after 100 s at the earliest.
-const MISSED_BUSY_MAX: u8 = 4;
+const MAX_MISSED_PINGS_WITH_BACKLOG: u8 = 4;
 
 enum State {
     Open(Box<dyn Protocol>),
     /// Our close frame is on its way; ends with the peer's, its EOF, or the deadline.
     Closing {
-        until: Instant,
-        broken: bool,
+        deadline: Instant,
+        protocol_error: bool,
     },
     /// Both close frames are written or on their way: only our side must be flushed.
     Closed {
-        until: Instant,
+        deadline: Instant,
     },
 }
 
 /// Whether the connection has to go.
-enum Departing {
+enum DrainState {
     /// Not yet.
-    No,
+    NotDraining,
     /// At this moment.
-    At(Instant),
+    Scheduled(Instant),
     /// It was told.
-    Told,
+    Notified,
 }
 
 /// One WebSocket connection, of the server's side. As a future it is its life.
-pub struct Connection<S, H> {
+pub struct WebSocketConnection<S, H> {
     stream: S,
-    config: Arc<Config>,
+    config: Arc<WebSocketConfig>,
     state: State,
     decoder: Decoder,
     /// What was read and may not be decoded yet.
-    held: Vec<u8>,
-    out: Outbox,
+    undecoded: Vec<u8>,
+    out: SendBuffer,
     /// Since when a message is on its way that is not whole.
-    unfinished_since: Option<Instant>,
+    partial_message_since: Option<Instant>,
     /// Counts what came and is not whole, and what the socket has not taken.
     host: H,
-    entropy: Entropy,
+    rng: FastRng,
     /// Since when the socket takes nothing and the peer reads nothing.
     stalled_since: Option<Instant>,
     /// The peer takes nothing more. What it said before is still read.
-    is_gone: bool,
+    write_failed: bool,
     /// Until when the protocol has reads or writes wait.
-    paced_until: Option<Instant>,
-    next_ping: Instant,
-    heard: bool,
-    missed: u8,
-    departing: Departing,
+    throttled_until: Option<Instant>,
+    next_ping_at: Instant,
+    peer_active: bool,
+    missed_pings: u8,
+    drain_state: DrainState,
     timer: Pin<Box<Sleep>>,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin, H: Host> Connection<S, H> {
+impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S, H> {
     /// A connection after its handshake; `read` came with it.
     pub fn new(
         stream: S,
-        read: &Bytes,
-        config: Arc<Config>,
+        initial_input: &Bytes,
+        config: Arc<WebSocketConfig>,
         protocol: Box<dyn Protocol>,
         host: H,
-        mut entropy: Entropy,
+        mut rng: FastRng,
     ) -> Self {
-        let next_ping = Instant::now() + config.ping_pause(&mut entropy);
-        let out = Outbox::new(entropy.next());
+        let next_ping_at = Instant::now() + config.jittered_ping_interval(&mut rng);
+        let out = SendBuffer::new(rng.next_u64());
         Self {
             stream,
-            decoder: Decoder::new(Role::Server, config.message_bytes_max),
+            decoder: Decoder::new(EndpointRole::Server, config.max_message_bytes),
             config,
             state: State::Open(protocol),
-            held: read.to_vec(),
+            undecoded: initial_input.to_vec(),
             out,
-            unfinished_since: None,
+            partial_message_since: None,
             host,
-            entropy,
+            rng,
             stalled_since: None,
-            is_gone: false,
-            paced_until: None,
-            next_ping,
-            heard: true,
-            missed: 0,
-            departing: Departing::No,
-            timer: Box::pin(sleep_until(next_ping)),
+            write_failed: false,
+            throttled_until: None,
+            next_ping_at,
+            peer_active: true,
+            missed_pings: 0,
+            drain_state: DrainState::NotDraining,
+            timer: Box::pin(sleep_until(next_ping_at)),
         }
     }
 
-    fn poll_all(&mut self, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+    fn poll_connection(&mut self, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
         // Once a poll: asking takes two locks that all connections share, and a call meanwhile wakes this one again.
-        if let Departing::No = self.departing
-            && let Poll::Ready(turn) = self.host.poll_called(&mut self.entropy, cx)
+        if let DrainState::NotDraining = self.drain_state
+            && let Poll::Ready(drain_at) = self.host.poll_drain(&mut self.rng, cx)
         {
-            self.departing = Departing::At(turn);
+            self.drain_state = DrainState::Scheduled(drain_at);
         }
         loop {
-            self.depart_if_due();
+            self.drain_if_due();
             if let State::Open(protocol) = &mut self.state {
                 protocol.poll(&mut self.out, cx);
             }
-            self.begin_close();
-            let mut again = false;
+            self.start_close_if_requested();
+            let mut made_progress = false;
             match self.poll_write(cx)? {
-                Poll::Ready(Wrote::Something) => again = true,
-                Poll::Ready(Wrote::Nothing) if self.says_no_more() => {
+                Poll::Ready(WriteOutcome::Progress) => made_progress = true,
+                Poll::Ready(WriteOutcome::Idle) if self.should_shut_down_write() => {
                     // The peer's end comes soon after ours; whether it does, the timer watches.
-                    let shut = Pin::new(&mut self.stream).poll_shutdown(cx);
-                    if shut.is_ready() && matches!(self.state, State::Closed { .. }) {
-                        return shut;
+                    let shutdown = Pin::new(&mut self.stream).poll_shutdown(cx);
+                    if shutdown.is_ready() && matches!(self.state, State::Closed { .. }) {
+                        return shutdown;
                     }
                 }
                 _ => {}
             }
             match self.poll_input(cx)? {
-                Poll::Ready(Input::Some) => again = true,
-                Poll::Ready(Input::End) => return Poll::Ready(Ok(())),
+                Poll::Ready(ReadOutcome::Data) => made_progress = true,
+                Poll::Ready(ReadOutcome::Eof) => return Poll::Ready(Ok(())),
                 Poll::Pending => {}
             }
             match self.poll_timer(cx) {
-                Poll::Ready(Timer::Act) => again = true,
-                Poll::Ready(Timer::End) => return Poll::Ready(Ok(())),
+                Poll::Ready(TimerOutcome::Continue) => made_progress = true,
+                Poll::Ready(TimerOutcome::Disconnect) => return Poll::Ready(Ok(())),
                 Poll::Pending => {}
             }
-            again |= self.count();
-            if !again {
+            made_progress |= self.update_memory_usage();
+            if !made_progress {
                 return Poll::Pending;
             }
         }
     }
 
     /// Counts what is held until the next event. Answers whether the connection closes for it.
-    fn count(&mut self) -> bool {
-        let bytes = self.decoder.held_bytes() + self.held.len() + self.out.pending().len();
-        let is_refused = !self.host.hold(bytes) && matches!(self.state, State::Open(_));
-        if is_refused {
+    fn update_memory_usage(&mut self) -> bool {
+        let bytes = self.decoder.buffered_bytes() + self.undecoded.len() + self.out.pending().len();
+        let is_rejected = !self.host.try_reserve(bytes) && matches!(self.state, State::Open(_));
+        if is_rejected {
             self.out.close(CloseCode::TryAgainLater);
         }
-        is_refused
+        is_rejected
     }
 
-    fn depart_if_due(&mut self) {
-        if let Departing::At(turn) = self.departing
-            && turn <= Instant::now()
+    fn drain_if_due(&mut self) {
+        if let DrainState::Scheduled(drain_at) = self.drain_state
+            && drain_at <= Instant::now()
         {
-            self.departing = Departing::Told;
+            self.drain_state = DrainState::Notified;
             if let State::Open(protocol) = &mut self.state {
-                protocol.leave(&mut self.out);
+                protocol.on_drain(&mut self.out);
             }
         }
     }
 
-    fn says_no_more(&self) -> bool {
-        matches!(self.state, State::Closed { .. } | State::Closing { broken: true, .. })
+    fn should_shut_down_write(&self) -> bool {
+        matches!(self.state, State::Closed { .. } | State::Closing { protocol_error: true, .. })
     }
 
     /// Writes the close frame once somebody wants to close.
-    fn begin_close(&mut self) {
-        let Some(code) = self.out.closing() else { return };
+    fn start_close_if_requested(&mut self) {
+        let Some(code) = self.out.requested_close() else { return };
         if !matches!(self.state, State::Open(_)) {
             return;
         }
         self.close(code, false);
     }
 
-    fn close(&mut self, code: CloseCode, broken: bool) {
+    fn close(&mut self, code: CloseCode, protocol_error: bool) {
         counter!(CLOSES, "code" => code.label()).increment(1);
         self.out.write_close(Some((code.code(), code.reason())));
-        self.end(State::Closing { until: self.close_deadline(), broken });
-        self.held = Vec::new();
+        self.end_protocol(State::Closing { deadline: self.close_deadline(), protocol_error });
+        self.undecoded = Vec::new();
     }
 
     fn close_deadline(&self) -> Instant {
         Instant::now() + self.config.close_timeout
     }
 
-    fn poll_write(&mut self, cx: &mut Context<'_>) -> std::io::Result<Poll<Wrote>> {
-        if self.is_gone {
+    fn poll_write(&mut self, cx: &mut Context<'_>) -> std::io::Result<Poll<WriteOutcome>> {
+        if self.write_failed {
             self.out.discard();
         }
         if self.out.is_empty() {
-            return Ok(Poll::Ready(Wrote::Nothing));
+            return Ok(Poll::Ready(WriteOutcome::Idle));
         }
         match self.poll_flush(cx) {
             Err(_) if matches!(self.state, State::Open(_)) => {
                 // Phones acknowledge and are gone, with more on its way to them.
-                self.is_gone = true;
+                self.write_failed = true;
                 self.stalled_since = Some(Instant::now());
-                Ok(Poll::Ready(Wrote::Something))
+                Ok(Poll::Ready(WriteOutcome::Progress))
             }
-            wrote => wrote,
+            result => result,
         }
     }
 
     /// Writes all that waits.
-    fn poll_flush(&mut self, cx: &mut Context<'_>) -> std::io::Result<Poll<Wrote>> {
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> std::io::Result<Poll<WriteOutcome>> {
         loop {
-            let Some(most) = self.paced(|protocol| protocol.may_write()) else {
+            let Some(max_bytes) = self.check_throttle(|protocol| protocol.write_allowance()) else {
                 // It cannot answer the Ping that waits behind this.
-                self.heard = true;
+                self.peer_active = true;
                 return Ok(Poll::Pending);
             };
             let pending = self.out.pending();
-            let part = &pending[..pending.len().min(most)];
-            match Pin::new(&mut self.stream).poll_write(cx, part) {
+            let chunk = &pending[..pending.len().min(max_bytes)];
+            match Pin::new(&mut self.stream).poll_write(cx, chunk) {
                 Poll::Ready(Ok(0)) => return Err(std::io::ErrorKind::WriteZero.into()),
                 Poll::Ready(Ok(bytes)) => {
                     if let State::Open(protocol) = &mut self.state {
-                        protocol.has_written(bytes);
+                        protocol.on_bytes_written(bytes);
                     }
                     // A full socket takes more only as its peer reads: that is as good as a word. In front
                     // of the next Ping there may be minutes to read.
-                    self.heard |= self.stalled_since.take().is_some();
+                    self.peer_active |= self.stalled_since.take().is_some();
                     if self.out.advance(bytes) {
                         break;
                     }
@@ -244,7 +244,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: Host> Connection<S, H> {
                 Poll::Ready(Err(error)) => return Err(error),
                 Poll::Pending => {
                     self.stalled_since.get_or_insert_with(Instant::now);
-                    self.out.stalled();
+                    self.out.on_write_blocked();
                     return Ok(Poll::Pending);
                 }
             }
@@ -254,164 +254,185 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: Host> Connection<S, H> {
             return Err(error);
         }
         if let State::Open(protocol) = &mut self.state {
-            protocol.flushed();
+            protocol.on_flushed();
         }
-        Ok(Poll::Ready(Wrote::Something))
+        Ok(Poll::Ready(WriteOutcome::Progress))
     }
 
-    fn poll_input(&mut self, cx: &mut Context<'_>) -> std::io::Result<Poll<Input>> {
-        let takes = match &self.state {
-            State::Open(protocol) => protocol.takes_input() && self.out.has_room(),
+    fn poll_input(&mut self, cx: &mut Context<'_>) -> std::io::Result<Poll<ReadOutcome>> {
+        let can_read = match &self.state {
+            State::Open(protocol) => protocol.is_ready_for_input() && self.out.has_capacity(),
             State::Closing { .. } => true,
             State::Closed { .. } => false,
         };
-        if !takes {
+        if !can_read {
             // What is not taken cannot come: its time begins anew with what is read next.
-            self.unfinished_since = None;
+            self.partial_message_since = None;
             return Ok(Poll::Pending);
         }
-        if !self.held.is_empty() {
-            let mut held = std::mem::take(&mut self.held);
-            self.decode(&mut held, cx);
-            return Ok(Poll::Ready(Input::Some));
+        if !self.undecoded.is_empty() {
+            let mut undecoded = std::mem::take(&mut self.undecoded);
+            self.decode(&mut undecoded, cx);
+            return Ok(Poll::Ready(ReadOutcome::Data));
         }
-        let Some(most) = self.paced(|protocol| protocol.may_read()) else {
+        let Some(max_bytes) = self.check_throttle(|protocol| protocol.read_allowance()) else {
             return Ok(Poll::Pending);
         };
         scratch::with_read_buffer(|buffer| {
-            let most = most.min(buffer.len());
-            let mut read = ReadBuf::new(&mut buffer[..most]);
-            match Pin::new(&mut self.stream).poll_read(cx, &mut read) {
+            let max_bytes = max_bytes.min(buffer.len());
+            let mut read_buf = ReadBuf::new(&mut buffer[..max_bytes]);
+            match Pin::new(&mut self.stream).poll_read(cx, &mut read_buf) {
                 Poll::Pending => Ok(Poll::Pending),
                 Poll::Ready(Err(error)) => Err(error),
-                Poll::Ready(Ok(())) if read.filled().is_empty() => Ok(Poll::Ready(Input::End)),
+                Poll::Ready(Ok(())) if read_buf.filled().is_empty() => {
+                    Ok(Poll::Ready(ReadOutcome::Eof))
+                }
                 Poll::Ready(Ok(())) => {
-                    self.heard = true;
+                    self.peer_active = true;
                     if let State::Open(protocol) = &mut self.state {
-                        protocol.has_read(read.filled().len());
+                        protocol.on_bytes_read(read_buf.filled().len());
                     }
-                    self.decode(read.filled_mut(), cx);
-                    Ok(Poll::Ready(Input::Some))
+                    self.decode(read_buf.filled_mut(), cx);
+                    Ok(Poll::Ready(ReadOutcome::Data))
                 }
             }
         })
     }
 
     /// How much the protocol allows; `None` where it has to wait, for which the timer is set.
-    fn paced(&mut self, ask: impl Fn(&dyn Protocol) -> Result<usize, Instant>) -> Option<usize> {
+    fn check_throttle(
+        &mut self,
+        allowance: impl Fn(&dyn Protocol) -> Result<usize, Instant>,
+    ) -> Option<usize> {
         let State::Open(protocol) = &self.state else { return Some(usize::MAX) };
-        match ask(&**protocol) {
-            Ok(most) => Some(most),
-            Err(until) => {
-                let earlier = self.paced_until.map_or(until, |known| known.min(until));
-                self.paced_until = Some(earlier);
+        match allowance(&**protocol) {
+            Ok(max_bytes) => Some(max_bytes),
+            Err(resume_at) => {
+                let earliest =
+                    self.throttled_until.map_or(resume_at, |current| current.min(resume_at));
+                self.throttled_until = Some(earliest);
                 None
             }
         }
     }
 
     fn decode(&mut self, input: &mut [u8], cx: &mut Context<'_>) {
-        if matches!(self.state, State::Closing { broken: true, .. }) {
+        if matches!(self.state, State::Closing { protocol_error: true, .. }) {
             return;
         }
-        let Self { decoder, state, out, unfinished_since, .. } = self;
+        let Self { decoder, state, out, partial_message_since, .. } = self;
         let mut peer_close = None;
-        let mut is_read_on = false;
+        let mut peer_made_progress = false;
         let result = decoder.feed(input, |event| match (event, &mut *state) {
-            (Event::Close(code), _) => {
+            (DecodeEvent::Close(code), _) => {
                 peer_close = Some(code);
                 Flow::Pause
             }
-            (Event::Text(text), State::Open(protocol)) => {
-                *unfinished_since = None;
-                metrics::text_received();
-                let flow = protocol.text(text, out, cx);
-                if out.closing().is_some() || !out.has_room() { Flow::Pause } else { flow }
+            (DecodeEvent::Text(text), State::Open(protocol)) => {
+                *partial_message_since = None;
+                metrics::record_text_received();
+                let flow = protocol.on_text(text, out, cx);
+                if out.requested_close().is_some() || !out.has_capacity() {
+                    Flow::Pause
+                } else {
+                    flow
+                }
             }
-            (Event::Ping(payload), State::Open(_)) => {
-                out.pong(payload);
-                if out.has_room() { Flow::Continue } else { Flow::Pause }
+            (DecodeEvent::Ping(payload), State::Open(_)) => {
+                out.push_pong(payload);
+                if out.has_capacity() { Flow::Continue } else { Flow::Pause }
             }
-            (Event::Pong(payload), State::Open(protocol)) => {
+            (DecodeEvent::Pong(payload), State::Open(protocol)) => {
                 if let Ok(nonce) = payload.try_into().map(u64::from_be_bytes)
-                    && out.is_read_on(nonce)
+                    && out.on_pong(nonce)
                 {
-                    is_read_on = true;
-                    protocol.pong(nonce);
+                    peer_made_progress = true;
+                    protocol.on_pong(nonce);
                 }
                 Flow::Continue
             }
-            (Event::Binary(bytes), State::Open(protocol)) => {
-                *unfinished_since = None;
-                metrics::binary_received();
-                let flow = protocol.binary(bytes, out, cx);
-                if out.closing().is_some() || !out.has_room() { Flow::Pause } else { flow }
+            (DecodeEvent::Binary(bytes), State::Open(protocol)) => {
+                *partial_message_since = None;
+                metrics::record_binary_received();
+                let flow = protocol.on_binary(bytes, out, cx);
+                if out.requested_close().is_some() || !out.has_capacity() {
+                    Flow::Pause
+                } else {
+                    flow
+                }
             }
             _ => Flow::Continue,
         });
         // Of the message that is on its way now, not of one before it that came whole.
         match decoder.is_idle() {
-            true => *unfinished_since = None,
-            false => drop(unfinished_since.get_or_insert_with(Instant::now)),
+            true => *partial_message_since = None,
+            false => drop(partial_message_since.get_or_insert_with(Instant::now)),
         }
-        if let Some(since) = self.stalled_since.as_mut().filter(|_| is_read_on) {
+        if let Some(since) = self.stalled_since.as_mut().filter(|_| peer_made_progress) {
             *since = Instant::now();
         }
         match result {
-            Err(error) => self.broken(error),
-            Ok(_) if peer_close.is_some() => self.answer_close(peer_close.flatten()),
-            Ok(used) if used < input.len() => self.held = input[used..].to_vec(),
+            Err(error) => self.on_protocol_error(error),
+            Ok(_) if peer_close.is_some() => self.on_peer_close(peer_close.flatten()),
+            Ok(consumed) if consumed < input.len() => self.undecoded = input[consumed..].to_vec(),
             Ok(_) => {}
         }
     }
 
     /// The peer broke the protocol: say so and read on only to throw away.
-    fn broken(&mut self, error: ProtocolError) {
+    fn on_protocol_error(&mut self, error: ProtocolError) {
         match self.state {
             State::Open(_) => self.close(error.close_code(), true),
-            _ => self.end(State::Closed { until: self.close_deadline() }),
+            _ => self.end_protocol(State::Closed { deadline: self.close_deadline() }),
         }
     }
 
-    fn answer_close(&mut self, code: Option<u16>) {
+    fn on_peer_close(&mut self, code: Option<u16>) {
         if matches!(self.state, State::Open(_)) {
             counter!(CLOSES, "code" => "peer").increment(1);
             self.out.write_close(code.map(|code| (code, "")));
         }
-        self.end(State::Closed { until: self.close_deadline() });
+        self.end_protocol(State::Closed { deadline: self.close_deadline() });
     }
 
     /// The protocol hears and says no more.
-    fn end(&mut self, state: State) {
+    fn end_protocol(&mut self, state: State) {
         if let State::Open(protocol) = std::mem::replace(&mut self.state, state) {
-            protocol.ended();
+            protocol.on_closed();
         }
     }
 
     /// When a message must be whole that is on its way.
-    fn unfinished_until(&self) -> Option<Instant> {
-        let came = std::time::Duration::from_secs((self.decoder.held_bytes() / 1024) as u64);
-        self.unfinished_since.map(|since| since + self.config.message_timeout + came)
+    fn partial_message_deadline(&self) -> Option<Instant> {
+        let size_allowance =
+            std::time::Duration::from_secs((self.decoder.buffered_bytes() / 1024) as u64);
+        self.partial_message_since.map(|since| since + self.config.message_timeout + size_allowance)
     }
 
     /// The earliest deadline of all.
     fn deadline(&self) -> Instant {
-        let stalled = self.stalled_since.map(|since| since + self.config.write_timeout);
+        let write_deadline = self.stalled_since.map(|since| since + self.config.write_timeout);
         match &self.state {
-            State::Closing { until, .. } | State::Closed { until } => *until,
+            State::Closing { deadline, .. } | State::Closed { deadline } => *deadline,
             State::Open(protocol) => {
-                let turn = match self.departing {
-                    Departing::At(turn) => Some(turn),
+                let drain_at = match self.drain_state {
+                    DrainState::Scheduled(drain_at) => Some(drain_at),
                     _ => None,
                 };
-                let unfinished = self.unfinished_until();
-                let others = [protocol.deadline(), stalled, turn, unfinished, self.paced_until];
-                others.into_iter().flatten().fold(self.next_ping, Instant::min)
+                let partial_message_deadline = self.partial_message_deadline();
+                let deadlines = [
+                    protocol.deadline(),
+                    write_deadline,
+                    drain_at,
+                    partial_message_deadline,
+                    self.throttled_until,
+                ];
+                deadlines.into_iter().flatten().fold(self.next_ping_at, Instant::min)
             }
         }
     }
 
-    fn poll_timer(&mut self, cx: &mut Context<'_>) -> Poll<Timer> {
+    fn poll_timer(&mut self, cx: &mut Context<'_>) -> Poll<TimerOutcome> {
         let deadline = self.deadline();
         // A timer set too early is only found out when it fires: deadlines mostly move back.
         if deadline < self.timer.deadline() {
@@ -419,80 +440,87 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: Host> Connection<S, H> {
         }
         ready!(self.timer.as_mut().poll(cx));
         let now = Instant::now();
-        self.timer.as_mut().reset(deadline.max(now + MIN_PAUSE));
+        self.timer.as_mut().reset(deadline.max(now + MIN_TIMER_DELAY));
         if now < deadline {
-            return Poll::Ready(Timer::Act);
+            return Poll::Ready(TimerOutcome::Continue);
         }
         if !matches!(self.state, State::Open(_)) {
-            return Poll::Ready(Timer::End);
+            return Poll::Ready(TimerOutcome::Disconnect);
         }
-        let timer = self.expire(now);
+        let outcome = self.on_timeout(now);
         // What expired has a new deadline now, or the connection closes.
-        let next = self.deadline().max(now + MIN_PAUSE);
+        let next = self.deadline().max(now + MIN_TIMER_DELAY);
         self.timer.as_mut().reset(next);
-        Poll::Ready(timer)
+        Poll::Ready(outcome)
     }
 
-    fn expire(&mut self, now: Instant) -> Timer {
-        self.paced_until = self.paced_until.filter(|until| now < *until);
+    fn on_timeout(&mut self, now: Instant) -> TimerOutcome {
+        self.throttled_until = self.throttled_until.filter(|until| now < *until);
         if let Some(since) = self.stalled_since
             && now >= since + self.config.write_timeout
         {
             self.out.close(CloseCode::TooSlow);
         }
-        if self.unfinished_until().is_some_and(|until| now >= until) {
+        if self.partial_message_deadline().is_some_and(|until| now >= until) {
             self.out.close(CloseCode::TooSlow);
         }
         if let State::Open(protocol) = &mut self.state
             && protocol.deadline().is_some_and(|deadline| now >= deadline)
         {
-            protocol.expired(&mut self.out);
+            protocol.on_deadline(&mut self.out);
         }
-        if now >= self.next_ping {
-            self.missed = if std::mem::take(&mut self.heard) { 0 } else { self.missed + 1 };
-            let missed_max = if self.out.keeps_busy() { MISSED_BUSY_MAX } else { MISSED_MAX };
-            if self.missed >= missed_max {
-                return Timer::End;
+        if now >= self.next_ping_at {
+            self.missed_pings =
+                if std::mem::take(&mut self.peer_active) { 0 } else { self.missed_pings + 1 };
+            let max_missed = if self.out.has_unacked_backlog() {
+                MAX_MISSED_PINGS_WITH_BACKLOG
+            } else {
+                MAX_MISSED_PINGS
+            };
+            if self.missed_pings >= max_missed {
+                return TimerOutcome::Disconnect;
             }
-            self.out.ping();
-            self.next_ping = now + self.config.ping_pause(&mut self.entropy);
+            self.out.push_ping();
+            self.next_ping_at = now + self.config.jittered_ping_interval(&mut self.rng);
         }
-        Timer::Act
+        TimerOutcome::Continue
     }
 }
 
 /// tokio's timer has a resolution of a millisecond; nothing here needs a finer one.
-const MIN_PAUSE: std::time::Duration = std::time::Duration::from_millis(1);
+const MIN_TIMER_DELAY: std::time::Duration = std::time::Duration::from_millis(1);
 
 /// Runs the connection to its end. Not an `async` function, whose future would hold it twice.
-impl<S: AsyncRead + AsyncWrite + Unpin, H: Host + Unpin> Future for Connection<S, H> {
+impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost + Unpin> Future
+    for WebSocketConnection<S, H>
+{
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let this = self.get_mut();
         // An error is the peer's going away without a word: there is nobody to tell.
-        let _ = ready!(this.poll_all(cx));
+        let _ = ready!(this.poll_connection(cx));
         if matches!(this.state, State::Open(_)) {
             counter!(CLOSES, "code" => "none").increment(1);
-            this.end(State::Closed { until: Instant::now() });
+            this.end_protocol(State::Closed { deadline: Instant::now() });
         }
         Poll::Ready(())
     }
 }
 
-enum Wrote {
-    Nothing,
-    Something,
+enum WriteOutcome {
+    Idle,
+    Progress,
 }
 
-enum Input {
-    Some,
-    End,
+enum ReadOutcome {
+    Data,
+    Eof,
 }
 
-enum Timer {
-    Act,
-    End,
+enum TimerOutcome {
+    Continue,
+    Disconnect,
 }
 
 #[cfg(test)]

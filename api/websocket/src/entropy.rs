@@ -3,11 +3,11 @@
 /// SplitMix64 (Steele, Lea, Flood 2014): eight bytes of state, so that a connection can own one.
 /// Not for keys.
 #[derive(Debug, Clone)]
-pub struct Entropy(u64);
+pub struct FastRng(u64);
 
-impl Entropy {
+impl FastRng {
     /// Seeded by the operating system.
-    pub fn from_system() -> Self {
+    pub fn from_os_rng() -> Self {
         let mut seed = [0; 8];
         getrandom::fill(&mut seed).expect("the operating system has randomness");
         Self(u64::from_le_bytes(seed))
@@ -15,7 +15,7 @@ impl Entropy {
 
     /// The next number.
     #[expect(clippy::should_implement_trait, reason = "it never ends")]
-    pub fn next(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -25,12 +25,12 @@ impl Entropy {
 
     /// A child with its own sequence.
     pub fn fork(&mut self) -> Self {
-        Self(self.next())
+        Self(self.next_u64())
     }
 
     /// A number in `low..=high`.
-    pub fn between(&mut self, low: u64, high: u64) -> u64 {
+    pub fn next_in_range(&mut self, low: u64, high: u64) -> u64 {
         let width = high.saturating_sub(low).saturating_add(1);
-        low + if width == 0 { self.next() } else { self.next() % width }
+        low + if width == 0 { self.next_u64() } else { self.next_u64() % width }
     }
 }

@@ -1,24 +1,28 @@
 //! What fuzzers feed: each function takes any bytes as a client would send them, and panics where a
 //! promise is broken. `fuzz/` runs them under libFuzzer, the tests below on a kept corpus.
 
-use crate::codec::{Decoder, Event, Flow, ProtocolError, Role};
+use crate::codec::{DecodeEvent, Decoder, EndpointRole, Flow, ProtocolError};
 
-const MESSAGE_BYTES_MAX: usize = 4096;
+const MAX_MESSAGE_BYTES: usize = 4096;
 
-fn decode(role: Role, bytes: &[u8], piece: usize) -> (Vec<String>, Result<(), ProtocolError>) {
-    let mut decoder = Decoder::new(role, MESSAGE_BYTES_MAX);
+fn decode(
+    role: EndpointRole,
+    bytes: &[u8],
+    chunk_size: usize,
+) -> (Vec<String>, Result<(), ProtocolError>) {
+    let mut decoder = Decoder::new(role, MAX_MESSAGE_BYTES);
     let mut events = Vec::new();
-    for chunk in bytes.chunks(piece) {
+    for chunk in bytes.chunks(chunk_size) {
         let mut chunk = chunk.to_vec();
         let result = decoder.feed(&mut chunk, |event| {
-            if let Event::Text(text) = event {
-                assert!(text.len() <= MESSAGE_BYTES_MAX);
+            if let DecodeEvent::Text(text) = event {
+                assert!(text.len() <= MAX_MESSAGE_BYTES);
             }
             events.push(format!("{event:?}"));
             Flow::Continue
         });
         match result {
-            Ok(used) => assert_eq!(used, chunk.len()),
+            Ok(consumed) => assert_eq!(consumed, chunk.len()),
             Err(error) => return (events, Err(error)),
         }
     }
@@ -28,10 +32,10 @@ fn decode(role: Role, bytes: &[u8], piece: usize) -> (Vec<String>, Result<(), Pr
 /// Decodes the input as WebSocket frames: however they are cut, the same events come out, and no
 /// more than the limit is held.
 pub fn frames(input: &[u8]) {
-    let Some((piece, bytes)) = input.split_first() else { return };
-    for role in [Role::Server, Role::Client] {
-        let whole = decode(role, bytes, bytes.len().max(1));
-        assert_eq!(decode(role, bytes, usize::from(*piece).max(1)), whole);
+    let Some((chunk_size, bytes)) = input.split_first() else { return };
+    for role in [EndpointRole::Server, EndpointRole::Client] {
+        let expected = decode(role, bytes, bytes.len().max(1));
+        assert_eq!(decode(role, bytes, usize::from(*chunk_size).max(1)), expected);
     }
 }
 
@@ -44,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn corpus_of_the_websocket_passes() {
+    fn websocket_fuzz_corpus_passes() {
         corpus::run("websocket", frames);
     }
 }

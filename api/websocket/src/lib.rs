@@ -2,7 +2,7 @@
 //!
 //! One connection is one lean actor: a task with a bounded mailbox, no buffers while it idles
 //! (reads go through a buffer of the thread), and timers that exist once. What frames mean is a
-//! [`Protocol`]'s business; what the node may spare for them, and when it goes away, its [`Host`]'s.
+//! [`Protocol`]'s business; what the node may spare for them, and when it goes away, its [`ConnectionHost`]'s.
 
 pub mod codec;
 mod config;
@@ -19,13 +19,13 @@ mod tunnel;
 use base64::Engine as _;
 use sha1::{Digest as _, Sha1};
 
-pub use config::Config;
-pub use connection::Connection;
-pub use entropy::Entropy;
-pub use outbox::Outbox;
-pub use protocol::{Host, Protocol};
+pub use config::WebSocketConfig;
+pub use connection::WebSocketConnection;
+pub use entropy::FastRng;
+pub use outbox::SendBuffer;
+pub use protocol::{ConnectionHost, Protocol};
 pub use scratch::{return_write_buffer, take_write_buffer, with_read_buffer};
-pub use tunnel::{Tunnel, Whole};
+pub use tunnel::{MessageLenFn, Tunnel};
 
 /// `Sec-WebSocket-Accept` for a client's key (RFC 6455 section 4.2.2).
 pub fn accept_key(key: &[u8]) -> String {
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn accept_key_is_that_of_the_rfc() {
+    fn accept_key_matches_rfc_example() {
         assert_eq!(accept_key(b"dGhlIHNhbXBsZSBub25jZQ=="), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
     }
 }

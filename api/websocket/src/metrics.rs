@@ -32,16 +32,17 @@ const CLOSE_CODES: [&str; 14] = [
 
 // Resolved once, at the recorder installed by then: a look-up for each message would be one of its
 // larger costs.
-static TEXTS: LazyLock<Counter> = LazyLock::new(|| counter!(MESSAGES_RECEIVED, "kind" => "text"));
-static BINARIES: LazyLock<Counter> =
+static TEXT_MESSAGES: LazyLock<Counter> =
+    LazyLock::new(|| counter!(MESSAGES_RECEIVED, "kind" => "text"));
+static BINARY_MESSAGES: LazyLock<Counter> =
     LazyLock::new(|| counter!(MESSAGES_RECEIVED, "kind" => "binary"));
 
 /// A text message came.
-pub(crate) fn text_received() {
-    TEXTS.increment(1);
+pub(crate) fn record_text_received() {
+    TEXT_MESSAGES.increment(1);
 }
 
 /// A binary message came.
-pub(crate) fn binary_received() {
-    BINARIES.increment(1);
+pub(crate) fn record_binary_received() {
+    BINARY_MESSAGES.increment(1);
 }

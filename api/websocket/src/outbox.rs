@@ -14,32 +14,32 @@ const HIGH_WATER_BYTES: usize = 64 * 1024;
 
 /// After so many bytes of text there is a Ping: on a slow line its Pong is the sign that the peer reads,
 /// and what its messages are acknowledged by. 16 KiB take 11 s at 12 kbit/s.
-const PING_EVERY_BYTES: usize = 16 * 1024;
+const PING_INTERVAL_BYTES: usize = 16 * 1024;
 
 /// Encoded frames that the socket has not taken yet, and the wish to close.
 #[derive(Debug, Default)]
-pub struct Outbox {
+pub struct SendBuffer {
     /// Pings are numbered: a Pong to a newer one than before says that the peer has read on.
-    last_ping: u64,
-    last_pong: u64,
+    last_ping_nonce: u64,
+    last_pong_nonce: u64,
     /// Bytes of messages since the last Ping.
-    since_ping: usize,
+    bytes_since_ping: usize,
     /// Bytes of messages since the peer had read everything.
-    unread: usize,
+    unacked_bytes: usize,
     bytes: Vec<u8>,
     /// How much of `bytes` the socket has taken.
     written: usize,
     close: Option<CloseCode>,
     /// How much of this outbox the gauge of queued bytes counts.
-    counted: usize,
+    reported_bytes: usize,
 }
 
-impl Outbox {
+impl SendBuffer {
     /// `start` is random: a peer cannot know the number of a Ping that it has not read.
-    pub(super) fn new(start: u64) -> Self {
-        let mut outbox = Self::default();
-        (outbox.last_ping, outbox.last_pong) = (start, start);
-        outbox
+    pub(super) fn new(initial_nonce: u64) -> Self {
+        let mut send_buffer = Self::default();
+        (send_buffer.last_ping_nonce, send_buffer.last_pong_nonce) = (initial_nonce, initial_nonce);
+        send_buffer
     }
 
     fn buffer(&mut self) -> &mut Vec<u8> {
@@ -50,58 +50,59 @@ impl Outbox {
     }
 
     /// Adds a text frame; what it holds must be UTF-8.
-    pub fn text(&mut self, text: &[u8]) {
-        self.message(Opcode::Text, text);
+    pub fn push_text(&mut self, text: &[u8]) {
+        self.push_message(Opcode::Text, text);
     }
 
     /// Adds a binary frame.
-    pub fn binary(&mut self, bytes: &[u8]) {
-        self.message(Opcode::Binary, bytes);
+    pub fn push_binary(&mut self, bytes: &[u8]) {
+        self.push_message(Opcode::Binary, bytes);
     }
 
-    fn message(&mut self, opcode: Opcode, payload: &[u8]) {
+    fn push_message(&mut self, opcode: Opcode, payload: &[u8]) {
         if self.is_ping_due() {
-            self.ping();
+            self.push_ping();
         }
         write_frame(self.buffer(), opcode, payload);
-        self.since_ping += payload.len();
-        self.unread += payload.len();
+        self.bytes_since_ping += payload.len();
+        self.unacked_bytes += payload.len();
     }
 
     /// Whether the next message would have a Ping before it.
     pub fn is_ping_due(&self) -> bool {
-        self.since_ping >= PING_EVERY_BYTES
+        self.bytes_since_ping >= PING_INTERVAL_BYTES
     }
 
     /// Adds a Ping; answers its nonce.
-    pub fn ping(&mut self) -> u64 {
-        self.last_ping = self.last_ping.wrapping_add(1);
-        self.since_ping = 0;
-        let nonce = self.last_ping;
+    pub fn push_ping(&mut self) -> u64 {
+        self.last_ping_nonce = self.last_ping_nonce.wrapping_add(1);
+        self.bytes_since_ping = 0;
+        let nonce = self.last_ping_nonce;
         write_frame(self.buffer(), Opcode::Ping, &nonce.to_be_bytes());
         nonce
     }
 
     /// A Pong came. Answers whether it says that the peer has read on.
-    pub(super) fn is_read_on(&mut self, nonce: u64) -> bool {
-        let ahead = nonce.wrapping_sub(self.last_pong);
-        let is_read_on = ahead > 0 && ahead <= self.last_ping.wrapping_sub(self.last_pong);
-        if is_read_on {
-            self.last_pong = nonce;
-            if nonce == self.last_ping {
-                self.unread = 0;
+    pub(super) fn on_pong(&mut self, nonce: u64) -> bool {
+        let distance = nonce.wrapping_sub(self.last_pong_nonce);
+        let is_progress =
+            distance > 0 && distance <= self.last_ping_nonce.wrapping_sub(self.last_pong_nonce);
+        if is_progress {
+            self.last_pong_nonce = nonce;
+            if nonce == self.last_ping_nonce {
+                self.unacked_bytes = 0;
             }
         }
-        is_read_on
+        is_progress
     }
 
     /// Whether a slow peer may have much to read before it comes to the last Ping.
-    pub(super) fn keeps_busy(&self) -> bool {
-        self.unread >= PING_EVERY_BYTES
+    pub(super) fn has_unacked_backlog(&self) -> bool {
+        self.unacked_bytes >= PING_INTERVAL_BYTES
     }
 
     /// Adds a Pong.
-    pub fn pong(&mut self, payload: &[u8]) {
+    pub fn push_pong(&mut self, payload: &[u8]) {
         write_frame(self.buffer(), Opcode::Pong, payload);
     }
 
@@ -111,7 +112,7 @@ impl Outbox {
     }
 
     /// The wish to close.
-    pub(super) fn closing(&self) -> Option<CloseCode> {
+    pub(super) fn requested_close(&self) -> Option<CloseCode> {
         self.close
     }
 
@@ -129,7 +130,7 @@ impl Outbox {
     }
 
     /// Whether more frames should be added.
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.pending().len() < HIGH_WATER_BYTES
     }
 
@@ -142,8 +143,8 @@ impl Outbox {
     pub(super) fn advance(&mut self, bytes: usize) -> bool {
         self.written += bytes;
         assert!(self.written <= self.bytes.len(), "a socket takes no more than it was given");
-        if self.counted > 0 {
-            self.count(self.pending().len());
+        if self.reported_bytes > 0 {
+            self.report_queued_bytes(self.pending().len());
         }
         if self.written < self.bytes.len() {
             return false;
@@ -159,20 +160,20 @@ impl Outbox {
     }
 
     /// The socket takes no more for now: what is left counts as queued.
-    pub(super) fn stalled(&mut self) {
-        self.count(self.pending().len());
+    pub(super) fn on_write_blocked(&mut self) {
+        self.report_queued_bytes(self.pending().len());
     }
 
-    fn count(&mut self, bytes: usize) {
-        if bytes != self.counted {
-            gauge!(QUEUED_BYTES).increment(bytes as f64 - self.counted as f64);
-            self.counted = bytes;
+    fn report_queued_bytes(&mut self, bytes: usize) {
+        if bytes != self.reported_bytes {
+            gauge!(QUEUED_BYTES).increment(bytes as f64 - self.reported_bytes as f64);
+            self.reported_bytes = bytes;
         }
     }
 }
 
-impl Drop for Outbox {
+impl Drop for SendBuffer {
     fn drop(&mut self) {
-        self.count(0);
+        self.report_queued_bytes(0);
     }
 }

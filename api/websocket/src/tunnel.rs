@@ -9,7 +9,7 @@ use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead as _, AsyncWrite as _, AsyncWriteExt as _, DuplexStream, ReadBuf};
 
 use crate::{
-    Outbox, Protocol,
+    Protocol, SendBuffer,
     codec::{CloseCode, Flow},
 };
 
@@ -18,21 +18,21 @@ const PIPE_BYTES: usize = 4096;
 
 /// How many of these bytes make the protocol's next message; `None` while more of it has to come. Each is a message of
 /// WebSocket.
-pub type Whole = fn(&[u8]) -> Option<usize>;
+pub type MessageLenFn = fn(&[u8]) -> Option<usize>;
 
 /// See the module.
 pub struct Tunnel {
     /// The connection at the other end of the pipe; `None` once it is over.
-    life: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+    task: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     pipe: DuplexStream,
     /// What came and did not fit into the pipe.
     input: BytesMut,
     /// What was said and is no whole message yet.
     output: BytesMut,
-    whole: Whole,
+    message_len: MessageLenFn,
     /// Has so many bytes counted; answers whether there is memory for them.
-    hold: Box<dyn FnMut(usize) -> bool + Send>,
-    is_heard_out: bool,
+    try_reserve: Box<dyn FnMut(usize) -> bool + Send>,
+    drains_input_on_close: bool,
 }
 
 impl Tunnel {
@@ -40,28 +40,28 @@ impl Tunnel {
     /// so many bytes.
     pub fn new<F>(
         serve: impl FnOnce(DuplexStream) -> F,
-        whole: Whole,
-        hold: impl FnMut(usize) -> bool + Send + 'static,
+        message_len: MessageLenFn,
+        try_reserve: impl FnMut(usize) -> bool + Send + 'static,
     ) -> Self
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let (pipe, far) = tokio::io::duplex(PIPE_BYTES);
+        let (pipe, inner_end) = tokio::io::duplex(PIPE_BYTES);
         Self {
-            life: Some(Box::pin(serve(far))),
+            task: Some(Box::pin(serve(inner_end))),
             pipe,
             input: BytesMut::new(),
             output: BytesMut::new(),
-            whole,
-            hold: Box::new(hold),
-            is_heard_out: false,
+            message_len,
+            try_reserve: Box::new(try_reserve),
+            drains_input_on_close: false,
         }
     }
 
     /// The same for clients who say something and are gone: the connection hears it to its end.
     #[must_use]
-    pub fn heard_out(self) -> Self {
-        Self { is_heard_out: true, ..self }
+    pub fn drain_input_on_close(self) -> Self {
+        Self { drains_input_on_close: true, ..self }
     }
 
     /// Gives the connection what came. Answers whether it took some.
@@ -82,18 +82,18 @@ impl Tunnel {
     }
 
     /// Takes what the connection says. Answers whether there was some.
-    fn poll_output(&mut self, out: &mut Outbox, cx: &mut Context<'_>) -> bool {
+    fn poll_output(&mut self, out: &mut SendBuffer, cx: &mut Context<'_>) -> bool {
         let mut bytes = [0; PIPE_BYTES];
-        let mut read = ReadBuf::new(&mut bytes);
-        match Pin::new(&mut self.pipe).poll_read(cx, &mut read) {
-            Poll::Ready(Ok(())) if !read.filled().is_empty() => {
-                self.output.extend_from_slice(read.filled());
-                if !(self.hold)(self.input.len() + self.output.len()) {
+        let mut read_buf = ReadBuf::new(&mut bytes);
+        match Pin::new(&mut self.pipe).poll_read(cx, &mut read_buf) {
+            Poll::Ready(Ok(())) if !read_buf.filled().is_empty() => {
+                self.output.extend_from_slice(read_buf.filled());
+                if !(self.try_reserve)(self.input.len() + self.output.len()) {
                     out.close(CloseCode::TryAgainLater);
                     return false;
                 }
-                while let Some(length) = (self.whole)(&self.output) {
-                    out.binary(&self.output.split_to(length));
+                while let Some(length) = (self.message_len)(&self.output) {
+                    out.push_binary(&self.output.split_to(length));
                 }
                 if self.output.is_empty() {
                     self.output = BytesMut::new();
@@ -110,8 +110,8 @@ impl Tunnel {
 }
 
 impl Protocol for Tunnel {
-    fn binary(&mut self, bytes: &[u8], out: &mut Outbox, _: &mut Context<'_>) -> Flow {
-        if (self.hold)(self.input.len() + bytes.len() + self.output.len()) {
+    fn on_binary(&mut self, bytes: &[u8], out: &mut SendBuffer, _: &mut Context<'_>) -> Flow {
+        if (self.try_reserve)(self.input.len() + bytes.len() + self.output.len()) {
             self.input.extend_from_slice(bytes);
         } else {
             out.close(CloseCode::TryAgainLater);
@@ -120,36 +120,38 @@ impl Protocol for Tunnel {
         if self.input.len() < PIPE_BYTES { Flow::Continue } else { Flow::Pause }
     }
 
-    fn takes_input(&self) -> bool {
+    fn is_ready_for_input(&self) -> bool {
         self.input.is_empty()
     }
 
-    fn poll(&mut self, out: &mut Outbox, cx: &mut Context<'_>) {
+    fn poll(&mut self, out: &mut SendBuffer, cx: &mut Context<'_>) {
         loop {
-            let mut has_moved = self.poll_input(cx);
-            if let Some(life) = &mut self.life
-                && life.as_mut().poll(cx).is_ready()
+            let mut made_progress = self.poll_input(cx);
+            if let Some(task) = &mut self.task
+                && task.as_mut().poll(cx).is_ready()
             {
-                self.life = None;
+                self.task = None;
             }
-            has_moved |= out.is_empty() && self.poll_output(out, cx);
-            if !has_moved {
+            made_progress |= out.is_empty() && self.poll_output(out, cx);
+            if !made_progress {
                 break;
             }
         }
     }
 
-    fn ended(self: Box<Self>) {
-        let Self { life: Some(life), pipe, input, is_heard_out: true, .. } = *self else { return };
+    fn on_closed(self: Box<Self>) {
+        let Self { task: Some(task), pipe, input, drains_input_on_close: true, .. } = *self else {
+            return;
+        };
         tokio::spawn(async move {
-            let (mut output, mut rest) = tokio::io::split(pipe);
-            let said = async {
-                rest.write_all(&input).await?;
-                rest.shutdown().await
+            let (mut output, mut writer) = tokio::io::split(pipe);
+            let write_input = async {
+                writer.write_all(&input).await?;
+                writer.shutdown().await
             };
-            let mut nobody = tokio::io::sink();
+            let mut sink = tokio::io::sink();
             // Whether it hears all is its business.
-            let _ = tokio::join!(life, said, tokio::io::copy(&mut output, &mut nobody));
+            let _ = tokio::join!(task, write_input, tokio::io::copy(&mut output, &mut sink));
         });
     }
 }

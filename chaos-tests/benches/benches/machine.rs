@@ -9,26 +9,26 @@ use std::{hint::black_box, sync::Arc};
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use heliograph_cluster::{
-    machine::{Command, CommandBatch, Effect, Enqueue, Limits, Origin, ShardMachine, Turn},
+    machine::{Command, CommandBatch, Effect, Enqueue, ShardConfig, MessageOrigin, ShardStateMachine, SendOrder},
     model::MailboxKey,
 };
 use heliograph_contracts::model::{DeviceId, MessageId, Priority};
 use heliograph_storage::{GroupId, GroupState, MemoryStateDisk, MemoryStore};
 
 /// Commands of a batch: what gathers in some 8 ms at 15,000 a second.
-const BATCH: usize = 128;
+const BATCH_SIZE: usize = 128;
 /// Bytes of content: a short sealed text.
 const CONTENT_BYTES: usize = 512;
 /// Pending messages behind which the measured ones come.
 const BACKLOG: usize = 10_000;
 
-struct Source {
+struct MessageGenerator {
     mailboxes: Vec<MailboxKey>,
     content: Bytes,
-    made: u64,
+    generated: u64,
 }
 
-impl Source {
+impl MessageGenerator {
     fn new(mailboxes: usize) -> Self {
         let key = |index: usize| {
             let hash = blake3::hash(&index.to_be_bytes());
@@ -37,20 +37,20 @@ impl Source {
             MailboxKey(key)
         };
         let mailboxes = (0..mailboxes).map(key).collect();
-        Self { mailboxes, content: Bytes::from(vec![7; CONTENT_BYTES]), made: 0 }
+        Self { mailboxes, content: Bytes::from(vec![7; CONTENT_BYTES]), generated: 0 }
     }
 
-    fn batch(&mut self) -> Bytes {
-        let commands = (0..BATCH).map(|_| Command::Enqueue(self.message())).collect();
-        CommandBatch { time_ms: 1_000_000 + self.made / 15, commands }.encode()
+    fn next_batch(&mut self) -> Bytes {
+        let commands = (0..BATCH_SIZE).map(|_| Command::Enqueue(self.next_message())).collect();
+        CommandBatch { time_ms: 1_000_000 + self.generated / 15, commands }.encode()
     }
 
-    fn message(&mut self) -> Enqueue {
-        self.made += 1;
-        let hash = blake3::hash(&self.made.to_be_bytes());
+    fn next_message(&mut self) -> Enqueue {
+        self.generated += 1;
+        let hash = blake3::hash(&self.generated.to_be_bytes());
         let mut fingerprint = [0; 16];
         fingerprint.copy_from_slice(&hash.as_bytes()[..16]);
-        let index = self.made as usize * 7919 % self.mailboxes.len();
+        let index = self.generated as usize * 7919 % self.mailboxes.len();
         let id = format!("{:032x}", u128::from_be_bytes(fingerprint));
         Enqueue {
             receipt: None,
@@ -61,25 +61,25 @@ impl Source {
             ttl_ms: 30 * 24 * 3_600_000,
             fingerprint: u128::from_be_bytes(fingerprint),
             sender_fingerprint: 1,
-            content_fingerprint: self.made,
+            content_fingerprint: self.generated,
             content: self.content.clone(),
-            turn: Turn::default(),
+            order: SendOrder::default(),
             blob: None,
-            origin: Origin::Untold,
+            origin: MessageOrigin::Unspecified,
         }
     }
 }
 
-fn apply(machine: &mut ShardMachine, rows: &GroupState, batch: &Bytes) -> Vec<Effect> {
+fn apply(machine: &mut ShardStateMachine, state: &GroupState, batch: &Bytes) -> Vec<Effect> {
     let batch = CommandBatch::decode(batch).expect("what was encoded");
-    machine.apply(&mut rows.write(), &batch).expect("memory does not fail").effects
+    machine.apply(&mut state.write(), &batch).expect("memory does not fail").effects
 }
 
 /// One acknowledgement for each message, as its device sends it.
-fn acknowledge(effects: &[Effect]) -> Bytes {
+fn ack_batch(effects: &[Effect]) -> Bytes {
     let command = |effect: &Effect| match effect {
-        Effect::Arrived { mailbox, message, .. } => {
-            Command::Acknowledge { mailbox: *mailbox, items: vec![(message.priority, message.seq)] }
+        Effect::Enqueued { mailbox, message: next_message, .. } => {
+            Command::Acknowledge { mailbox: *mailbox, items: vec![(next_message.priority, next_message.seq)] }
         }
         other => panic!("not an arrival: {other:?}"),
     };
@@ -88,29 +88,29 @@ fn acknowledge(effects: &[Effect]) -> Bytes {
 
 fn round_trip(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("machine");
-    group.throughput(Throughput::Elements(BATCH as u64));
+    group.throughput(Throughput::Elements(BATCH_SIZE as u64));
     for mailboxes in [100, 10_000] {
-        let mut source = Source::new(mailboxes);
+        let mut generator = MessageGenerator::new(mailboxes);
         let store = Arc::new(MemoryStore::open(&MemoryStateDisk::new()));
-        let rows = GroupState::open(store, GroupId(1)).expect("an empty store");
-        let limits = Limits::default();
-        let mut machine = ShardMachine::load(&rows.read(), limits).expect("empty rows");
-        for _ in 0..BACKLOG / BATCH {
-            apply(&mut machine, &rows, &source.batch());
+        let state = GroupState::open(store, GroupId(1)).expect("an empty store");
+        let limits = ShardConfig::default();
+        let mut machine = ShardStateMachine::load(&state.read(), limits).expect("empty rows");
+        for _ in 0..BACKLOG / BATCH_SIZE {
+            apply(&mut machine, &state, &generator.next_batch());
         }
         group.bench_function(format!("enqueue+acknowledge/{mailboxes}-mailboxes"), |bencher| {
             bencher.iter_batched(
-                || source.batch(),
+                || generator.next_batch(),
                 |batch| {
-                    let effects = apply(&mut machine, &rows, &batch);
-                    let acknowledgements = acknowledge(&effects);
-                    black_box(apply(&mut machine, &rows, &acknowledgements));
+                    let effects = apply(&mut machine, &state, &batch);
+                    let acknowledgements = ack_batch(&effects);
+                    black_box(apply(&mut machine, &state, &acknowledgements));
                 },
                 BatchSize::SmallInput,
             );
         });
         group.bench_function(format!("decode/{mailboxes}-mailboxes"), |bencher| {
-            let batch = source.batch();
+            let batch = generator.next_batch();
             bencher.iter(|| black_box(CommandBatch::decode(&batch).expect("what was encoded")));
         });
     }

@@ -30,13 +30,13 @@ fn checkpoint(state: &GroupState) {
     state.commit(frozen).expect("the disk is sound");
 }
 
-fn dir() -> tempfile::TempDir {
+fn temp_dir() -> tempfile::TempDir {
     tempfile::tempdir().expect("a temporary directory")
 }
 
 /// A message accepted and acknowledged between two checkpoints.
-fn overlay(criterion: &mut Criterion) {
-    let dir = dir();
+fn memtable(criterion: &mut Criterion) {
+    let dir = temp_dir();
     let state = open(&dir);
     let value = Bytes::from(vec![7; VALUE_BYTES]);
     let mut number = 0;
@@ -79,14 +79,14 @@ fn checkpoints(criterion: &mut Criterion) {
     let value = Bytes::from(vec![7; VALUE_BYTES]);
     let mut group = criterion.benchmark_group("checkpoint");
     group.sample_size(10);
-    for rows in [100, 1_000, 10_000] {
-        let dir = dir();
+    for row_count in [100, 1_000, 10_000] {
+        let dir = temp_dir();
         let state = open(&dir);
         let mut number = 0;
-        group.throughput(Throughput::Elements(rows));
-        group.bench_function(format!("{rows}_rows"), |bencher| {
+        group.throughput(Throughput::Elements(row_count));
+        group.bench_function(format!("{row_count}_rows"), |bencher| {
             let fill = || {
-                for _ in 0..rows {
+                for _ in 0..row_count {
                     number += 1;
                     state.write().put_new(&key(number), value.clone());
                 }
@@ -97,5 +97,5 @@ fn checkpoints(criterion: &mut Criterion) {
     group.finish();
 }
 
-criterion_group!(state, overlay, checkpoints);
+criterion_group!(state, memtable, checkpoints);
 criterion_main!(state);

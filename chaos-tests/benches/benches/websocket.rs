@@ -6,12 +6,12 @@ use std::hint::black_box;
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use heliograph_websocket::codec::{
-    Decoder, Event, Flow, Opcode, Role, apply_mask, write_frame, write_masked_frame,
+    Decoder, DecodeEvent, Flow, Opcode, EndpointRole, apply_mask, write_frame, write_masked_frame,
 };
 
 /// Frames in a buffer: what a socket holds after a few milliseconds of 128 in flight.
 const FRAMES: usize = 64;
-const MESSAGE_BYTES_MAX: usize = 256 << 10;
+const MAX_MESSAGE_BYTES: usize = 256 << 10;
 const MASK: [u8; 4] = [0x37, 0xfa, 0x21, 0x3d];
 
 /// A `message` frame as a client sends it, with so many bytes of content.
@@ -22,7 +22,7 @@ fn text(content_bytes: usize) -> String {
     )
 }
 
-fn masked(content_bytes: usize) -> Vec<u8> {
+fn masked_frames(content_bytes: usize) -> Vec<u8> {
     let mut bytes = Vec::new();
     for _ in 0..FRAMES {
         write_masked_frame(&mut bytes, Opcode::Text, text(content_bytes).as_bytes(), MASK);
@@ -30,34 +30,34 @@ fn masked(content_bytes: usize) -> Vec<u8> {
     bytes
 }
 
-fn decode(bytes: &mut [u8], piece: usize) -> usize {
-    let mut decoder = Decoder::new(Role::Server, MESSAGE_BYTES_MAX);
-    let mut seen = 0;
-    for chunk in bytes.chunks_mut(piece) {
-        let fed = decoder.feed(chunk, |event| {
-            if let Event::Text(text) = event {
-                seen += text.len();
+fn decode(bytes: &mut [u8], chunk_size: usize) -> usize {
+    let mut decoder = Decoder::new(EndpointRole::Server, MAX_MESSAGE_BYTES);
+    let mut decoded_bytes = 0;
+    for chunk in bytes.chunks_mut(chunk_size) {
+        let result = decoder.feed(chunk, |event| {
+            if let DecodeEvent::Text(text) = event {
+                decoded_bytes += text.len();
             }
             Flow::Continue
         });
-        fed.expect("the frames are sound");
+        result.expect("the frames are sound");
     }
-    seen
+    decoded_bytes
 }
 
 fn decoding(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("websocket_decode");
     for content_bytes in [256, 16 << 10] {
-        let bytes = masked(content_bytes);
+        let bytes = masked_frames(content_bytes);
         group.throughput(Throughput::Elements(FRAMES as u64));
         // Whole frames in one read, and frames in the pieces that a full socket gives.
-        for (how, piece) in [("whole", bytes.len()), ("pieces", 1400)] {
-            let name = BenchmarkId::new(how, content_bytes);
+        for (mode, chunk_size) in [("whole", bytes.len()), ("pieces", 1400)] {
+            let name = BenchmarkId::new(mode, content_bytes);
             group.bench_function(name, |bencher| {
                 // Decoding unmasks in place.
                 bencher.iter_batched(
                     || bytes.clone(),
-                    |mut bytes| black_box(decode(&mut bytes, piece)),
+                    |mut bytes| black_box(decode(&mut bytes, chunk_size)),
                     BatchSize::LargeInput,
                 );
             });

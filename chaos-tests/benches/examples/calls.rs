@@ -19,7 +19,7 @@ use heliograph_transport::{CallError, Lane, Network, NodeId, QuicNetwork};
 use tokio::time::Instant;
 
 const SERIAL_CALLS: usize = 20_000;
-const PIPELINED_TIME: Duration = Duration::from_secs(3);
+const PIPELINED_DURATION: Duration = Duration::from_secs(3);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
@@ -34,19 +34,19 @@ async fn measure_latency(from: &QuicNetwork, to: NodeId, bytes: usize) -> Result
     let request = Bytes::from(vec![1; bytes]);
     let mut micros = Vec::with_capacity(SERIAL_CALLS);
     for round in 0..SERIAL_CALLS + SERIAL_CALLS / 10 {
-        let begin = Instant::now();
-        from.call(to, Lane::Urgent, request.clone(), begin + CALL_TIMEOUT).await?;
+        let start = Instant::now();
+        from.call(to, Lane::Urgent, request.clone(), start + CALL_TIMEOUT).await?;
         if round >= SERIAL_CALLS / 10 {
-            micros.push(begin.elapsed().as_secs_f64() * 1e6);
+            micros.push(start.elapsed().as_secs_f64() * 1e6);
         }
     }
     micros.sort_by(f64::total_cmp);
-    let at = |share: f64| micros[((micros.len() - 1) as f64 * share) as usize];
+    let percentile = |quantile: f64| micros[((micros.len() - 1) as f64 * quantile) as usize];
     println!(
         "serial calls of {bytes} bytes: p50 {:.0} µs, p99 {:.0} µs, p99.9 {:.0} µs",
-        at(0.5),
-        at(0.99),
-        at(0.999)
+        percentile(0.5),
+        percentile(0.99),
+        percentile(0.999)
     );
     Ok(())
 }
@@ -58,16 +58,16 @@ async fn measure_throughput(
     bytes: usize,
 ) -> Result<(), Error> {
     let request = Bytes::from(vec![1; bytes]);
-    let begin = Instant::now();
-    let done = Arc::new(AtomicU64::new(0));
+    let start = Instant::now();
+    let completed = Arc::new(AtomicU64::new(0));
     let workers: Vec<_> = (0..in_flight)
         .map(|worker| {
-            let (from, request, done) = (Arc::clone(from), request.clone(), Arc::clone(&done));
+            let (from, request, completed) = (Arc::clone(from), request.clone(), Arc::clone(&completed));
             tokio::spawn(async move {
-                while begin.elapsed() < PIPELINED_TIME {
+                while start.elapsed() < PIPELINED_DURATION {
                     let deadline = Instant::now() + CALL_TIMEOUT;
                     from.call(to, Lane::Shared(worker), request.clone(), deadline).await?;
-                    done.fetch_add(1, Ordering::Relaxed);
+                    completed.fetch_add(1, Ordering::Relaxed);
                 }
                 Ok::<_, CallError>(())
             })
@@ -76,7 +76,7 @@ async fn measure_throughput(
     for worker in workers {
         worker.await??;
     }
-    let rate = done.load(Ordering::Relaxed) as f64 / begin.elapsed().as_secs_f64();
+    let rate = completed.load(Ordering::Relaxed) as f64 / start.elapsed().as_secs_f64();
     let mib = rate * bytes as f64 / 1024.0 / 1024.0;
     println!(
         "{in_flight} calls of {bytes} bytes in flight: {rate:.0} calls/s, {mib:.0} MiB/s each way"
@@ -85,16 +85,16 @@ async fn measure_throughput(
 }
 
 async fn measure() -> Result<(), Error> {
-    let (one, two) = pair::connect().await;
+    let (client, server) = pair::connect().await;
     for bytes in [64, 1_024] {
-        measure_latency(&one, two.local(), bytes).await?;
+        measure_latency(&client, server.local_id(), bytes).await?;
     }
     for (in_flight, bytes) in [(128, 64), (1_024, 64), (128, 1_024), (1_024, 1_024), (16, 1 << 20)]
     {
-        measure_throughput(&one, two.local(), in_flight, bytes).await?;
+        measure_throughput(&client, server.local_id(), in_flight, bytes).await?;
     }
-    one.shutdown().await;
-    two.shutdown().await;
+    client.shutdown().await;
+    server.shutdown().await;
     Ok(())
 }
 

@@ -39,14 +39,14 @@ impl Node {
 
     fn open_with(dir: &Path, config: SledConfig) -> Result<Self, Error> {
         let started = now();
-        let (store, opened) = SledStore::open(&dir.join("state"), config)?;
+        let (store, open_report) = SledStore::open(&dir.join("state"), config)?;
         let store = Arc::new(store);
         let groups = (1..=GROUPS).map(|group| GroupState::open(store.clone(), GroupId(group)));
         let groups = groups.collect::<Result<_, _>>()?;
-        println!("open: {opened:?} in {:?}, {}", started.elapsed(), memory());
+        println!("open: {open_report:?} in {:?}, {}", started.elapsed(), memory_usage());
         // Incompressible, so that the disk cannot help.
         let mut random = 0x9e37_79b9_7f4a_7c15_u64;
-        let value = (0..VALUE_BYTES).map(|_| next(&mut random) as u8).collect();
+        let value = (0..VALUE_BYTES).map(|_| splitmix64(&mut random) as u8).collect();
         Ok(Self { store, groups, value })
     }
 
@@ -71,7 +71,7 @@ impl Node {
 /// Slot, mailbox hash, kind, priority, number: as the relay's rows.
 fn key(number: u64) -> Bytes {
     let mut mailbox = number % MAILBOXES;
-    let hash = next(&mut mailbox);
+    let hash = splitmix64(&mut mailbox);
     let mut key = BytesMut::with_capacity(36);
     key.put_u16((hash >> 52) as u16);
     key.put_u64(hash);
@@ -82,7 +82,7 @@ fn key(number: u64) -> Bytes {
     key.freeze()
 }
 
-fn next(state: &mut u64) -> u64 {
+fn splitmix64(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mut z = *state;
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -96,13 +96,13 @@ fn now() -> Instant {
 }
 
 /// Resident memory of this process, now and at most.
-fn memory() -> String {
+fn memory_usage() -> String {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let field = |name| status.lines().find(|line: &&str| line.starts_with(name)).unwrap_or("?");
     format!("{} {}", field("VmRSS"), field("VmHWM")).replace(['\t', ' '], "")
 }
 
-fn disk(node: &Node) -> String {
+fn disk_usage(node: &Node) -> String {
     format!("{} MiB on disk", node.store.disk_bytes() >> 20)
 }
 
@@ -115,25 +115,25 @@ fn fill(dir: &Path, mib: u64) -> Result<(), Error> {
         (first..rows.min(first + CHECKPOINT_ROWS)).for_each(|number| node.put(group, number));
         node.checkpoint(group, first)?;
     }
-    let took = started.elapsed();
-    println!("fill: {rows} rows in {took:?}, {}, {}", disk(&node), memory());
+    let elapsed = started.elapsed();
+    println!("fill: {rows} rows in {elapsed:?}, {}, {}", disk_usage(&node), memory_usage());
     Ok(())
 }
 
 fn open(dir: &Path, cache_mib: u64) -> Result<(), Error> {
     let node =
         Node::open_with(dir, SledConfig { cache_bytes: cache_mib << 20, ..SledConfig::default() })?;
-    println!("open: {}", disk(&node));
+    println!("open: {}", disk_usage(&node));
     let started = now();
     let mut found = 0;
     let mut random = 7;
     for _ in 0..20_000 {
-        let number = next(&mut random) % 1_000_000;
+        let number = splitmix64(&mut random) % 1_000_000;
         let group = (number / CHECKPOINT_ROWS) as usize % GROUPS as usize;
         found += usize::from(node.groups[group].read().get(&key(number))?.is_some());
     }
-    let took = started.elapsed() / 20_000;
-    println!("read: {took:?} a random row, {found} of 20000 found, {}", memory());
+    let elapsed = started.elapsed() / 20_000;
+    println!("read: {elapsed:?} a random row, {found} of 20000 found, {}", memory_usage());
     Ok(())
 }
 
@@ -145,29 +145,29 @@ fn checkpoint(dir: &Path) -> Result<(), Error> {
             node.put(0, number);
             number += 1;
         });
-        println!("checkpoint: overlay {} KiB", node.groups[0].overlay_bytes() >> 10);
+        println!("checkpoint: overlay {} KiB", node.groups[0].memtable_bytes() >> 10);
         let done = std::sync::atomic::AtomicBool::new(false);
         std::thread::scope(|scope| {
-            let reader = scope.spawn(|| longest_read(&node, &done));
-            let took = node.checkpoint(0, number);
+            let reader = scope.spawn(|| max_read_latency(&node, &done));
+            let elapsed = node.checkpoint(0, number);
             done.store(true, std::sync::atomic::Ordering::Relaxed);
-            let longest = reader.join().expect("the reader does not panic");
-            println!("checkpoint: {rows} rows in {took:?}, longest read {longest:?}, {}", memory());
+            let max_latency = reader.join().expect("the reader does not panic");
+            println!("checkpoint: {rows} rows in {elapsed:?}, longest read {max_latency:?}, {}", memory_usage());
         });
     }
     Ok(())
 }
 
 /// The longest time one read of another group took until `done`.
-fn longest_read(node: &Node, done: &std::sync::atomic::AtomicBool) -> Duration {
-    let mut longest = Duration::ZERO;
+fn max_read_latency(node: &Node, done: &std::sync::atomic::AtomicBool) -> Duration {
+    let mut max_latency = Duration::ZERO;
     let mut random = 3;
     while !done.load(std::sync::atomic::Ordering::Relaxed) {
         let started = now();
-        let _ = node.groups[1].read().get(&key(next(&mut random) % 1_000_000));
-        longest = longest.max(started.elapsed());
+        let _ = node.groups[1].read().get(&key(splitmix64(&mut random) % 1_000_000));
+        max_latency = max_latency.max(started.elapsed());
     }
-    longest
+    max_latency
 }
 
 /// Each round puts rows and deletes those of the round before: the live size stays the same.
@@ -184,9 +184,9 @@ fn churn(dir: &Path, rounds: u64) -> Result<(), Error> {
                 node.groups[group].write().delete(&key(old));
             }
         }
-        let took = node.checkpoint(group, round)?;
+        let elapsed = node.checkpoint(group, round)?;
         if round % 16 == 15 {
-            println!("churn: round {round} took {took:?}, {}, {}", disk(&node), memory());
+            println!("churn: round {round} took {elapsed:?}, {}, {}", disk_usage(&node), memory_usage());
         }
     }
     Ok(())
@@ -204,27 +204,27 @@ fn relay(dir: &Path, mib: u64, content_bytes: usize) -> Result<(), Error> {
     for number in 0..messages {
         let mailbox = number % 1_000;
         let mut hash = mailbox;
-        let hash = next(&mut hash);
+        let hash = splitmix64(&mut hash);
         let group = (hash >> 52) as usize % GROUPS as usize;
         let mut random = number;
-        let random = next(&mut random);
+        let random = splitmix64(&mut random);
         let row = |kind: &[u8], rest: &[u8]| {
             let slot = ((hash >> 52) as u16).to_be_bytes();
-            Bytes::from([&slot[..], kind, &hash.to_be_bytes(), &random_of(hash), rest].concat())
+            Bytes::from([&slot[..], kind, &hash.to_be_bytes(), &random_bytes(hash), rest].concat())
         };
         {
             let mut write = node.groups[group].write();
             let mut value = content.to_vec();
             value[..8].copy_from_slice(&number.to_be_bytes());
             value.extend_from_slice(&[7; 110]);
-            let place = [&[0xfe][..], &(number / 1_000).to_be_bytes()].concat();
-            write.put_new(&row(&[4], &place), value.into());
+            let position = [&[0xfe][..], &(number / 1_000).to_be_bytes()].concat();
+            write.put_new(&row(&[4], &position), value.into());
             write.put(&row(&[3], &[]), Bytes::from(vec![number as u8; 40]));
-            let due = [&[0xff, 0xff, 1][..], &number.to_be_bytes(), &random_of(random), &place];
+            let due = [&[0xff, 0xff, 1][..], &number.to_be_bytes(), &random_bytes(random), &position];
             write.put_new(&due.concat(), Bytes::from_static(&[1]));
         }
         parts[group] += 1;
-        if node.groups[group].overlay_bytes() > 8 << 20 {
+        if node.groups[group].memtable_bytes() > 8 << 20 {
             let mut write = node.groups[group].write();
             let (first, last) = (checkpoints[group] / 1_024, parts[group] / 1_024);
             for part in first..=last {
@@ -237,13 +237,13 @@ fn relay(dir: &Path, mib: u64, content_bytes: usize) -> Result<(), Error> {
             node.checkpoint(group, number)?;
         }
     }
-    let took = started.elapsed();
-    println!("relay: {messages} messages in {took:?}, {}, {}", disk(&node), memory());
+    let elapsed = started.elapsed();
+    println!("relay: {messages} messages in {elapsed:?}, {}, {}", disk_usage(&node), memory_usage());
     Ok(())
 }
 
-fn random_of(mut seed: u64) -> [u8; 8] {
-    next(&mut seed).to_be_bytes()
+fn random_bytes(mut seed: u64) -> [u8; 8] {
+    splitmix64(&mut seed).to_be_bytes()
 }
 
 fn snapshot(dir: &Path) -> Result<(), Error> {
@@ -253,14 +253,14 @@ fn snapshot(dir: &Path) -> Result<(), Error> {
         let frozen = state.write().freeze().expect("no checkpoint runs");
         let started = now();
         let info = snapshots.write(state, frozen)?;
-        println!("snapshot: {} MiB in {:?}, {}", info.bytes >> 20, started.elapsed(), memory());
+        println!("snapshot: {} MiB in {:?}, {}", info.bytes >> 20, started.elapsed(), memory_usage());
         let started = now();
         snapshots.install(state, &info)?;
         println!(
             "install: group {number} in {:?}, {}, {}",
             started.elapsed(),
-            disk(&node),
-            memory()
+            disk_usage(&node),
+            memory_usage()
         );
     }
     Ok(())

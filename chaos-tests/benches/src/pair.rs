@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use heliograph_transport::{
-    Announcement, BoxFuture, Handler, Identity, Lane, Limits, Network, NodeId, PeerEvent,
+    Capabilities, BoxFuture, Handler, Identity, Lane, QuicLimits, Network, NodeId, PeerEvent,
     QuicConfig, QuicNetwork, identity::node_dns_name,
 };
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
@@ -13,16 +13,16 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-const CLUSTER: [u8; 16] = *b"measured-cluster";
+const CLUSTER_ID: [u8; 16] = *b"measured-cluster";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Answers with the request.
 #[derive(Default)]
-struct Echo {
+struct EchoHandler {
     connected: Notify,
 }
 
-impl Handler for Echo {
+impl Handler for EchoHandler {
     fn call(
         self: Arc<Self>,
         _from: NodeId,
@@ -35,7 +35,7 @@ impl Handler for Echo {
 
     fn notify(&self, _from: NodeId, _lane: Lane, _payload: Bytes) {}
 
-    fn peer(&self, event: PeerEvent) {
+    fn on_peer_event(&self, event: PeerEvent) {
         if let PeerEvent::Connected(_) = event {
             self.connected.notify_one();
         }
@@ -44,7 +44,7 @@ impl Handler for Echo {
 
 fn identity(issuer: &CertifiedIssuer<'static, KeyPair>, node: NodeId) -> Identity {
     let key = KeyPair::generate().expect("a key");
-    let params = CertificateParams::new(vec![node_dns_name(node, CLUSTER)]).expect("a name");
+    let params = CertificateParams::new(vec![node_dns_name(node, CLUSTER_ID)]).expect("a name");
     let certificate = params.signed_by(&key, issuer).expect("a certificate");
     let (chain, key) = (certificate.pem(), key.serialize_pem());
     Identity::from_pem(chain.as_bytes(), key.as_bytes(), issuer.pem().as_bytes())
@@ -54,12 +54,12 @@ fn identity(issuer: &CertifiedIssuer<'static, KeyPair>, node: NodeId) -> Identit
 fn bind(issuer: &CertifiedIssuer<'static, KeyPair>, node: NodeId) -> Arc<QuicNetwork> {
     let config = QuicConfig {
         node,
-        cluster_id: CLUSTER,
+        cluster_id: CLUSTER_ID,
         incarnation: 1,
         listen: SocketAddr::from(([127, 0, 0, 1], 0)),
         identity: identity(issuer, node),
-        limits: Limits::default(),
-        announced: Announcement::new(1, 0),
+        limits: QuicLimits::default(),
+        capabilities: Capabilities::new(1, 0),
     };
     QuicNetwork::bind(config).expect("loopback is there")
 }
@@ -70,14 +70,14 @@ pub async fn connect() -> (Arc<QuicNetwork>, Arc<QuicNetwork>) {
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let key = KeyPair::generate().expect("a key");
     let issuer = CertifiedIssuer::self_signed(params, key).expect("an authority");
-    let (one, two) = (bind(&issuer, NodeId(1)), bind(&issuer, NodeId(2)));
-    let echoes = [Arc::new(Echo::default()), Arc::new(Echo::default())];
-    one.serve(Arc::clone(&echoes[0]) as _);
-    two.serve(Arc::clone(&echoes[1]) as _);
-    one.set_peers(vec![(NodeId(2), two.local_addr().to_string())]);
-    two.set_peers(vec![(NodeId(1), one.local_addr().to_string())]);
-    for echo in &echoes {
-        timeout(CONNECT_TIMEOUT, echo.connected.notified()).await.expect("they connect");
+    let (first, second) = (bind(&issuer, NodeId(1)), bind(&issuer, NodeId(2)));
+    let handlers = [Arc::new(EchoHandler::default()), Arc::new(EchoHandler::default())];
+    first.serve(Arc::clone(&handlers[0]) as _);
+    second.serve(Arc::clone(&handlers[1]) as _);
+    first.set_peers(vec![(NodeId(2), second.local_addr().to_string())]);
+    second.set_peers(vec![(NodeId(1), first.local_addr().to_string())]);
+    for handler in &handlers {
+        timeout(CONNECT_TIMEOUT, handler.connected.notified()).await.expect("they connect");
     }
-    (one, two)
+    (first, second)
 }

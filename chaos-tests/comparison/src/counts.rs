@@ -12,42 +12,42 @@ use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::message::Header;
+use crate::message::MessageHeader;
 
 /// The longest time a histogram tells apart, in microseconds: a minute. Longer ones count as it.
-const LONGEST_MICROS: u64 = 60_000_000;
+const MAX_LATENCY_MICROS: u64 = 60_000_000;
 /// Decimal digits a histogram keeps.
-const DIGITS: u8 = 3;
+const SIGNIFICANT_DIGITS: u8 = 3;
 
 /// Times, taken down by many tasks.
 #[derive(Debug)]
-pub struct Times(Mutex<Histogram<u64>>);
+pub struct LatencyHistogram(Mutex<Histogram<u64>>);
 
-impl Default for Times {
+impl Default for LatencyHistogram {
     fn default() -> Self {
-        let histogram = Histogram::new_with_max(LONGEST_MICROS, DIGITS);
+        let histogram = Histogram::new_with_max(MAX_LATENCY_MICROS, SIGNIFICANT_DIGITS);
         Self(Mutex::new(histogram.expect("the bounds are constant and valid")))
     }
 }
 
-impl Times {
+impl LatencyHistogram {
     /// Takes down one.
-    pub fn record(&self, time: Duration) {
-        let micros = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+    pub fn record(&self, duration: Duration) {
+        let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         self.0.lock().unwrap_or_else(PoisonError::into_inner).saturating_record(micros);
     }
 
     /// What they are like.
-    pub fn summary(&self) -> Latency {
-        let times = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let millis = |quantile| times.value_at_quantile(quantile) as f64 / 1000.0;
-        Latency { p50_ms: millis(0.5), p99_ms: millis(0.99), max_ms: times.max() as f64 / 1000.0 }
+    pub fn summary(&self) -> LatencySummary {
+        let histogram = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let millis = |quantile| histogram.value_at_quantile(quantile) as f64 / 1000.0;
+        LatencySummary { p50_ms: millis(0.5), p99_ms: millis(0.99), max_ms: histogram.max() as f64 / 1000.0 }
     }
 }
 
 /// A distribution of times.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Latency {
+pub struct LatencySummary {
     /// The median.
     pub p50_ms: f64,
     /// 99 % are not longer.
@@ -58,11 +58,11 @@ pub struct Latency {
 
 /// The counts of a run.
 #[derive(Debug)]
-pub struct Counts {
+pub struct LoadStats {
     /// Tells this run's messages.
-    pub run: u32,
+    pub run_id: u32,
     /// Zero of the run's clock.
-    pub started: Instant,
+    pub started_at: Instant,
     /// What was sent before this time is not measured.
     pub measure_from: Duration,
     /// What happens after this time is not measured.
@@ -78,90 +78,90 @@ pub struct Counts {
     /// All messages that a consumer acknowledged.
     pub acknowledged: AtomicU64,
     /// Messages that were refused.
-    pub refused: AtomicU64,
+    pub rejected: AtomicU64,
     /// Messages that came twice or after a later one of the same sender.
     pub out_of_order: AtomicU64,
     /// From sending to the confirmation.
-    pub accept: Times,
+    pub accept_latency: LatencyHistogram,
     /// From sending to the consumer.
-    pub deliver: Times,
+    pub delivery_latency: LatencyHistogram,
 }
 
-impl Counts {
+impl LoadStats {
     /// Nothing yet.
-    pub fn new(warm_up: Duration, time: Duration) -> Arc<Self> {
+    pub fn new(warm_up: Duration, duration: Duration) -> Arc<Self> {
         Arc::new(Self {
-            run: rand::random(),
-            started: Instant::now(),
+            run_id: rand::random(),
+            started_at: Instant::now(),
             measure_from: warm_up,
-            measure_until: warm_up + time,
+            measure_until: warm_up + duration,
             accepted: AtomicU64::new(0),
             accepted_measured: AtomicU64::new(0),
             delivered: AtomicU64::new(0),
             delivered_measured: AtomicU64::new(0),
             acknowledged: AtomicU64::new(0),
-            refused: AtomicU64::new(0),
+            rejected: AtomicU64::new(0),
             out_of_order: AtomicU64::new(0),
-            accept: Times::default(),
-            deliver: Times::default(),
+            accept_latency: LatencyHistogram::default(),
+            delivery_latency: LatencyHistogram::default(),
         })
     }
 
     /// The answer to a message that was sent at `sent`.
-    pub fn note_answer(&self, sent: Duration, accepted: bool) {
+    pub fn record_response(&self, sent_at: Duration, accepted: bool) {
         if !accepted {
-            self.refused.fetch_add(1, Ordering::Relaxed);
+            self.rejected.fetch_add(1, Ordering::Relaxed);
             return;
         }
         self.accepted.fetch_add(1, Ordering::Relaxed);
-        if let Some(age) = self.age(sent) {
+        if let Some(latency) = self.measured_latency(sent_at) {
             self.accepted_measured.fetch_add(1, Ordering::Relaxed);
-            self.accept.record(age);
+            self.accept_latency.record(latency);
         }
     }
 
     /// How long ago a message was sent, if that is measured.
-    fn age(&self, sent: Duration) -> Option<Duration> {
-        let now = self.started.elapsed();
-        let measured = sent >= self.measure_from && now < self.measure_until;
-        measured.then(|| now.saturating_sub(sent))
+    fn measured_latency(&self, sent_at: Duration) -> Option<Duration> {
+        let now = self.started_at.elapsed();
+        let is_measured = sent_at >= self.measure_from && now < self.measure_until;
+        is_measured.then(|| now.saturating_sub(sent_at))
     }
 }
 
 /// What the consumer of one mailbox has seen.
 #[derive(Debug)]
-pub struct Inbox {
-    counts: Arc<Counts>,
+pub struct DeliveryTracker {
+    stats: Arc<LoadStats>,
     /// The number after the last one seen, of each sender: each sends its own in order.
-    next: Vec<u64>,
+    next_seq: Vec<u64>,
 }
 
-impl Inbox {
+impl DeliveryTracker {
     /// For messages that `senders` senders number in turn.
-    pub fn new(counts: Arc<Counts>, senders: u32) -> Self {
-        Self { counts, next: vec![0; senders.max(1) as usize] }
+    pub fn new(stats: Arc<LoadStats>, senders: u32) -> Self {
+        Self { stats, next_seq: vec![0; senders.max(1) as usize] }
     }
 
     /// Takes down that so many of the messages that came were acknowledged.
-    pub fn acknowledged(&self, messages: usize) {
-        self.counts.acknowledged.fetch_add(messages as u64, Ordering::Relaxed);
+    pub fn record_acks(&self, messages: usize) {
+        self.stats.acknowledged.fetch_add(messages as u64, Ordering::Relaxed);
     }
 
     /// Takes down a message that came; whether it was one of this run.
-    pub fn take(&mut self, message: &[u8]) -> bool {
-        let Some(header) = Header::read(message).filter(|header| header.run == self.counts.run)
+    pub fn record_delivery(&mut self, message: &[u8]) -> bool {
+        let Some(header) = MessageHeader::decode(message).filter(|header| header.run_id == self.stats.run_id)
         else {
             return false;
         };
-        let sender = (header.number % self.next.len() as u64) as usize;
-        if header.number < self.next[sender] {
-            self.counts.out_of_order.fetch_add(1, Ordering::Relaxed);
+        let sender = (header.seq % self.next_seq.len() as u64) as usize;
+        if header.seq < self.next_seq[sender] {
+            self.stats.out_of_order.fetch_add(1, Ordering::Relaxed);
         }
-        self.next[sender] = header.number + 1;
-        self.counts.delivered.fetch_add(1, Ordering::Relaxed);
-        if let Some(age) = self.counts.age(header.sent) {
-            self.counts.delivered_measured.fetch_add(1, Ordering::Relaxed);
-            self.counts.deliver.record(age);
+        self.next_seq[sender] = header.seq + 1;
+        self.stats.delivered.fetch_add(1, Ordering::Relaxed);
+        if let Some(latency) = self.stats.measured_latency(header.sent_at) {
+            self.stats.delivered_measured.fetch_add(1, Ordering::Relaxed);
+            self.stats.delivery_latency.record(latency);
         }
         true
     }
@@ -172,57 +172,57 @@ mod tests {
     use super::*;
     use crate::message::MESSAGE_BYTES;
 
-    fn message(counts: &Counts, number: u64) -> bytes::Bytes {
-        Header { run: counts.run, sent: Duration::ZERO, number }.message(&[0; MESSAGE_BYTES])
+    fn message(stats: &LoadStats, seq: u64) -> bytes::Bytes {
+        MessageHeader { run_id: stats.run_id, sent_at: Duration::ZERO, seq }.encode(&[0; MESSAGE_BYTES])
     }
 
     #[test]
-    fn quantiles_are_of_what_was_recorded() {
-        let times = Times::default();
+    fn summary_reports_recorded_quantiles() {
+        let histogram = LatencyHistogram::default();
         for millis in 1..=100 {
-            times.record(Duration::from_millis(millis));
+            histogram.record(Duration::from_millis(millis));
         }
-        let latency = times.summary();
+        let latency = histogram.summary();
         assert!((latency.p50_ms - 50.0).abs() < 0.1, "{latency:?}");
         assert!((latency.p99_ms - 99.0).abs() < 0.1, "{latency:?}");
         assert!((latency.max_ms - 100.0).abs() < 0.1, "{latency:?}");
     }
 
     #[test]
-    fn order_is_that_of_each_sender() {
-        let counts = Counts::new(Duration::ZERO, Duration::from_secs(1000));
-        let mut inbox = Inbox::new(counts.clone(), 2);
+    fn order_is_checked_per_sender() {
+        let stats = LoadStats::new(Duration::ZERO, Duration::from_secs(1000));
+        let mut tracker = DeliveryTracker::new(stats.clone(), 2);
         // Two senders: even and odd numbers.
-        for number in [0, 2, 1, 4, 3] {
-            assert!(inbox.take(&message(&counts, number)));
+        for seq in [0, 2, 1, 4, 3] {
+            assert!(tracker.record_delivery(&message(&stats, seq)));
         }
-        let wrong = || counts.out_of_order.load(Ordering::Relaxed);
-        assert_eq!(wrong(), 0);
-        inbox.take(&message(&counts, 4));
-        assert_eq!(wrong(), 1, "a second time");
-        inbox.take(&message(&counts, 1));
-        assert_eq!(wrong(), 2, "after a later one");
-        assert_eq!(counts.delivered.load(Ordering::Relaxed), 7);
+        let out_of_order = || stats.out_of_order.load(Ordering::Relaxed);
+        assert_eq!(out_of_order(), 0);
+        tracker.record_delivery(&message(&stats, 4));
+        assert_eq!(out_of_order(), 1, "a second time");
+        tracker.record_delivery(&message(&stats, 1));
+        assert_eq!(out_of_order(), 2, "after a later one");
+        assert_eq!(stats.delivered.load(Ordering::Relaxed), 7);
     }
 
     #[test]
-    fn messages_of_another_run_do_not_count() {
-        let counts = Counts::new(Duration::ZERO, Duration::from_secs(1000));
-        let mut inbox = Inbox::new(counts.clone(), 1);
-        let other = Header { run: counts.run ^ 1, sent: Duration::ZERO, number: 0 };
-        assert!(!inbox.take(&other.message(&[0; MESSAGE_BYTES])));
-        assert!(!inbox.take(b"something else"));
-        assert_eq!(counts.delivered.load(Ordering::Relaxed), 0);
+    fn messages_from_other_runs_are_ignored() {
+        let stats = LoadStats::new(Duration::ZERO, Duration::from_secs(1000));
+        let mut tracker = DeliveryTracker::new(stats.clone(), 1);
+        let other = MessageHeader { run_id: stats.run_id ^ 1, sent_at: Duration::ZERO, seq: 0 };
+        assert!(!tracker.record_delivery(&other.encode(&[0; MESSAGE_BYTES])));
+        assert!(!tracker.record_delivery(b"something else"));
+        assert_eq!(stats.delivered.load(Ordering::Relaxed), 0);
     }
 
     #[test]
-    fn only_the_measured_time_is_measured() {
-        let counts = Counts::new(Duration::from_secs(500), Duration::from_secs(500));
-        counts.note_answer(Duration::from_secs(499), true);
-        counts.note_answer(Duration::from_secs(501), true);
-        counts.note_answer(Duration::from_secs(501), false);
+    fn warm_up_is_excluded_from_measurement() {
+        let stats = LoadStats::new(Duration::from_secs(500), Duration::from_secs(500));
+        stats.record_response(Duration::from_secs(499), true);
+        stats.record_response(Duration::from_secs(501), true);
+        stats.record_response(Duration::from_secs(501), false);
         let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
-        assert_eq!((read(&counts.accepted), read(&counts.accepted_measured)), (2, 1));
-        assert_eq!(read(&counts.refused), 1);
+        assert_eq!((read(&stats.accepted), read(&stats.accepted_measured)), (2, 1));
+        assert_eq!(read(&stats.rejected), 1);
     }
 }

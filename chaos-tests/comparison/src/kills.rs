@@ -13,17 +13,17 @@ use tokio::{
 use crate::{
     message::MESSAGE_BYTES,
     peer::{Cluster, NODES, Publisher},
-    results::KillResult,
-    wait::within,
+    results::FailoverResult,
+    wait::with_timeout,
 };
 
 /// Mailboxes that are watched: several of each shard or stream.
 pub const MAILBOXES: u32 = 48;
 /// A message that is not answered is not waited for: another is sent, so that neither the system's
 /// nor the client's own time-outs are what is measured.
-const RETRY: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a mailbox may take to accept.
-const DEADLINE: Duration = Duration::from_secs(60);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Kills nodes one after another, each once the one before is back and has caught up. Adds what each
 /// gave to `results`.
@@ -33,83 +33,83 @@ const DEADLINE: Duration = Duration::from_secs(60);
 pub async fn run<C: Cluster>(
     cluster: &mut C,
     kills: u32,
-    results: &mut Vec<KillResult>,
+    results: &mut Vec<FailoverResult>,
 ) -> Result<()> {
     for _ in 0..kills {
-        let leaders = within("who leads", cluster.leaders(0)).await?;
-        let victim = most(&leaders);
-        let publishers = within("connections", watchers(cluster, victim)).await?;
+        let leaders = with_timeout("who leads", cluster.leader_counts(0)).await?;
+        let victim = node_with_most_leaders(&leaders);
+        let publishers = with_timeout("connections", connect_publishers(cluster, victim)).await?;
         // Everybody's paths are warm, and every mailbox accepts.
-        let publishers = accepted(publishers, Instant::now()).await?.0;
-        let began = Instant::now();
+        let publishers = wait_until_all_accept(publishers, Instant::now()).await?.0;
+        let start = Instant::now();
         tokio::task::block_in_place(|| cluster.kill(victim))?;
         // The node is gone: what is sent from now on is accepted by others.
-        let (_, longest) = accepted(publishers, began).await?;
-        results.push(KillResult {
-            led: leaders[victim],
-            of: leaders.iter().sum(),
-            all_accept_ms: longest.as_secs_f64() * 1000.0,
+        let (_, max_downtime) = wait_until_all_accept(publishers, start).await?;
+        results.push(FailoverResult {
+            groups_led: leaders[victim],
+            total_groups: leaders.iter().sum(),
+            all_accept_ms: max_downtime.as_secs_f64() * 1000.0,
         });
-        within("the killed node's return", cluster.restart(victim)).await?;
+        with_timeout("the killed node's return", cluster.restart(victim)).await?;
     }
     Ok(())
 }
 
 /// The node that leads most.
-fn most(leaders: &[u32; NODES]) -> usize {
+fn node_with_most_leaders(leaders: &[u32; NODES]) -> usize {
     (0..NODES).max_by_key(|node| leaders[*node]).unwrap_or_default()
 }
 
 /// A publisher for each watched mailbox, at nodes that will stay.
-async fn watchers<C: Cluster>(cluster: &C, victim: usize) -> Result<Vec<C::Publisher>> {
-    let staying: Vec<usize> = (0..NODES).filter(|node| *node != victim).collect();
+async fn connect_publishers<C: Cluster>(cluster: &C, victim: usize) -> Result<Vec<C::Publisher>> {
+    let survivors: Vec<usize> = (0..NODES).filter(|node| *node != victim).collect();
     let mut publishers = Vec::new();
     for mailbox in 0..MAILBOXES as usize {
-        publishers.push(cluster.publisher(staying[mailbox % staying.len()]).await?);
+        publishers.push(cluster.connect_publisher(survivors[mailbox % survivors.len()]).await?);
     }
     Ok(publishers)
 }
 
 /// Sends to each mailbox until it accepts; the time from `began` until the last one did.
-async fn accepted<P: Publisher>(publishers: Vec<P>, began: Instant) -> Result<(Vec<P>, Duration)> {
+async fn wait_until_all_accept<P: Publisher>(publishers: Vec<P>, start: Instant) -> Result<(Vec<P>, Duration)> {
     let mut tasks = JoinSet::new();
     for (mailbox, publisher) in (0..).zip(publishers) {
         tasks.spawn(async move {
-            let pause = accepts(&publisher, mailbox, began).await?;
-            anyhow::Ok((mailbox, publisher, pause))
+            let downtime = wait_until_accepts(&publisher, mailbox, start).await?;
+            anyhow::Ok((mailbox, publisher, downtime))
         });
     }
-    let mut all = Vec::new();
-    while let Some(ended) = tasks.join_next().await {
-        all.push(ended.context("a watcher failed")??);
+    let mut results = Vec::new();
+    while let Some(joined) = tasks.join_next().await {
+        results.push(joined.context("a watcher failed")??);
     }
-    all.sort_by_key(|(mailbox, ..)| *mailbox);
-    let longest = all.iter().map(|(.., pause)| *pause).max().unwrap_or_default();
-    Ok((all.into_iter().map(|(_, publisher, _)| publisher).collect(), longest))
+    results.sort_by_key(|(mailbox, ..)| *mailbox);
+    let max_downtime = results.iter().map(|(.., downtime)| *downtime).max().unwrap_or_default();
+    Ok((results.into_iter().map(|(_, publisher, _)| publisher).collect(), max_downtime))
 }
 
 /// Sends to a mailbox until it accepts; the time from `began` until then.
-async fn accepts<P: Publisher>(publisher: &P, mailbox: u32, began: Instant) -> Result<Duration> {
-    let mut answers = FuturesUnordered::new();
-    let mut due = interval(RETRY);
-    due.set_missed_tick_behavior(MissedTickBehavior::Delay);
+async fn wait_until_accepts<P: Publisher>(publisher: &P, mailbox: u32, start: Instant) -> Result<Duration> {
+    let mut responses = FuturesUnordered::new();
+    let mut retry_timer = interval(RETRY_INTERVAL);
+    retry_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             // An answer that is there counts before another message is sent.
             biased;
-            Some(answer) = answers.next() => {
+            Some(response) = responses.next() => {
                 // Refused or unknown: the next message tells.
-                if let Ok(true) = answer {
-                    return Ok(began.elapsed());
+                if let Ok(true) = response {
+                    return Ok(start.elapsed());
                 }
             }
-            _ = due.tick() => {
-                ensure!(began.elapsed() < DEADLINE, "mailbox {mailbox} accepts nothing any more");
+            _ = retry_timer.tick() => {
+                ensure!(start.elapsed() < FAILOVER_TIMEOUT, "mailbox {mailbox} accepts nothing any more");
                 let message = Bytes::from_static(&[0; MESSAGE_BYTES]);
                 // A connection that takes nothing is an answer as bad as any.
-                let sent = timeout(RETRY, publisher.send(mailbox, message)).await;
-                if let Ok(Ok(answer)) = sent {
-                    answers.push(answer);
+                let sent = timeout(RETRY_INTERVAL, publisher.send(mailbox, message)).await;
+                if let Ok(Ok(response)) = sent {
+                    responses.push(response);
                 }
             }
         }
@@ -121,14 +121,14 @@ mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
 
     use super::*;
-    use crate::peer::Answer;
+    use crate::peer::ConfirmFuture;
 
     /// Refuses, loses, then accepts.
     #[derive(Default)]
-    struct Hesitant(AtomicU32);
+    struct FlakyPublisher(AtomicU32);
 
-    impl Publisher for Hesitant {
-        async fn send(&self, _mailbox: u32, _message: Bytes) -> Result<Answer> {
+    impl Publisher for FlakyPublisher {
+        async fn send(&self, _mailbox: u32, _message: Bytes) -> Result<ConfirmFuture> {
             match self.0.fetch_add(1, Ordering::Relaxed) {
                 0 => Ok(Box::pin(async { Ok(false) })),
                 1 => Ok(Box::pin(async { anyhow::bail!("gone") })),
@@ -140,42 +140,42 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_mailbox_is_asked_until_it_accepts() {
-        let began = Instant::now();
-        let pause = accepts(&Hesitant::default(), 0, began).await.unwrap();
-        assert_eq!(pause, RETRY * 4);
+    async fn send_is_retried_until_accepted() {
+        let start = Instant::now();
+        let downtime = wait_until_accepts(&FlakyPublisher::default(), 0, start).await.unwrap();
+        assert_eq!(downtime, RETRY_INTERVAL * 4);
     }
 
     /// Takes nothing, as a connection whose buffers are full.
-    struct Clogged;
+    struct BlockedPublisher;
 
-    impl Publisher for Clogged {
-        async fn send(&self, _mailbox: u32, _message: Bytes) -> Result<Answer> {
+    impl Publisher for BlockedPublisher {
+        async fn send(&self, _mailbox: u32, _message: Bytes) -> Result<ConfirmFuture> {
             std::future::pending().await
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_that_takes_nothing_is_given_up() {
-        assert!(accepts(&Clogged, 0, Instant::now()).await.is_err());
+    async fn blocked_connection_times_out() {
+        assert!(wait_until_accepts(&BlockedPublisher, 0, Instant::now()).await.is_err());
     }
 
-    struct Deaf;
+    struct UnresponsivePublisher;
 
-    impl Publisher for Deaf {
-        async fn send(&self, _mailbox: u32, _message: Bytes) -> Result<Answer> {
+    impl Publisher for UnresponsivePublisher {
+        async fn send(&self, _mailbox: u32, _message: Bytes) -> Result<ConfirmFuture> {
             Ok(Box::pin(std::future::pending()))
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_mailbox_that_never_accepts_is_an_error() {
-        assert!(accepts(&Deaf, 0, Instant::now()).await.is_err());
+    async fn unresponsive_mailbox_times_out() {
+        assert!(wait_until_accepts(&UnresponsivePublisher, 0, Instant::now()).await.is_err());
     }
 
     #[test]
-    fn who_leads_most_is_killed() {
-        assert_eq!(most(&[1, 5, 2]), 1);
-        assert_eq!(most(&[7, 0, 0]), 0);
+    fn victim_is_node_with_most_leaders() {
+        assert_eq!(node_with_most_leaders(&[1, 5, 2]), 1);
+        assert_eq!(node_with_most_leaders(&[7, 0, 0]), 0);
     }
 }

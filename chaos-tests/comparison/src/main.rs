@@ -22,22 +22,22 @@ mod wait;
 mod work;
 
 use crate::{
-    heliograph::{Heliograph, Programs},
-    nats::{Nats, Sync},
-    peer::Setting,
-    rabbitmq::RabbitMq,
+    heliograph::{HeliographCluster, Binaries},
+    nats::{NatsCluster, SyncMode},
+    peer::ClusterEnv,
+    rabbitmq::RabbitMqCluster,
     report::Report,
-    results::Visit,
-    visit::{Agenda, Peer, visit},
+    results::RunResult,
+    visit::{RunPlan, ThirdParty, run_benchmark},
 };
 
 /// Where blocks of ports begin: below Linux' range for outgoing connections, so that no client
 /// socket sits on a node's port when the node comes back.
 const FIRST_PORT: u16 = 22_000;
 /// How many ports a cluster has.
-const PORTS: u16 = 32;
+const PORTS_PER_CLUSTER: u16 = 32;
 /// How many blocks are tried.
-const BLOCKS: u16 = 100;
+const MAX_PORT_BLOCKS: u16 = 100;
 
 /// Compare message systems on the same work.
 #[derive(Debug, Parser)]
@@ -50,7 +50,7 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Start a cluster, put it to work, stop it; adds a line of JSON to the results
-    Visit(VisitArgs),
+    Visit(RunArgs),
     /// Print the medians of results, side by side
     Report {
         /// As JSON
@@ -63,7 +63,7 @@ enum Command {
 }
 
 #[derive(Debug, Args)]
-struct VisitArgs {
+struct RunArgs {
     /// Which system
     #[arg(long, value_enum)]
     system: System,
@@ -119,17 +119,17 @@ fn main() -> Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
     runtime.block_on(async {
         match Cli::parse().command {
-            Command::Report { json, results } => print(json, &results),
+            Command::Report { json, results } => print_report(json, &results),
             Command::Visit(args) => tokio::select! {
                 result = run(&args) => result,
                 // Everything that was started ends with what holds it.
-                signal = interrupted() => signal.and_then(|()| bail!("interrupted")),
+                signal = wait_for_signal() => signal.and_then(|()| bail!("interrupted")),
             },
         }
     })
 }
 
-async fn interrupted() -> Result<()> {
+async fn wait_for_signal() -> Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     let (mut interrupt, mut terminate) =
         (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
@@ -139,84 +139,84 @@ async fn interrupted() -> Result<()> {
     }
 }
 
-fn print(json: bool, results: &[PathBuf]) -> Result<()> {
-    let mut visits = Vec::new();
+fn print_report(json: bool, results: &[PathBuf]) -> Result<()> {
+    let mut runs = Vec::new();
     for path in results {
-        visits.extend(results::read(path)?);
+        runs.extend(results::read(path)?);
     }
-    let report = Report::of(&visits);
+    let report = Report::from_runs(&runs);
     if json {
         println!("{}", serde_json::to_string_pretty(&report)?);
     } else {
-        print!("{}", report.markdown());
+        print!("{}", report.to_markdown());
     }
     Ok(())
 }
 
-async fn run(args: &VisitArgs) -> Result<()> {
+async fn run(args: &RunArgs) -> Result<()> {
     let data = &args.data;
     std::fs::create_dir_all(data).with_context(|| format!("cannot make {}", data.display()))?;
     let data = data.canonicalize()?;
     let directory = tempfile::Builder::new().prefix("visit-").tempdir_in(&data)?;
-    let setting = Setting { directory: directory.path(), first_port: free_ports()? };
-    let agenda = Agenda {
+    let env = ClusterEnv { directory: directory.path(), first_port: find_free_ports()? };
+    let plan = RunPlan {
         loads: !args.no_loads,
         kills: args.kills,
-        fill: args.fill,
+        fill_mailboxes: args.fill,
         warm_up: Duration::from_secs(args.warm_up),
-        time: Duration::from_secs(args.seconds),
+        duration: Duration::from_secs(args.seconds),
     };
-    let result = visit_system(args, setting, agenda).await;
-    let visited = result
-        .inspect_err(|_| eprintln!("what its nodes said:\n{}", last_words(directory.path())))?;
-    results::append(&args.results, &visited)
+    let result = run_system(args, env, plan).await;
+    let run_result = result
+        .inspect_err(|_| eprintln!("what its nodes said:\n{}", log_tails(directory.path())))?;
+    results::append(&args.results, &run_result)
 }
 
-async fn visit_system(args: &VisitArgs, setting: Setting<'_>, agenda: Agenda) -> Result<Visit> {
-    let disk = setting.directory;
+async fn run_system(args: &RunArgs, env: ClusterEnv<'_>, plan: RunPlan) -> Result<RunResult> {
+    let data_dir = env.directory;
     match args.system {
         System::Heliograph => {
-            let programs = Programs { node: args.heliograph.clone(), load: args.load.clone() };
-            let cluster = Heliograph::start(setting, programs, args.shards).await?;
-            visit("heliograph", cluster, agenda, disk).await
+            let programs = Binaries { node: args.heliograph.clone(), load: args.load.clone() };
+            let cluster = HeliographCluster::start(env, programs, args.shards).await?;
+            run_benchmark("heliograph", cluster, plan, data_dir).await
         }
         System::Rabbitmq => {
-            let cluster = RabbitMq::start(setting).await?;
-            visit("rabbitmq", Peer(cluster), agenda, disk).await
+            let cluster = RabbitMqCluster::start(env).await?;
+            run_benchmark("rabbitmq", ThirdParty(cluster), plan, data_dir).await
         }
         System::Nats => {
-            let cluster = Nats::start(setting, args.streams, Sync::Lazy).await?;
-            visit("nats", Peer(cluster), agenda, disk).await
+            let cluster = NatsCluster::start(env, args.streams, SyncMode::Lazy).await?;
+            run_benchmark("nats", ThirdParty(cluster), plan, data_dir).await
         }
         System::NatsSync => {
-            let cluster = Nats::start(setting, args.streams, Sync::EachWrite).await?;
-            visit("nats-sync", Peer(cluster), agenda, disk).await
+            let cluster = NatsCluster::start(env, args.streams, SyncMode::EachWrite).await?;
+            run_benchmark("nats-sync", ThirdParty(cluster), plan, data_dir).await
         }
     }
 }
 
 /// The first of a block of ports on loopback that nobody has.
-fn free_ports() -> Result<u16> {
-    let free = |port| TcpListener::bind(("127.0.0.1", port)).is_ok();
-    let blocks = (0..BLOCKS).map(|block| FIRST_PORT + block * PORTS);
-    let mut blocks = blocks.filter(|first| (*first..first + PORTS).all(free));
+fn find_free_ports() -> Result<u16> {
+    let is_free = |port| TcpListener::bind(("127.0.0.1", port)).is_ok();
+    let blocks = (0..MAX_PORT_BLOCKS).map(|block| FIRST_PORT + block * PORTS_PER_CLUSTER);
+    let mut blocks = blocks.filter(|first| (*first..first + PORTS_PER_CLUSTER).all(is_free));
     blocks.next().context("no block of free ports")
 }
 
 /// How much of each log is shown after a failure.
-const LAST_BYTES: usize = 2_000;
+const LOG_TAIL_BYTES: usize = 2_000;
 
 /// The ends of the logs, which are removed with the data.
-fn last_words(directory: &std::path::Path) -> String {
+fn log_tails(directory: &std::path::Path) -> String {
     let files = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let logs = files
         .map(|file| file.path())
-        .filter(|path| path.extension().is_some_and(|ending| ending == "log" || ending == "out"));
-    let mut words = String::new();
+        .filter(|path| path.extension().is_some_and(|extension| extension == "log" || extension == "out"));
+    let mut output = String::new();
     for log in logs {
         let text = std::fs::read(&log).unwrap_or_default();
-        let end = &text[text.len().saturating_sub(LAST_BYTES)..];
-        words.push_str(&format!("--- {}\n{}\n", log.display(), String::from_utf8_lossy(end)));
+        let tail = &text[text.len().saturating_sub(LOG_TAIL_BYTES)..];
+        output.push_str(&format!("--- {}\n{}\n", log.display(), String::from_utf8_lossy(tail)));
     }
-    words
+    output
 }

@@ -12,14 +12,14 @@ use rustix::fs::{FallocateFlags, fallocate, fdatasync};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::counts::{Latency, Times};
+use crate::counts::{LatencySummary, LatencyHistogram};
 
 /// What is written before each sync: one page.
 const WRITE_BYTES: usize = 4096;
 
 /// What the processes of a node have used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Usage {
+pub struct ResourceUsage {
     /// User and system time, that of ended children that were waited for included.
     pub cpu: Duration,
     /// Resident memory.
@@ -30,11 +30,11 @@ pub struct Usage {
 ///
 /// # Errors
 /// When the process has ended.
-pub fn usage_of_tree(root: u32) -> Result<Usage> {
-    let mut total = usage_of(root)?;
+pub fn process_tree_usage(root: u32) -> Result<ResourceUsage> {
+    let mut total = process_usage(root)?;
     for pid in descendants(root) {
         // One that ended meanwhile counts with its parent from then on.
-        if let Ok(usage) = usage_of(pid) {
+        if let Ok(usage) = process_usage(pid) {
             total.cpu += usage.cpu;
             total.resident_bytes += usage.resident_bytes;
         }
@@ -46,10 +46,10 @@ pub fn usage_of_tree(root: u32) -> Result<Usage> {
 ///
 /// # Errors
 /// When it has ended.
-pub fn usage_of(pid: u32) -> Result<Usage> {
+pub fn process_usage(pid: u32) -> Result<ResourceUsage> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).context("the process has ended")?;
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    parse(&stat, &status).context("/proc is not as expected")
+    parse_usage(&stat, &status).context("/proc is not as expected")
 }
 
 /// The processes that descend from `root`, parents first.
@@ -71,7 +71,7 @@ fn children(pid: u32) -> Vec<u32> {
     texts.iter().flat_map(|text| text.split_whitespace()).flat_map(str::parse).collect()
 }
 
-fn parse(stat: &str, status: &str) -> Option<Usage> {
+fn parse_usage(stat: &str, status: &str) -> Option<ResourceUsage> {
     // proc(5): the name may contain anything, so count from its closing parenthesis, after which
     // comes field 3; utime, stime, cutime and cstime are fields 14 to 17.
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
@@ -83,7 +83,7 @@ fn parse(stat: &str, status: &str) -> Option<Usage> {
     // A process that has ended and was not waited for has no memory.
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
-    Some(Usage {
+    Some(ResourceUsage {
         cpu: Duration::from_millis(millis),
         resident_bytes: kib.unwrap_or_default() * 1024,
     })
@@ -93,12 +93,12 @@ fn parse(stat: &str, status: &str) -> Option<Usage> {
 ///
 /// # Errors
 /// When the kernel does not tell.
-pub fn machine_busy() -> Result<Duration> {
+pub fn host_cpu_time() -> Result<Duration> {
     let text = fs::read_to_string("/proc/stat")?;
-    parse_busy(&text).context("/proc/stat is not as expected")
+    parse_host_cpu_time(&text).context("/proc/stat is not as expected")
 }
 
-fn parse_busy(text: &str) -> Option<Duration> {
+fn parse_host_cpu_time(text: &str) -> Option<Duration> {
     // proc(5): user, nice, system, idle, iowait, irq, softirq, steal; guests are in the first two.
     let line = text.lines().next()?.strip_prefix("cpu ")?;
     let ticks: Vec<u64> = line.split_whitespace().flat_map(str::parse).collect();
@@ -111,25 +111,26 @@ fn parse_busy(text: &str) -> Option<Duration> {
 ///
 /// # Errors
 /// When the disk does not take it.
-pub fn syncs(directory: &Path, writes: u32) -> Result<Latency> {
+pub fn measure_fsync(directory: &Path, writes: u32) -> Result<LatencySummary> {
     let mut file: File = tempfile::tempfile_in(directory)?;
     fallocate(&file, FallocateFlags::empty(), 0, u64::from(writes) * WRITE_BYTES as u64)?;
     file.sync_all()?;
-    let times = Times::default();
+    let histogram = LatencyHistogram::default();
     for _ in 0..writes {
-        let began = Instant::now();
+        let start = Instant::now();
         file.write_all(&[0x5a; WRITE_BYTES])?;
         fdatasync(&file)?;
-        times.record(began.elapsed().max(Duration::from_micros(1)));
+        histogram.record(start.elapsed().max(Duration::from_micros(1)));
     }
-    Ok(times.summary())
+    Ok(histogram.summary())
 }
 
 /// The machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Machine {
+pub struct HostInfo {
     /// The processor's name.
-    pub processor: String,
+    #[serde(rename = "processor")]
+pub cpu_model: String,
     /// How many cores this process may use.
     pub cores: usize,
     /// Memory.
@@ -140,9 +141,9 @@ pub struct Machine {
     pub load_average: String,
 }
 
-impl Machine {
+impl HostInfo {
     /// This one.
-    pub fn this() -> Self {
+    pub fn detect() -> Self {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let field = |text: &str, name: &str| {
             let line = text.lines().find(|line| line.starts_with(name))?;
@@ -151,7 +152,7 @@ impl Machine {
         let memory = field(&read("/proc/meminfo"), "MemTotal").unwrap_or_default();
         let kib = memory.split_whitespace().next().and_then(|kib| kib.parse::<u64>().ok());
         Self {
-            processor: field(&read("/proc/cpuinfo"), "model name").unwrap_or_default(),
+            cpu_model: field(&read("/proc/cpuinfo"), "model name").unwrap_or_default(),
             cores: std::thread::available_parallelism().map_or(0, usize::from),
             memory_bytes: kib.unwrap_or_default() * 1024,
             kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
@@ -170,29 +171,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn usage_is_read() {
+    fn parses_process_usage() {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194560 1 2 3 4 100 50 30 20 20 0 1 0 1 1 1";
         let status = "Name:\tx\nVmRSS:\t  2048 kB\nThreads:\t7\n";
-        let usage = parse(stat, status).unwrap();
+        let usage = parse_usage(stat, status).unwrap();
         assert_eq!(usage.cpu.as_millis() as u64, 200_000 / rustix::param::clock_ticks_per_second());
         assert_eq!(usage.resident_bytes, 2 << 20);
-        assert_eq!(parse(stat, "Name:\tzombie\n").unwrap().resident_bytes, 0);
-        assert_eq!(parse("nonsense", status), None);
-        assert_eq!(parse("7 (a) S 1 2", status), None);
+        assert_eq!(parse_usage(stat, "Name:\tzombie\n").unwrap().resident_bytes, 0);
+        assert_eq!(parse_usage("nonsense", status), None);
+        assert_eq!(parse_usage("7 (a) S 1 2", status), None);
     }
 
     #[test]
-    fn busy_is_all_but_idle_and_waiting() {
+    fn host_cpu_time_excludes_idle_and_iowait() {
         let text = "cpu  10 20 30 1000 500 1 2 37 5 5\ncpu0 1 1 1 1 1 1 1 1 1 1\n";
         let ticks = 10 + 20 + 30 + 1 + 2 + 37;
         let expected = ticks * 1000 / rustix::param::clock_ticks_per_second();
-        assert_eq!(parse_busy(text), Some(Duration::from_millis(expected)));
-        assert_eq!(parse_busy("cpu  1 2 3\n"), None);
-        assert!(machine_busy().unwrap() > Duration::ZERO);
+        assert_eq!(parse_host_cpu_time(text), Some(Duration::from_millis(expected)));
+        assert_eq!(parse_host_cpu_time("cpu  1 2 3\n"), None);
+        assert!(host_cpu_time().unwrap() > Duration::ZERO);
     }
 
     #[test]
-    fn a_tree_is_more_than_its_root() {
+    fn tree_usage_includes_descendants() {
         let mut root = Command::new("sh")
             .args(["-c", "sh -c 'sleep 1000 & echo $!; wait' & wait"])
             .stdout(Stdio::piped())
@@ -203,16 +204,16 @@ mod tests {
         let sleeper: u32 = line.trim().parse().unwrap();
         let found = descendants(root.id());
         assert_eq!(found.last(), Some(&sleeper), "{found:?}");
-        let alone = usage_of(root.id()).unwrap().resident_bytes;
-        assert!(usage_of_tree(root.id()).unwrap().resident_bytes > alone);
+        let root_only = process_usage(root.id()).unwrap().resident_bytes;
+        assert!(process_tree_usage(root.id()).unwrap().resident_bytes > root_only);
         crate::process::kill_tree(root.id()).unwrap();
         root.wait().unwrap();
-        assert!(usage_of_tree(root.id()).is_err());
+        assert!(process_tree_usage(root.id()).is_err());
     }
 
     #[test]
-    fn syncs_are_timed() {
+    fn measures_fsync_latency() {
         let directory = tempfile::tempdir().unwrap();
-        assert!(syncs(directory.path(), 3).unwrap().max_ms > 0.0);
+        assert!(measure_fsync(directory.path(), 3).unwrap().max_ms > 0.0);
     }
 }

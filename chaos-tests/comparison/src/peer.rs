@@ -6,21 +6,21 @@ use anyhow::Result;
 use bytes::Bytes;
 use tokio::task::JoinSet;
 
-use crate::counts::Counts;
+use crate::counts::LoadStats;
 
 /// Nodes of each cluster, as many as there are replicas.
 pub const NODES: usize = 3;
 /// How many messages are acknowledged at once at most, where a system can do several.
-pub const ACK_BATCH_MAX: usize = 64;
+pub const MAX_ACK_BATCH: usize = 64;
 
 /// The answer to a message: whether it was accepted. An error means that nobody knows.
-pub type Answer = Pin<Box<dyn Future<Output = Result<bool>> + Send>>;
+pub type ConfirmFuture = Pin<Box<dyn Future<Output = Result<bool>> + Send>>;
 
 /// A connection that publishes.
 pub trait Publisher: Send + Sync + 'static {
     /// Hands a message to the connection; the answer comes later. Messages that are handed over one
     /// after another are sent in that order.
-    fn send(&self, mailbox: u32, message: Bytes) -> impl Future<Output = Result<Answer>> + Send;
+    fn send(&self, mailbox: u32, message: Bytes) -> impl Future<Output = Result<ConfirmFuture>> + Send;
 }
 
 /// Connections whose consumers read and acknowledge everything.
@@ -43,13 +43,13 @@ pub trait Cluster: Sized + Send + Sync + 'static {
     fn pids(&self) -> Vec<u32>;
 
     /// Makes mailboxes 0 to `mailboxes`, replicated to all nodes, as far as they are not there yet.
-    async fn prepare(&mut self, mailboxes: u32) -> Result<()>;
+    async fn create_mailboxes(&mut self, mailboxes: u32) -> Result<()>;
 
     /// Connects a publisher to a node.
-    async fn publisher(&self, node: usize) -> Result<Self::Publisher>;
+    async fn connect_publisher(&self, node: usize) -> Result<Self::Publisher>;
 
     /// How much each node leads (shards, queues or streams), as node `through` knows.
-    async fn leaders(&self, through: usize) -> Result<[u32; NODES]>;
+    async fn leader_counts(&self, via_node: usize) -> Result<[u32; NODES]>;
 
     /// `kill -9` to a node.
     ///
@@ -62,28 +62,28 @@ pub trait Cluster: Sized + Send + Sync + 'static {
 }
 
 /// A cluster whose mailboxes are read by this program.
-pub trait Consume: Cluster {
+pub trait ConsumableCluster: Cluster {
     /// What consumers hold.
     type Connections: Send;
 
     /// Consumers of mailboxes 0 to `mailboxes`, which `senders` senders write to.
-    async fn consume(
+    async fn start_consumers(
         &self,
         mailboxes: u32,
         senders: u32,
-        counts: Arc<Counts>,
+        stats: Arc<LoadStats>,
     ) -> Result<Consumers<Self::Connections>>;
 
     /// Ends consumers in order: what they acknowledged is acknowledged.
-    async fn stop(&self, connections: Self::Connections) -> Result<()>;
+    async fn stop_consumers(&self, connections: Self::Connections) -> Result<()>;
 
     /// How many messages are still stored in those mailboxes.
-    async fn stored(&self, mailboxes: u32) -> Result<u64>;
+    async fn stored_messages(&self, mailboxes: u32) -> Result<u64>;
 }
 
 /// What a cluster is started with.
 #[derive(Clone, Debug)]
-pub struct Setting<'a> {
+pub struct ClusterEnv<'a> {
     /// An empty directory of its own.
     pub directory: &'a Path,
     /// The first of 32 ports on loopback that are its own.

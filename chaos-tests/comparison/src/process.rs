@@ -18,20 +18,20 @@ use rustix::{
 use crate::measure::descendants;
 
 /// How long killed processes may take to be gone: the kernel frees their memory first.
-const GONE: Duration = Duration::from_secs(20);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A running server.
 #[derive(Debug)]
-pub struct Process {
+pub struct ServerProcess {
     child: Child,
 }
 
-impl Process {
+impl ServerProcess {
     /// Starts it; what it says goes to the end of `log`.
     ///
     /// # Errors
     /// When it cannot be started.
-    pub fn start(command: &mut Command, log: &Path) -> Result<Self> {
+    pub fn spawn(command: &mut Command, log: &Path) -> Result<Self> {
         let log = File::options().create(true).append(true).open(log)?;
         command
             // Heliograph's nodes end with their standard input; the others do not read it.
@@ -50,7 +50,7 @@ impl Process {
     }
 
     /// Whether it has ended by itself.
-    pub fn has_ended(&mut self) -> bool {
+    pub fn has_exited(&mut self) -> bool {
         !matches!(self.child.try_wait(), Ok(None))
     }
 
@@ -68,7 +68,7 @@ impl Process {
     }
 }
 
-impl Drop for Process {
+impl Drop for ServerProcess {
     fn drop(&mut self) {
         if let Err(error) = self.kill() {
             eprintln!("process {}: {error:#}", self.pid());
@@ -82,22 +82,22 @@ impl Drop for Process {
 /// When one is still there after a while.
 pub fn kill_tree(root: u32) -> Result<()> {
     // All are held before the first is killed: an orphan could not be found any more.
-    let held: Vec<OwnedFd> =
-        std::iter::once(root).chain(descendants(root)).flat_map(hold).collect();
-    for pidfd in &held {
+    let pidfds: Vec<OwnedFd> =
+        std::iter::once(root).chain(descendants(root)).flat_map(open_pidfd).collect();
+    for pidfd in &pidfds {
         // One that has ended takes no signal, and that is what is wanted.
         let _ = pidfd_send_signal(pidfd, Signal::KILL);
     }
-    let deadline = Timespec::try_from(GONE)?;
-    for pidfd in &held {
-        let mut ended = [PollFd::new(pidfd, PollFlags::IN)];
-        let ready = retry_on_intr(|| poll(&mut ended, Some(&deadline)))?;
-        ensure!(ready > 0, "a killed process is not gone after {GONE:?}");
+    let deadline = Timespec::try_from(EXIT_TIMEOUT)?;
+    for pidfd in &pidfds {
+        let mut poll_fds = [PollFd::new(pidfd, PollFlags::IN)];
+        let ready = retry_on_intr(|| poll(&mut poll_fds, Some(&deadline)))?;
+        ensure!(ready > 0, "a killed process is not gone after {EXIT_TIMEOUT:?}");
     }
     Ok(())
 }
 
-fn hold(pid: u32) -> Option<OwnedFd> {
+fn open_pidfd(pid: u32) -> Option<OwnedFd> {
     pidfd_open(Pid::from_raw(i32::try_from(pid).ok()?)?, PidfdFlags::NONBLOCK).ok()
 }
 
@@ -105,14 +105,14 @@ fn hold(pid: u32) -> Option<OwnedFd> {
 ///
 /// # Errors
 /// When it fails; with what it said.
-pub async fn output(command: Command) -> Result<String> {
+pub async fn run_command(command: Command) -> Result<String> {
     let name = format!("{:?}", command.get_program());
     let mut command = tokio::process::Command::from(command);
     let output = command.kill_on_drop(true).output().await.with_context(|| name.clone())?;
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{name}: {said}{errors}");
-    Ok(said)
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{name}: {stdout}{stderr}");
+    Ok(stdout)
 }
 
 #[cfg(test)]
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn killing_takes_those_that_it_started_along() {
+    fn kill_tree_kills_descendants() {
         let mut root = Command::new("sh")
             .args(["-c", "sleep 1000 & echo $!; wait"])
             .stdout(Stdio::piped())
@@ -130,25 +130,25 @@ mod tests {
             .unwrap();
         let mut line = String::new();
         BufReader::new(root.stdout.take().unwrap()).read_line(&mut line).unwrap();
-        let sleeper = hold(line.trim().parse().unwrap()).unwrap();
+        let sleeper = open_pidfd(line.trim().parse().unwrap()).unwrap();
         kill_tree(root.id()).unwrap();
-        let mut ended = [PollFd::new(&sleeper, PollFlags::IN)];
-        assert_eq!(poll(&mut ended, Some(&Timespec::default())).unwrap(), 1);
+        let mut poll_fds = [PollFd::new(&sleeper, PollFlags::IN)];
+        assert_eq!(poll(&mut poll_fds, Some(&Timespec::default())).unwrap(), 1);
         root.wait().unwrap();
     }
 
     #[test]
-    fn a_process_that_ended_by_itself_is_seen_and_reaped() {
+    fn exited_process_is_detected_and_reaped() {
         let directory = tempfile::tempdir().unwrap();
         let log = directory.path().join("log");
         let mut command = Command::new("sh");
         command.args(["-c", "echo said; read line; exit 3"]);
-        let mut process = Process::start(&mut command, &log).unwrap();
-        assert!(!process.has_ended());
+        let mut process = ServerProcess::spawn(&mut command, &log).unwrap();
+        assert!(!process.has_exited());
         // Its input ends.
         drop(process.child.stdin.take());
         process.child.wait().unwrap();
-        assert!(process.has_ended());
+        assert!(process.has_exited());
         process.kill().unwrap();
         assert_eq!(std::fs::read_to_string(log).unwrap(), "said\n");
     }

@@ -27,33 +27,33 @@ use serde::Deserialize;
 use tokio::task::JoinSet;
 
 use crate::{
-    counts::{Counts, Inbox},
-    peer::{ACK_BATCH_MAX, Answer, Cluster, Consume, Consumers, NODES, Publisher, Setting},
-    process::{Process, output},
-    wait::until,
-    work::SENDERS_MAX,
+    counts::{LoadStats, DeliveryTracker},
+    peer::{MAX_ACK_BATCH, ConfirmFuture, Cluster, ConsumableCluster, Consumers, NODES, Publisher, ClusterEnv},
+    process::{ServerProcess, run_command},
+    wait::wait_until,
+    work::MAX_SENDERS,
 };
 
 /// Where Debian keeps the programs; those in the path insist on the system user.
-const PROGRAMS: &str = "/usr/lib/rabbitmq/bin";
+const BIN_DIR: &str = "/usr/lib/rabbitmq/bin";
 /// Messages that a consumer may hold unacknowledged: more than are ever in flight to a mailbox, so
 /// that the window does not bound what is measured.
 const PREFETCH: u16 = 2_048;
 /// `delivery_mode` of a persistent message. Quorum queues store all; this says so.
 const PERSISTENT: u8 = 2;
 /// Ports, counted from the cluster's first: clients, nodes, the port mapper, the tools.
-const CLIENTS: u16 = 0;
-const NODE: u16 = 8;
-const MAPPER: u16 = 16;
-const TOOLS: u16 = 20;
+const CLIENT_PORT_OFFSET: u16 = 0;
+const PEER_PORT_OFFSET: u16 = 8;
+const EPMD_PORT_OFFSET: u16 = 16;
+const CLI_PORT_OFFSET: u16 = 20;
 
 /// Three nodes and the port mapper that they find each other by.
-pub struct RabbitMq {
+pub struct RabbitMqCluster {
     directory: PathBuf,
     first_port: u16,
-    nodes: Vec<Option<Process>>,
-    prepared: u32,
-    _mapper: Process,
+    nodes: Vec<Option<ServerProcess>>,
+    mailbox_count: u32,
+    _epmd: ServerProcess,
 }
 
 /// A publishing channel in confirm mode on a connection of its own.
@@ -62,13 +62,13 @@ pub struct RabbitPublisher {
     _connection: Connection,
 }
 
-impl RabbitMq {
+impl RabbitMqCluster {
     /// Starts the cluster.
     ///
     /// # Errors
     /// When it is not ready in time.
-    pub async fn start(setting: Setting<'_>) -> Result<Self> {
-        let directory = setting.directory.to_owned();
+    pub async fn start(env: ClusterEnv<'_>) -> Result<Self> {
+        let directory = env.directory.to_owned();
         let home = directory.join("home");
         fs::create_dir_all(&home)?;
         let cookie = home.join(".erlang.cookie");
@@ -79,19 +79,19 @@ impl RabbitMq {
         for node in 0..NODES {
             fs::write(
                 directory.join(format!("node-{node}.conf")),
-                config(setting.first_port, node),
+                node_config(env.first_port, node),
             )?;
         }
-        let mut mapper = Command::new("epmd");
-        mapper.args(["-address", "127.0.0.1", "-port"]);
-        mapper.arg((setting.first_port + MAPPER).to_string());
-        let mapper = Process::start(&mut mapper, &directory.join("epmd.log"))?;
+        let mut epmd = Command::new("epmd");
+        epmd.args(["-address", "127.0.0.1", "-port"]);
+        epmd.arg((env.first_port + EPMD_PORT_OFFSET).to_string());
+        let epmd = ServerProcess::spawn(&mut epmd, &directory.join("epmd.log"))?;
         let mut cluster = Self {
             directory,
-            first_port: setting.first_port,
+            first_port: env.first_port,
             nodes: Vec::new(),
-            prepared: 0,
-            _mapper: mapper,
+            mailbox_count: 0,
+            _epmd: epmd,
         };
         // Together: they wait for each other to form the cluster.
         for node in 0..NODES {
@@ -99,71 +99,71 @@ impl RabbitMq {
             cluster.nodes.push(Some(process));
         }
         for node in 0..NODES {
-            cluster.serves(node).await?;
+            cluster.wait_until_ready(node).await?;
         }
-        let mut online = cluster.tool("rabbitmqctl", 0);
+        let mut online = cluster.cli_command("rabbitmqctl", 0);
         online.args(["await_online_nodes", &NODES.to_string(), "--timeout", "60"]);
-        output(online).await?;
+        run_command(online).await?;
         Ok(cluster)
     }
 
-    fn start_node(&self, node: usize) -> Result<Process> {
+    fn start_node(&self, node: usize) -> Result<ServerProcess> {
         let mut command = self.command("rabbitmq-server", node);
-        Process::start(&mut command, &self.directory.join(format!("node-{node}.out")))
+        ServerProcess::spawn(&mut command, &self.directory.join(format!("node-{node}.out")))
     }
 
     /// A program of RabbitMQ with the environment of a node, and nothing else of ours.
     fn command(&self, program: &str, node: usize) -> Command {
         let port = |base: u16| (self.first_port + base + node as u16).to_string();
-        let mut command = Command::new(Path::new(PROGRAMS).join(program));
+        let mut command = Command::new(Path::new(BIN_DIR).join(program));
         command
             .env_clear()
             .env("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")
             .env("LANG", "C.UTF-8")
             .env("HOME", self.directory.join("home"))
             .env("ERL_EPMD_ADDRESS", "127.0.0.1")
-            .env("ERL_EPMD_PORT", (self.first_port + MAPPER).to_string())
-            .env("RABBITMQ_NODENAME", name_of(node))
-            .env("RABBITMQ_DIST_PORT", port(NODE))
+            .env("ERL_EPMD_PORT", (self.first_port + EPMD_PORT_OFFSET).to_string())
+            .env("RABBITMQ_NODENAME", node_name(node))
+            .env("RABBITMQ_DIST_PORT", port(PEER_PORT_OFFSET))
             .env("RABBITMQ_MNESIA_BASE", self.directory.join("data"))
             .env("RABBITMQ_LOG_BASE", self.directory.join("log"))
             .env("RABBITMQ_CONFIG_FILE", self.directory.join(format!("node-{node}.conf")))
             .env("RABBITMQ_CONF_ENV_FILE", self.directory.join("env.conf"))
             .env("RABBITMQ_ENABLED_PLUGINS_FILE", self.directory.join("plugins"))
-            .env("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", LOOPBACK)
-            .env("RABBITMQ_CTL_ERL_ARGS", LOOPBACK)
-            .env("RABBITMQ_CTL_DIST_PORT_MIN", (self.first_port + TOOLS).to_string())
-            .env("RABBITMQ_CTL_DIST_PORT_MAX", (self.first_port + TOOLS + 8).to_string());
+            .env("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", LOOPBACK_ERL_ARGS)
+            .env("RABBITMQ_CTL_ERL_ARGS", LOOPBACK_ERL_ARGS)
+            .env("RABBITMQ_CTL_DIST_PORT_MIN", (self.first_port + CLI_PORT_OFFSET).to_string())
+            .env("RABBITMQ_CTL_DIST_PORT_MAX", (self.first_port + CLI_PORT_OFFSET + 8).to_string());
         command
     }
 
-    fn tool(&self, program: &str, node: usize) -> Command {
+    fn cli_command(&self, program: &str, node: usize) -> Command {
         let mut command = self.command(program, node);
-        command.args(["--silent", "--node", &name_of(node)]);
+        command.args(["--silent", "--node", &node_name(node)]);
         command
     }
 
     async fn connect(&self, node: usize) -> Result<Connection> {
-        let port = self.first_port + CLIENTS + node as u16;
+        let port = self.first_port + CLIENT_PORT_OFFSET + node as u16;
         let uri = format!("amqp://guest:guest@127.0.0.1:{port}/%2f");
         Ok(Connection::connect(&uri, ConnectionProperties::default()).await?)
     }
 
     /// Waits until a node serves clients.
-    async fn serves(&mut self, node: usize) -> Result<()> {
+    async fn wait_until_ready(&mut self, node: usize) -> Result<()> {
         let out = self.directory.join(format!("node-{node}.out"));
-        until(&format!("RabbitMQ node {node} serves, see {}", out.display()), async || {
-            let ended = self.nodes[node].as_mut().is_none_or(Process::has_ended);
-            ensure!(!ended, "it has ended");
+        wait_until(&format!("RabbitMQ node {node} serves, see {}", out.display()), async || {
+            let has_exited = self.nodes[node].as_mut().is_none_or(ServerProcess::has_exited);
+            ensure!(!has_exited, "it has ended");
             self.connect(node).await?;
             Ok(true)
         })
         .await
     }
 
-    async fn count(&self, mailbox: u32, channel: &Channel) -> Result<u64> {
+    async fn queue_depth(&self, mailbox: u32, channel: &Channel) -> Result<u64> {
         let options = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::durable() };
-        let name = queue(mailbox).into();
+        let name = queue_name(mailbox).into();
         Ok(channel
             .queue_declare(name, options, FieldTable::default())
             .await?
@@ -173,51 +173,51 @@ impl RabbitMq {
 }
 
 /// Where the distribution of Erlang listens.
-const LOOPBACK: &str = "-kernel inet_dist_use_interface {127,0,0,1}";
+const LOOPBACK_ERL_ARGS: &str = "-kernel inet_dist_use_interface {127,0,0,1}";
 
-fn name_of(node: usize) -> String {
+fn node_name(node: usize) -> String {
     format!("hg{}@localhost", node + 1)
 }
 
-fn queue(mailbox: u32) -> String {
+fn queue_name(mailbox: u32) -> String {
     format!("mailbox-{mailbox}")
 }
 
 /// The configuration of a node: whom it clusters with and where it listens.
-fn config(first_port: u16, node: usize) -> String {
+fn node_config(first_port: u16, node: usize) -> String {
     let mut text = format!(
         "listeners.tcp.1 = 127.0.0.1:{}\n\
          cluster_formation.peer_discovery_backend = classic_config\n",
-        first_port + CLIENTS + node as u16,
+        first_port + CLIENT_PORT_OFFSET + node as u16,
     );
     for peer in 0..NODES {
         let line =
-            format!("cluster_formation.classic_config.nodes.{} = {}\n", peer + 1, name_of(peer));
+            format!("cluster_formation.classic_config.nodes.{} = {}\n", peer + 1, node_name(peer));
         text.push_str(&line);
     }
     text
 }
 
-impl Cluster for RabbitMq {
+impl Cluster for RabbitMqCluster {
     type Publisher = RabbitPublisher;
 
     async fn version(&self) -> Result<String> {
-        let mut version = self.tool("rabbitmqctl", 0);
+        let mut version = self.cli_command("rabbitmqctl", 0);
         version.arg("version");
-        Ok(output(version).await?.trim().to_owned())
+        Ok(run_command(version).await?.trim().to_owned())
     }
 
     fn pids(&self) -> Vec<u32> {
-        self.nodes.iter().flatten().map(Process::pid).collect()
+        self.nodes.iter().flatten().map(ServerProcess::pid).collect()
     }
 
-    async fn prepare(&mut self, mailboxes: u32) -> Result<()> {
+    async fn create_mailboxes(&mut self, mailboxes: u32) -> Result<()> {
         let mut channels = Vec::new();
         for node in 0..NODES {
             let connection = self.connect(node).await?;
             channels.push((connection.create_channel().await?, connection));
         }
-        for mailbox in self.prepared..mailboxes {
+        for mailbox in self.mailbox_count..mailboxes {
             let mut arguments = FieldTable::default();
             arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
             let size = AMQPValue::LongInt(NODES as i32);
@@ -225,9 +225,9 @@ impl Cluster for RabbitMq {
             // The node that is asked leads the queue: so they are spread evenly.
             let (channel, _) = &channels[mailbox as usize % NODES];
             let options = QueueDeclareOptions::durable();
-            channel.queue_declare(queue(mailbox).into(), options, arguments).await?;
+            channel.queue_declare(queue_name(mailbox).into(), options, arguments).await?;
         }
-        self.prepared = self.prepared.max(mailboxes);
+        self.mailbox_count = self.mailbox_count.max(mailboxes);
         for (channel, connection) in channels {
             channel.close(200, "done".into()).await?;
             connection.close(200, "done".into()).await?;
@@ -235,17 +235,17 @@ impl Cluster for RabbitMq {
         Ok(())
     }
 
-    async fn publisher(&self, node: usize) -> Result<RabbitPublisher> {
+    async fn connect_publisher(&self, node: usize) -> Result<RabbitPublisher> {
         let connection = self.connect(node).await?;
         let channel = connection.create_channel().await?;
         channel.confirm_select(ConfirmSelectOptions::default()).await?;
         Ok(RabbitPublisher { channel, _connection: connection })
     }
 
-    async fn leaders(&self, through: usize) -> Result<[u32; NODES]> {
-        let mut list = self.tool("rabbitmqctl", through);
+    async fn leader_counts(&self, via_node: usize) -> Result<[u32; NODES]> {
+        let mut list = self.cli_command("rabbitmqctl", via_node);
         list.args(["list_queues", "leader", "--formatter", "json"]);
-        Ok(count_leaders(&output(list).await?)?)
+        Ok(count_leaders(&run_command(list).await?)?)
     }
 
     fn kill(&mut self, node: usize) -> Result<()> {
@@ -254,13 +254,13 @@ impl Cluster for RabbitMq {
 
     async fn restart(&mut self, node: usize) -> Result<()> {
         self.nodes[node] = Some(self.start_node(node)?);
-        self.serves(node).await?;
+        self.wait_until_ready(node).await?;
         // Another is critical as long as some queue's majority hangs on it.
         let other = (node + 1) % NODES;
-        until("no queue of RabbitMQ lacks a replica", async || {
-            let mut check = self.tool("rabbitmq-queues", other);
+        wait_until("no queue of RabbitMQ lacks a replica", async || {
+            let mut check = self.cli_command("rabbitmq-queues", other);
             check.arg("check_if_node_is_quorum_critical");
-            output(check).await?;
+            run_command(check).await?;
             Ok(true)
         })
         .await
@@ -268,70 +268,70 @@ impl Cluster for RabbitMq {
 }
 
 #[derive(Deserialize)]
-struct Listed {
+struct QueueInfo {
     leader: String,
 }
 
 /// Counts in a list of queues how many each node leads.
 fn count_leaders(json: &str) -> serde_json::Result<[u32; NODES]> {
-    let listed: Vec<Listed> = serde_json::from_str(json)?;
-    let led = |node| listed.iter().filter(|queue| queue.leader == name_of(node)).count() as u32;
-    Ok(std::array::from_fn(led))
+    let queues: Vec<QueueInfo> = serde_json::from_str(json)?;
+    let leader_count = |node| queues.iter().filter(|queue| queue.leader == node_name(node)).count() as u32;
+    Ok(std::array::from_fn(leader_count))
 }
 
 impl Publisher for RabbitPublisher {
-    async fn send(&self, mailbox: u32, message: Bytes) -> Result<Answer> {
+    async fn send(&self, mailbox: u32, message: Bytes) -> Result<ConfirmFuture> {
         let channel = self.channel.clone();
-        let mut answer: Answer = Box::pin(async move {
+        let mut response: ConfirmFuture = Box::pin(async move {
             let properties = BasicProperties::default().with_delivery_mode(PERSISTENT);
             // A message that no queue takes comes back: it would be confirmed otherwise.
             let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
-            let key = queue(mailbox).into();
+            let key = queue_name(mailbox).into();
             let sent = channel.basic_publish("".into(), key, options, &message, properties).await?;
             let confirmation = sent.await?;
             Ok(confirmation.is_ack() && confirmation.take_message().is_none())
         });
         // The first poll queues the frames; when they are written is not waited for here, which
         // would be a round trip to the client's own thread for each message.
-        match poll!(&mut answer) {
-            Poll::Ready(answered) => Ok(Box::pin(ready(answered))),
-            Poll::Pending => Ok(answer),
+        match poll!(&mut response) {
+            Poll::Ready(result) => Ok(Box::pin(ready(result))),
+            Poll::Pending => Ok(response),
         }
     }
 }
 
-impl Consume for RabbitMq {
+impl ConsumableCluster for RabbitMqCluster {
     type Connections = Vec<(Connection, Vec<Channel>)>;
 
-    async fn consume(
+    async fn start_consumers(
         &self,
         mailboxes: u32,
         senders: u32,
-        counts: Arc<Counts>,
+        stats: Arc<LoadStats>,
     ) -> Result<Consumers<Self::Connections>> {
         let mut connections = Vec::new();
-        for number in 0..SENDERS_MAX.min(mailboxes) {
+        for number in 0..MAX_SENDERS.min(mailboxes) {
             // A consumer is at another node than most of those who write to it.
             connections.push((self.connect(number as usize % NODES).await?, Vec::new()));
         }
         let mut tasks = JoinSet::new();
         for mailbox in 0..mailboxes {
-            let at = mailbox as usize % connections.len();
-            let (connection, channels) = &mut connections[at];
+            let index = mailbox as usize % connections.len();
+            let (connection, channels) = &mut connections[index];
             // Of its own, so that one frame can acknowledge several of its messages.
             let channel = connection.create_channel().await?;
             channel.basic_qos(PREFETCH, BasicQosOptions::default()).await?;
-            let (name, tag) = (queue(mailbox).into(), "reader".into());
+            let (name, tag) = (queue_name(mailbox).into(), "reader".into());
             let options = BasicConsumeOptions::default();
             let consumer = channel.basic_consume(name, tag, options, FieldTable::default()).await?;
-            let inbox = Inbox::new(counts.clone(), senders);
+            let tracker = DeliveryTracker::new(stats.clone(), senders);
             channels.push(channel.clone());
-            tasks.spawn(read(consumer, channel, inbox));
+            tasks.spawn(run_consumer(consumer, channel, tracker));
         }
         Ok(Consumers { tasks, connections })
     }
 
-    async fn stop(&self, connections: Self::Connections) -> Result<()> {
+    async fn stop_consumers(&self, connections: Self::Connections) -> Result<()> {
         for (connection, channels) in connections {
             for channel in channels {
                 // Comes after the acknowledgements; what was not acknowledged goes back.
@@ -342,12 +342,12 @@ impl Consume for RabbitMq {
         Ok(())
     }
 
-    async fn stored(&self, mailboxes: u32) -> Result<u64> {
+    async fn stored_messages(&self, mailboxes: u32) -> Result<u64> {
         let connection = self.connect(0).await?;
         let channel = connection.create_channel().await?;
         let mut stored = 0;
         for mailbox in 0..mailboxes {
-            stored += self.count(mailbox, &channel).await?;
+            stored += self.queue_depth(mailbox, &channel).await?;
         }
         connection.close(200, "done".into()).await?;
         Ok(stored)
@@ -355,25 +355,25 @@ impl Consume for RabbitMq {
 }
 
 /// Reads and acknowledges: at once when nothing more has come, else several together.
-async fn read(mut consumer: Consumer, channel: Channel, mut inbox: Inbox) -> Result<()> {
-    let (mut unacknowledged, mut last) = (0, 0);
-    let all = BasicAckOptions { multiple: true };
+async fn run_consumer(mut consumer: Consumer, channel: Channel, mut tracker: DeliveryTracker) -> Result<()> {
+    let (mut unacknowledged, mut last_tag) = (0, 0);
+    let ack_multiple = BasicAckOptions { multiple: true };
     loop {
         let ready =
-            if unacknowledged < ACK_BATCH_MAX { consumer.next().now_or_never() } else { None };
+            if unacknowledged < MAX_ACK_BATCH { consumer.next().now_or_never() } else { None };
         let delivery = match ready {
             Some(delivery) => delivery,
             None if unacknowledged == 0 => consumer.next().await,
             None => {
-                channel.basic_ack(last, all).await?;
-                inbox.acknowledged(unacknowledged);
+                channel.basic_ack(last_tag, ack_multiple).await?;
+                tracker.record_acks(unacknowledged);
                 unacknowledged = 0;
                 continue;
             }
         };
         let delivery = delivery.context("a consumer of RabbitMQ was ended")??;
-        inbox.take(&delivery.data);
-        last = delivery.delivery_tag;
+        tracker.record_delivery(&delivery.data);
+        last_tag = delivery.delivery_tag;
         unacknowledged += 1;
     }
 }
@@ -383,7 +383,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leaders_are_read() {
+    fn counts_queue_leaders_per_node() {
         let json = r#"[{"leader":"hg3@localhost"},{"leader":"hg1@localhost"},{"leader":""},
             {"leader":"hg3@localhost"}]"#;
         assert_eq!(count_leaders(json).unwrap(), [1, 0, 2]);
@@ -391,8 +391,8 @@ mod tests {
     }
 
     #[test]
-    fn a_node_listens_on_loopback_and_knows_all() {
-        let text = config(21_000, 1);
+    fn config_binds_loopback_and_lists_all_peers() {
+        let text = node_config(21_000, 1);
         assert!(text.contains("listeners.tcp.1 = 127.0.0.1:21001\n"), "{text}");
         for peer in ["1 = hg1", "2 = hg2", "3 = hg3"] {
             assert!(text.contains(&format!("classic_config.nodes.{peer}@localhost\n")), "{text}");

@@ -4,15 +4,15 @@ use std::fmt::Write as _;
 
 use serde::Serialize;
 
-use crate::results::Visit;
+use crate::results::RunResult;
 
 /// The system that the others are compared with.
-const OURS: &str = "heliograph";
+const BASELINE_SYSTEM: &str = "heliograph";
 const MIB: f64 = (1 << 20) as f64;
 
 /// What was measured of one system.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-pub struct Figure {
+pub struct Summary {
     /// The median of the runs.
     pub median: f64,
     /// The lowest.
@@ -23,8 +23,8 @@ pub struct Figure {
     pub runs: usize,
 }
 
-impl Figure {
-    fn of(mut values: Vec<f64>) -> Option<Self> {
+impl Summary {
+    fn from_values(mut values: Vec<f64>) -> Option<Self> {
         values.retain(|value| value.is_finite());
         values.sort_by(f64::total_cmp);
         let half = values.len() / 2;
@@ -43,13 +43,13 @@ impl Figure {
 
 /// One measure of all systems.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Row {
+pub struct ReportRow {
     /// What.
     pub measure: String,
     /// Whether more is better.
     pub more_is_better: bool,
     /// In the order of the systems.
-    pub figures: Vec<Option<Figure>>,
+    pub figures: Vec<Option<Summary>>,
     /// Ours by theirs.
     pub ratios: Vec<Option<f64>>,
 }
@@ -68,88 +68,88 @@ pub struct Report {
     /// Visits that ended before their time, and why.
     pub gave_up: Vec<String>,
     /// The measures.
-    pub rows: Vec<Row>,
+    pub rows: Vec<ReportRow>,
 }
 
 impl Report {
     /// Puts visits side by side.
-    pub fn of(visits: &[Visit]) -> Self {
+    pub fn from_runs(runs: &[RunResult]) -> Self {
         let mut systems: Vec<String> = Vec::new();
-        for visit in visits {
-            if !systems.contains(&visit.system) {
-                systems.push(visit.system.clone());
+        for run in runs {
+            if !systems.contains(&run.system) {
+                systems.push(run.system.clone());
             }
         }
-        systems.sort_by_key(|system| system != OURS);
+        systems.sort_by_key(|system| system != BASELINE_SYSTEM);
         let version =
-            |system: &String| of(visits, system).next().map(|visit| visit.version.clone());
-        let wrong = |system: &String| {
-            of(visits, system).flat_map(|visit| &visit.loads).map(|load| load.out_of_order).sum()
+            |system: &String| runs_for_system(runs, system).next().map(|run| run.version.clone());
+        let out_of_order = |system: &String| {
+            runs_for_system(runs, system).flat_map(|run| &run.loads).map(|load| load.out_of_order).sum()
         };
-        let mut rows = Vec::new();
-        let mut row = |measure: String, more_is_better, values: &dyn Fn(&Visit) -> Vec<f64>| {
-            let figure =
-                |system: &String| Figure::of(of(visits, system).flat_map(values).collect());
-            let figures: Vec<Option<Figure>> = systems.iter().map(figure).collect();
+        let mut txn = Vec::new();
+        let mut row = |measure: String, more_is_better, values: &dyn Fn(&RunResult) -> Vec<f64>| {
+            let summary =
+                |system: &String| Summary::from_values(runs_for_system(runs, system).flat_map(values).collect());
+            let figures: Vec<Option<Summary>> = systems.iter().map(summary).collect();
             if figures.iter().any(Option::is_some) {
-                rows.push(Row { measure, more_is_better, ratios: ratios(&figures), figures });
+                txn.push(ReportRow { measure, more_is_better, ratios: ratios(&figures), figures });
             }
         };
-        for name in load_names(visits) {
-            loads(&name, &mut row);
+        for name in load_names(runs) {
+            add_load_rows(&name, &mut row);
         }
-        memory(visits, &mut row);
-        row("kill -9 until all accept, ms".to_owned(), false, &|visit| {
-            visit.kills.iter().map(|kill| kill.all_accept_ms).collect()
+        add_memory_rows(runs, &mut row);
+        row("kill -9 until all accept, ms".to_owned(), false, &|run| {
+            run.kills.iter().map(|kill| kill.all_accept_ms).collect()
         });
         Self {
             versions: systems.iter().filter_map(version).collect(),
-            sync_ms: visits.iter().map(|visit| (visit.sync.p50_ms, visit.sync.p99_ms)).collect(),
-            out_of_order: systems.iter().map(wrong).collect(),
-            gave_up: visits
+            sync_ms: runs.iter().map(|run| (run.sync.p50_ms, run.sync.p99_ms)).collect(),
+            out_of_order: systems.iter().map(out_of_order).collect(),
+            gave_up: runs
                 .iter()
-                .filter_map(|visit| Some(format!("{}: {}", visit.system, visit.gave_up.as_ref()?)))
+                .filter_map(|run| Some(format!("{}: {}", run.system, run.abort_reason.as_ref()?)))
                 .collect(),
             systems,
-            rows,
+            rows: txn,
         }
     }
 
     /// As a table in Markdown.
-    pub fn markdown(&self) -> String {
+    pub fn to_markdown(&self) -> String {
         let mut text = String::new();
         let mut line = |cells: Vec<String>| {
             // Writing to a string cannot fail.
             let _ = writeln!(text, "| {} |", cells.join(" | "));
         };
-        let mut head = vec!["measure (median, lowest to highest)".to_owned()];
-        for (number, (system, version)) in self.systems.iter().zip(&self.versions).enumerate() {
-            head.push(format!("{system} {version}"));
-            if number > 0 {
-                head.push("ours / theirs".to_owned());
+        let mut header = vec!["measure (median, lowest to highest)".to_owned()];
+        for (index, (system, version)) in self.systems.iter().zip(&self.versions).enumerate() {
+            header.push(format!("{system} {version}"));
+            if index > 0 {
+                header.push("ours / theirs".to_owned());
             }
         }
-        line(head.clone());
-        line(head.iter().map(|_| "---".to_owned()).collect());
+        line(header.clone());
+        line(header.iter().map(|_| "---".to_owned()).collect());
         for row in &self.rows {
             let sign = if row.more_is_better { "↑" } else { "↓" };
             let mut cells = vec![format!("{sign} {}", row.measure)];
-            for (number, (figure, ratio)) in row.figures.iter().zip(&row.ratios).enumerate() {
-                cells.push(figure.as_ref().map_or_else(|| "–".to_owned(), show));
-                if number > 0 {
+            for (index, (summary, ratio)) in row.figures.iter().zip(&row.ratios).enumerate() {
+                cells.push(summary.as_ref().map_or_else(|| "–".to_owned(), format_summary));
+                if index > 0 {
                     cells.push(ratio.map_or_else(|| "–".to_owned(), |ratio| format!("{ratio:.2}")));
                 }
             }
             line(cells);
         }
-        let sync = Figure::of(self.sync_ms.iter().map(|(p50, _)| *p50).collect());
-        let late = Figure::of(self.sync_ms.iter().map(|(_, p99)| *p99).collect());
-        if let (Some(sync), Some(late)) = (sync, late) {
+        let sync = Summary::from_values(self.sync_ms.iter().map(|(p50, _)| *p50).collect());
+        let sync_p99 = Summary::from_values(self.sync_ms.iter().map(|(_, p99)| *p99).collect());
+        if let (Some(sync), Some(sync_p99)) = (sync, sync_p99) {
             let _ = writeln!(
                 text,
                 "\n↑: more is better, ↓: less is better. `fdatasync` of 4 KiB before each of {} \
                  visits: p50 {:.2} ms ({:.2} to {:.2}), p99 {:.2} ms. Out of order: {:?}.",
-                sync.runs, sync.median, sync.lowest, sync.highest, late.median, self.out_of_order,
+                sync.runs, sync.median, sync.lowest, sync.highest, sync_p99.median, self.out_of_order,
             );
         }
         for reason in &self.gave_up {
@@ -160,8 +160,8 @@ impl Report {
 }
 
 /// Figures with as many digits as they deserve.
-fn show(figure: &Figure) -> String {
-    let number = |value: f64| {
+fn format_summary(summary: &Summary) -> String {
+    let format_number = |value: f64| {
         let digits = match value.abs() {
             100.0.. => 0,
             10.0.. => 1,
@@ -169,28 +169,28 @@ fn show(figure: &Figure) -> String {
         };
         format!("{value:.digits$}")
     };
-    let median = number(figure.median);
-    if figure.runs == 1 {
+    let median = format_number(summary.median);
+    if summary.runs == 1 {
         return median;
     }
-    format!("{median} ({} to {})", number(figure.lowest), number(figure.highest))
+    format!("{median} ({} to {})", format_number(summary.lowest), format_number(summary.highest))
 }
 
 /// The visits to one system.
-fn of<'a>(visits: &'a [Visit], system: &'a str) -> impl Iterator<Item = &'a Visit> {
-    visits.iter().filter(move |visit| visit.system == system)
+fn runs_for_system<'a>(runs: &'a [RunResult], system: &'a str) -> impl Iterator<Item = &'a RunResult> {
+    runs.iter().filter(move |run| run.system == system)
 }
 
-fn ratios(figures: &[Option<Figure>]) -> Vec<Option<f64>> {
-    let ours = figures.first().copied().flatten();
-    let ratio = |theirs: &Option<Figure>| Some(ours?.median / theirs.as_ref()?.median);
+fn ratios(figures: &[Option<Summary>]) -> Vec<Option<f64>> {
+    let baseline = figures.first().copied().flatten();
+    let ratio = |other: &Option<Summary>| Some(baseline?.median / other.as_ref()?.median);
     figures.iter().map(ratio).collect()
 }
 
 /// The names of all loads, in the order of their first runs.
-fn load_names(visits: &[Visit]) -> Vec<String> {
+fn load_names(runs: &[RunResult]) -> Vec<String> {
     let mut names: Vec<String> = Vec::new();
-    for load in visits.iter().flat_map(|visit| &visit.loads) {
+    for load in runs.iter().flat_map(|run| &run.loads) {
         if !names.contains(&load.name) {
             names.push(load.name.clone());
         }
@@ -198,44 +198,44 @@ fn load_names(visits: &[Visit]) -> Vec<String> {
     names
 }
 
-type AddRow<'a> = dyn FnMut(String, bool, &dyn Fn(&Visit) -> Vec<f64>) + 'a;
+type AddRow<'a> = dyn FnMut(String, bool, &dyn Fn(&RunResult) -> Vec<f64>) + 'a;
 
 /// The rows of one load.
-fn loads(name: &str, row: &mut AddRow<'_>) {
-    let mut of = |measure: &str, more_is_better, value: fn(&crate::results::LoadResult) -> f64| {
-        row(format!("{name}: {measure}"), more_is_better, &|visit| {
-            visit.loads.iter().filter(|load| load.name == name).map(value).collect()
+fn add_load_rows(name: &str, row: &mut AddRow<'_>) {
+    let mut add_metric = |measure: &str, more_is_better, value: fn(&crate::results::LoadResult) -> f64| {
+        row(format!("{name}: {measure}"), more_is_better, &|run| {
+            run.loads.iter().filter(|load| load.name == name).map(value).collect()
         });
     };
-    of("messages/s", true, crate::results::LoadResult::per_second);
-    of("end to end p50, ms", false, |load| load.deliver.p50_ms);
-    of("end to end p99, ms", false, |load| load.deliver.p99_ms);
-    of("accepted p50, ms", false, |load| load.accept.p50_ms);
-    of("accepted p99, ms", false, |load| load.accept.p99_ms);
-    of("processor s of the nodes / 100,000", false, crate::results::LoadResult::nodes_seconds);
-    let generator = crate::results::LoadResult::generator_seconds;
-    of("processor s of the generator / 100,000", false, generator);
-    of("cores that others used meanwhile", false, |load| load.others_cores.unwrap_or(f64::NAN));
+    add_metric("messages/s", true, crate::results::LoadResult::throughput);
+    add_metric("end to end p50, ms", false, |load| load.deliver.p50_ms);
+    add_metric("end to end p99, ms", false, |load| load.deliver.p99_ms);
+    add_metric("accepted p50, ms", false, |load| load.accept.p50_ms);
+    add_metric("accepted p99, ms", false, |load| load.accept.p99_ms);
+    add_metric("processor s of the nodes / 100,000", false, crate::results::LoadResult::node_cpu_seconds);
+    let generator = crate::results::LoadResult::generator_cpu_seconds;
+    add_metric("processor s of the generator / 100,000", false, generator);
+    add_metric("cores that others used meanwhile", false, |load| load.others_cores.unwrap_or(f64::NAN));
 }
 
 /// The rows of memory, averages over the nodes.
-fn memory(visits: &[Visit], row: &mut AddRow<'_>) {
-    fn a_node(bytes: &[u64]) -> f64 {
+fn add_memory_rows(runs: &[RunResult], row: &mut AddRow<'_>) {
+    fn mib_per_node(bytes: &[u64]) -> f64 {
         bytes.iter().sum::<u64>() as f64 / bytes.len() as f64 / MIB
     }
-    row("resident MiB a node, fresh".to_owned(), false, &|visit| vec![a_node(&visit.fresh_bytes)]);
-    row("resident MiB a node, after the loads".to_owned(), false, &|visit| {
-        visit.loaded_bytes.iter().map(|bytes| a_node(bytes)).collect()
+    row("resident MiB a node, fresh".to_owned(), false, &|run| vec![mib_per_node(&run.initial_bytes)]);
+    row("resident MiB a node, after the loads".to_owned(), false, &|run| {
+        run.loaded_bytes.iter().map(|bytes| mib_per_node(bytes)).collect()
     });
-    let filled = visits.iter().filter_map(|visit| visit.filled.as_ref());
+    let filled = runs.iter().filter_map(|run| run.filled.as_ref());
     let mut counts: Vec<u32> = filled.map(|filled| filled.mailboxes).collect();
     counts.sort_unstable();
     counts.dedup();
     for count in counts {
         let measure = format!("resident MiB a node, {count} mailboxes of one message");
-        row(measure, false, &|visit| {
-            let filled = visit.filled.iter().filter(|filled| filled.mailboxes == count);
-            filled.map(|filled| a_node(&filled.bytes)).collect()
+        row(measure, false, &|run| {
+            let filled = run.filled.iter().filter(|filled| filled.mailboxes == count);
+            filled.map(|filled| mib_per_node(&filled.bytes)).collect()
         });
     }
 }
@@ -244,52 +244,52 @@ fn memory(visits: &[Visit], row: &mut AddRow<'_>) {
 mod tests {
     use super::*;
     use crate::{
-        counts::Latency,
-        measure::Machine,
-        results::{KillResult, LoadResult},
+        counts::LatencySummary,
+        measure::HostInfo,
+        results::{FailoverResult, LoadResult},
     };
 
-    fn visit(system: &str, per_second: f64, kill_ms: f64) -> Visit {
+    fn sample_run(system: &str, per_second: f64, kill_ms: f64) -> RunResult {
         let load = LoadResult {
             name: "100 x 128".to_owned(),
             accepted_per_second: per_second,
             delivered_per_second: per_second + 1.0,
-            refused: 0,
+            rejected: 0,
             out_of_order: 0,
-            accept: Latency::default(),
-            deliver: Latency { p50_ms: 1.0, p99_ms: 2.0, max_ms: 3.0 },
+            accept: LatencySummary::default(),
+            deliver: LatencySummary { p50_ms: 1.0, p99_ms: 2.0, max_ms: 3.0 },
             generator_cores: 0.1,
             nodes_cores: 1.0,
             others_cores: Some(0.5),
         };
-        Visit {
+        RunResult {
             system: system.to_owned(),
             version: "1.0".to_owned(),
-            machine: Machine::this(),
-            sync: Latency { p50_ms: 0.2, p99_ms: 0.4, max_ms: 1.0 },
-            fresh_bytes: vec![10 << 20, 20 << 20, 30 << 20],
+            machine: HostInfo::detect(),
+            sync: LatencySummary { p50_ms: 0.2, p99_ms: 0.4, max_ms: 1.0 },
+            initial_bytes: vec![10 << 20, 20 << 20, 30 << 20],
             loaded_bytes: None,
             filled: None,
             loads: vec![load],
-            kills: vec![KillResult { led: 2, of: 6, all_accept_ms: kill_ms }],
-            gave_up: None,
+            kills: vec![FailoverResult { groups_led: 2, total_groups: 6, all_accept_ms: kill_ms }],
+            abort_reason: None,
         }
     }
 
-    fn row<'a>(report: &'a Report, measure: &str) -> &'a Row {
+    fn row<'a>(report: &'a Report, measure: &str) -> &'a ReportRow {
         report.rows.iter().find(|row| row.measure == measure).unwrap()
     }
 
     #[test]
-    fn medians_are_compared_with_ours() {
-        let visits = [
-            visit("rabbitmq", 2_000.0, 400.0),
-            visit("heliograph", 6_000.0, 300.0),
-            visit("heliograph", 5_000.0, 100.0),
-            visit("heliograph", 9_000.0, 250.0),
-            visit("rabbitmq", 4_000.0, 200.0),
+    fn medians_are_compared_with_baseline() {
+        let runs = [
+            sample_run("rabbitmq", 2_000.0, 400.0),
+            sample_run("heliograph", 6_000.0, 300.0),
+            sample_run("heliograph", 5_000.0, 100.0),
+            sample_run("heliograph", 9_000.0, 250.0),
+            sample_run("rabbitmq", 4_000.0, 200.0),
         ];
-        let report = Report::of(&visits);
+        let report = Report::from_runs(&runs);
         assert_eq!(report.systems, ["heliograph", "rabbitmq"]);
         let rate = row(&report, "100 x 128: messages/s");
         assert_eq!(rate.figures[0].unwrap().median, 6_000.0);
@@ -304,29 +304,29 @@ mod tests {
         assert!((nodes.figures[0].unwrap().median - 100_000.0 / 6_000.0).abs() < 1e-9);
         let fresh = row(&report, "resident MiB a node, fresh");
         assert_eq!(fresh.figures[0].unwrap().median, 20.0);
-        let table = report.markdown();
+        let table = report.to_markdown();
         assert!(table.contains("| 6000 (5000 to 9000) | 3000 (2000 to 4000) | 2.00 |"), "{table}");
     }
 
     #[test]
-    fn a_visit_that_was_given_up_counts_and_is_told() {
-        let mut theirs = visit("rabbitmq", 2_000.0, 400.0);
-        theirs.gave_up = Some("kill 2 of 4: it has ended".to_owned());
-        let report = Report::of(&[visit("heliograph", 6_000.0, 300.0), theirs]);
+    fn aborted_run_is_included_and_reported() {
+        let mut other = sample_run("rabbitmq", 2_000.0, 400.0);
+        other.abort_reason = Some("kill 2 of 4: it has ended".to_owned());
+        let report = Report::from_runs(&[sample_run("heliograph", 6_000.0, 300.0), other]);
         assert_eq!(row(&report, "100 x 128: messages/s").ratios[1], Some(3.0));
-        let told = "A visit was given up. rabbitmq: kill 2 of 4: it has ended.";
-        assert!(report.markdown().contains(told), "{}", report.markdown());
+        let expected = "A visit was given up. rabbitmq: kill 2 of 4: it has ended.";
+        assert!(report.to_markdown().contains(expected), "{}", report.to_markdown());
     }
 
     #[test]
-    fn what_was_not_measured_is_left_open() {
-        let mut theirs = visit("nats", 1_000.0, 1.0);
-        theirs.loads.clear();
-        let report = Report::of(&[visit("heliograph", 5_000.0, 1.0), theirs]);
+    fn missing_measurements_are_left_blank() {
+        let mut other = sample_run("nats", 1_000.0, 1.0);
+        other.loads.clear();
+        let report = Report::from_runs(&[sample_run("heliograph", 5_000.0, 1.0), other]);
         let rate = row(&report, "100 x 128: messages/s");
         assert_eq!((rate.figures[1], rate.ratios[1]), (None, None));
-        assert!(report.markdown().contains("| 5000 | – | – |"));
+        assert!(report.to_markdown().contains("| 5000 | – | – |"));
         assert!(report.rows.iter().all(|row| !row.measure.contains("after the loads")));
-        assert!(Report::of(&[]).rows.is_empty());
+        assert!(Report::from_runs(&[]).rows.is_empty());
     }
 }

@@ -5,37 +5,39 @@ use std::{fs::File, io::Write as _, path::Path};
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
-use crate::{counts::Latency, measure::Machine};
+use crate::{counts::LatencySummary, measure::HostInfo};
 
 /// One cluster, from its start to its end.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Visit {
+pub struct RunResult {
     /// Which system, in which setting.
     pub system: String,
     /// Its version.
     pub version: String,
     /// Where.
-    pub machine: Machine,
+    pub machine: HostInfo,
     /// What a write of 4 KiB with `fdatasync` took just before.
-    pub sync: Latency,
+    pub sync: LatencySummary,
     /// Resident memory of the nodes before there was any mailbox.
-    pub fresh_bytes: Vec<u64>,
+    #[serde(rename = "fresh_bytes")]
+pub initial_bytes: Vec<u64>,
     /// After all loads of the visit.
     pub loaded_bytes: Option<Vec<u64>>,
     /// With mailboxes that hold a message each.
-    pub filled: Option<Filled>,
+    pub filled: Option<FilledMemory>,
     /// The loads.
     pub loads: Vec<LoadResult>,
     /// The kills.
-    pub kills: Vec<KillResult>,
+    pub kills: Vec<FailoverResult>,
     /// Why the visit ended before its time: a node that did not come back after a kill.
     #[serde(default)]
-    pub gave_up: Option<String>,
+    #[serde(rename = "gave_up")]
+pub abort_reason: Option<String>,
 }
 
 /// Memory with mailboxes that nobody reads.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Filled {
+pub struct FilledMemory {
     /// How many, of one message.
     pub mailboxes: u32,
     /// Resident memory of the nodes.
@@ -52,13 +54,14 @@ pub struct LoadResult {
     /// Messages delivered in the measured time, a second.
     pub delivered_per_second: f64,
     /// Messages refused, in all of the run.
-    pub refused: u64,
+    #[serde(rename = "refused")]
+pub rejected: u64,
     /// Messages that came twice or out of order.
     pub out_of_order: u64,
     /// From sending to the confirmation.
-    pub accept: Latency,
+    pub accept: LatencySummary,
     /// From sending to the consumer.
-    pub deliver: Latency,
+    pub deliver: LatencySummary,
     /// Cores that the generator used.
     pub generator_cores: f64,
     /// Cores that all nodes together used.
@@ -69,28 +72,30 @@ pub struct LoadResult {
 
 impl LoadResult {
     /// Messages a second that went all the way.
-    pub fn per_second(&self) -> f64 {
+    pub fn throughput(&self) -> f64 {
         self.accepted_per_second.min(self.delivered_per_second)
     }
 
     /// Processor seconds of all nodes for 100,000 of them.
-    pub fn nodes_seconds(&self) -> f64 {
-        self.nodes_cores / self.per_second() * 100_000.0
+    pub fn node_cpu_seconds(&self) -> f64 {
+        self.nodes_cores / self.throughput() * 100_000.0
     }
 
     /// Processor seconds of the generator for 100,000 of them.
-    pub fn generator_seconds(&self) -> f64 {
-        self.generator_cores / self.per_second() * 100_000.0
+    pub fn generator_cpu_seconds(&self) -> f64 {
+        self.generator_cores / self.throughput() * 100_000.0
     }
 }
 
 /// One `kill -9` of the node that leads most.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub struct KillResult {
+pub struct FailoverResult {
     /// How many of the shards, queues or streams it led.
-    pub led: u32,
+    #[serde(rename = "led")]
+pub groups_led: u32,
     /// How many there are.
-    pub of: u32,
+    #[serde(rename = "of")]
+pub total_groups: u32,
     /// From the kill until all mailboxes that were watched had accepted a message sent after it.
     pub all_accept_ms: f64,
 }
@@ -99,8 +104,8 @@ pub struct KillResult {
 ///
 /// # Errors
 /// When it cannot be written.
-pub fn append(path: &Path, visit: &Visit) -> Result<()> {
-    let mut line = serde_json::to_string(visit)?;
+pub fn append(path: &Path, run: &RunResult) -> Result<()> {
+    let mut line = serde_json::to_string(run)?;
     line.push('\n');
     let open = File::options().create(true).append(true).open(path);
     let mut file = open.with_context(|| format!("cannot open {}", path.display()))?;
@@ -111,9 +116,9 @@ pub fn append(path: &Path, visit: &Visit) -> Result<()> {
 ///
 /// # Errors
 /// When it is not as written.
-pub fn read(path: &Path) -> Result<Vec<Visit>> {
+pub fn read(path: &Path) -> Result<Vec<RunResult>> {
     let text = std::fs::read_to_string(path);
     let text = text.with_context(|| format!("cannot read {}", path.display()))?;
-    let visits = text.lines().map(serde_json::from_str).collect::<serde_json::Result<_>>();
-    visits.with_context(|| format!("{} is not as agreed", path.display()))
+    let runs = text.lines().map(serde_json::from_str).collect::<serde_json::Result<_>>();
+    runs.with_context(|| format!("{} is not as agreed", path.display()))
 }

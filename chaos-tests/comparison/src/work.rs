@@ -12,49 +12,49 @@ use rustix::event::{Timespec, poll};
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 
 use crate::{
-    counts::Counts,
-    measure::{Usage, usage_of_tree},
-    message::{Header, MESSAGE_BYTES},
-    peer::{Consume, Consumers, NODES, Publisher},
+    counts::LoadStats,
+    measure::{ResourceUsage, process_tree_usage},
+    message::{MessageHeader, MESSAGE_BYTES},
+    peer::{ConsumableCluster, Consumers, NODES, Publisher},
     results::LoadResult,
-    wait::until,
+    wait::wait_until,
 };
 
 /// The most publishing connections: four at each node, as many as the project's generator has.
-pub const SENDERS_MAX: u32 = 12;
+pub const MAX_SENDERS: u32 = 12;
 /// Messages that may wait for a publisher in the open loop; more means that the rate is not kept.
-const QUEUE_MAX: usize = 100_000;
+const SEND_QUEUE_CAPACITY: usize = 100_000;
 /// How long answers and deliveries may take after the last message.
-const DRAIN: Duration = Duration::from_secs(60);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What a load is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Load {
+pub enum LoadMode {
     /// So many messages in flight: the next is sent when one is accepted.
-    Closed(u32),
+    ClosedLoop(u32),
     /// So many messages a second, whatever the answers.
-    Open(u32),
+    OpenLoop(u32),
 }
 
 /// One load.
 #[derive(Clone, Copy, Debug)]
-pub struct Plan {
+pub struct LoadPlan {
     /// What.
-    pub load: Load,
+    pub mode: LoadMode,
     /// Mailboxes that messages go to, in turn.
     pub mailboxes: u32,
     /// Not measured.
     pub warm_up: Duration,
     /// Measured.
-    pub time: Duration,
+    pub duration: Duration,
 }
 
-impl Plan {
+impl LoadPlan {
     /// How many connections publish.
     pub fn senders(&self) -> u32 {
-        match self.load {
-            Load::Closed(in_flight) => in_flight.clamp(1, SENDERS_MAX),
-            Load::Open(_) => SENDERS_MAX,
+        match self.mode {
+            LoadMode::ClosedLoop(in_flight) => in_flight.clamp(1, MAX_SENDERS),
+            LoadMode::OpenLoop(_) => MAX_SENDERS,
         }
     }
 }
@@ -63,42 +63,42 @@ impl Plan {
 ///
 /// # Errors
 /// When a connection fails, the rate cannot be kept, or a message is not delivered.
-pub async fn run<C: Consume>(cluster: &C, plan: Plan) -> Result<LoadResult> {
+pub async fn run<C: ConsumableCluster>(cluster: &C, plan: LoadPlan) -> Result<LoadResult> {
     let mut publishers = Vec::new();
     for number in 0..plan.senders() {
-        publishers.push(cluster.publisher(number as usize % NODES).await?);
+        publishers.push(cluster.connect_publisher(number as usize % NODES).await?);
     }
-    let counts = Counts::new(plan.warm_up, plan.time);
-    let mut consumers = cluster.consume(plan.mailboxes, plan.senders(), counts.clone()).await?;
-    let mut senders = send(plan, publishers, &counts)?;
-    tokio::time::sleep_until(counts.started + plan.warm_up).await;
-    let mark = Mark::now(cluster.pids())?;
-    tokio::time::sleep_until(counts.started + plan.warm_up + plan.time).await;
-    let (generator, nodes) = mark.since()?;
-    let drained = Instant::now();
-    let ended = async {
-        while let Some(ended) = senders.join_next().await {
-            ended.context("a sender failed")??;
+    let stats = LoadStats::new(plan.warm_up, plan.duration);
+    let mut consumers = cluster.start_consumers(plan.mailboxes, plan.senders(), stats.clone()).await?;
+    let mut senders = spawn_senders(plan, publishers, &stats)?;
+    tokio::time::sleep_until(stats.started_at + plan.warm_up).await;
+    let sample = CpuSample::now(cluster.pids())?;
+    tokio::time::sleep_until(stats.started_at + plan.warm_up + plan.duration).await;
+    let (generator, nodes) = sample.cores_since()?;
+    let drain_start = Instant::now();
+    let joined = async {
+        while let Some(joined) = senders.join_next().await {
+            joined.context("a sender failed")??;
         }
         anyhow::Ok(())
     };
-    tokio::time::timeout(DRAIN, ended).await.context("messages were not answered")??;
-    deliver(&counts, &mut consumers.tasks, drained).await?;
+    tokio::time::timeout(DRAIN_TIMEOUT, joined).await.context("messages were not answered")??;
+    wait_for_delivery(&stats, &mut consumers.tasks, drain_start).await?;
     let Consumers { tasks, connections } = consumers;
-    cluster.stop(connections).await?;
+    cluster.stop_consumers(connections).await?;
     drop(tasks);
-    until("every mailbox is empty", async || Ok(cluster.stored(plan.mailboxes).await? == 0))
+    wait_until("every mailbox is empty", async || Ok(cluster.stored_messages(plan.mailboxes).await? == 0))
         .await?;
     let count = |count: &std::sync::atomic::AtomicU64| count.load(Ordering::Relaxed);
-    let seconds = plan.time.as_secs_f64();
+    let seconds = plan.duration.as_secs_f64();
     Ok(LoadResult {
         name: plan.name(),
-        accepted_per_second: count(&counts.accepted_measured) as f64 / seconds,
-        delivered_per_second: count(&counts.delivered_measured) as f64 / seconds,
-        refused: count(&counts.refused),
-        out_of_order: count(&counts.out_of_order),
-        accept: counts.accept.summary(),
-        deliver: counts.deliver.summary(),
+        accepted_per_second: count(&stats.accepted_measured) as f64 / seconds,
+        delivered_per_second: count(&stats.delivered_measured) as f64 / seconds,
+        rejected: count(&stats.rejected),
+        out_of_order: count(&stats.out_of_order),
+        accept: stats.accept_latency.summary(),
+        deliver: stats.delivery_latency.summary(),
         generator_cores: generator,
         nodes_cores: nodes,
         // Found out by who asked for the load.
@@ -106,66 +106,66 @@ pub async fn run<C: Consume>(cluster: &C, plan: Plan) -> Result<LoadResult> {
     })
 }
 
-impl Plan {
+impl LoadPlan {
     /// What it is called in results.
     pub fn name(&self) -> String {
-        match self.load {
-            Load::Closed(in_flight) => format!("{} x {in_flight}", self.mailboxes),
-            Load::Open(rate) => format!("{} at {rate}/s", self.mailboxes),
+        match self.mode {
+            LoadMode::ClosedLoop(in_flight) => format!("{} x {in_flight}", self.mailboxes),
+            LoadMode::OpenLoop(rate) => format!("{} at {rate}/s", self.mailboxes),
         }
     }
 }
 
 /// Starts the senders; each ends when all that it sent is answered.
-fn send<P: Publisher>(
-    plan: Plan,
+fn spawn_senders<P: Publisher>(
+    plan: LoadPlan,
     publishers: Vec<P>,
-    counts: &Arc<Counts>,
+    stats: &Arc<LoadStats>,
 ) -> Result<JoinSet<Result<()>>> {
     let senders = publishers.len() as u32;
     let filler: [u8; MESSAGE_BYTES] = rand::random();
     let mut tasks = JoinSet::new();
     let mut queues = Vec::new();
     for (number, publisher) in (0..).zip(publishers) {
-        let counts = counts.clone();
+        let stats = stats.clone();
         let mailboxes = plan.mailboxes;
-        let sender = Sender { number, senders, publisher, counts, mailboxes, filler };
-        match plan.load {
-            Load::Closed(in_flight) => {
+        let sender = LoadSender { number, senders, publisher, stats, mailboxes, filler };
+        match plan.mode {
+            LoadMode::ClosedLoop(in_flight) => {
                 // The remainder goes to the first ones.
                 let window = in_flight / senders + u32::from(number < in_flight % senders);
-                tasks.spawn(sender.closed(window));
+                tasks.spawn(sender.run_closed_loop(window));
             }
-            Load::Open(_) => {
-                let (queue, waiting) = mpsc::channel(QUEUE_MAX);
+            LoadMode::OpenLoop(_) => {
+                let (queue, scheduled) = mpsc::channel(SEND_QUEUE_CAPACITY);
                 queues.push(queue);
-                tasks.spawn(sender.open(waiting));
+                tasks.spawn(sender.run_open_loop(scheduled));
             }
         }
     }
-    if let Load::Open(rate) = plan.load {
+    if let LoadMode::OpenLoop(rate) = plan.mode {
         ensure!(rate > 0, "a rate of nothing");
-        let counts = counts.clone();
-        tasks.spawn_blocking(move || pace(rate, &counts, &queues));
+        let stats = stats.clone();
+        tasks.spawn_blocking(move || pace(rate, &stats, &queues));
     }
     Ok(tasks)
 }
 
 /// Waits until everything accepted was delivered and acknowledged.
-async fn deliver(
-    counts: &Counts,
+async fn wait_for_delivery(
+    stats: &LoadStats,
     consumers: &mut JoinSet<Result<()>>,
-    began: Instant,
+    start: Instant,
 ) -> Result<()> {
     let outstanding = || {
-        let accepted = counts.accepted.load(Ordering::Relaxed);
-        accepted.saturating_sub(counts.acknowledged.load(Ordering::Relaxed))
+        let accepted = stats.accepted.load(Ordering::Relaxed);
+        accepted.saturating_sub(stats.acknowledged.load(Ordering::Relaxed))
     };
     while outstanding() > 0 {
-        if let Some(ended) = consumers.try_join_next() {
-            ended.context("a consumer failed")??;
+        if let Some(joined) = consumers.try_join_next() {
+            joined.context("a consumer failed")??;
         }
-        if began.elapsed() > DRAIN {
+        if start.elapsed() > DRAIN_TIMEOUT {
             bail!("{} accepted messages were not delivered and acknowledged", outstanding());
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -174,117 +174,117 @@ async fn deliver(
 }
 
 /// What everybody had used when the measured time began.
-struct Mark {
-    at: Instant,
-    generator: Usage,
-    nodes: Vec<(u32, Usage)>,
+struct CpuSample {
+    sampled_at: Instant,
+    generator: ResourceUsage,
+    nodes: Vec<(u32, ResourceUsage)>,
 }
 
-impl Mark {
+impl CpuSample {
     fn now(pids: Vec<u32>) -> Result<Self> {
-        let nodes = pids.into_iter().map(|pid| Ok((pid, usage_of_tree(pid)?)));
+        let nodes = pids.into_iter().map(|pid| Ok((pid, process_tree_usage(pid)?)));
         let nodes = nodes.collect::<Result<_>>()?;
-        Ok(Self { at: Instant::now(), generator: own_usage()?, nodes })
+        Ok(Self { sampled_at: Instant::now(), generator: own_usage()?, nodes })
     }
 
     /// Cores that the generator and all nodes together used since.
-    fn since(&self) -> Result<(f64, f64)> {
-        let seconds = self.at.elapsed().as_secs_f64();
+    fn cores_since(&self) -> Result<(f64, f64)> {
+        let seconds = self.sampled_at.elapsed().as_secs_f64();
         let cores =
-            |before: Usage, now: Usage| now.cpu.saturating_sub(before.cpu).as_secs_f64() / seconds;
+            |before: ResourceUsage, now: ResourceUsage| now.cpu.saturating_sub(before.cpu).as_secs_f64() / seconds;
         let generator = cores(self.generator, own_usage()?);
         let mut nodes = 0.0;
         for (pid, before) in &self.nodes {
-            nodes += cores(*before, usage_of_tree(*pid)?);
+            nodes += cores(*before, process_tree_usage(*pid)?);
         }
         Ok((generator, nodes))
     }
 }
 
 /// What this process alone has used: the servers are its children.
-fn own_usage() -> Result<Usage> {
-    crate::measure::usage_of(std::process::id())
+fn own_usage() -> Result<ResourceUsage> {
+    crate::measure::process_usage(std::process::id())
 }
 
-struct Sender<P> {
+struct LoadSender<P> {
     number: u32,
     senders: u32,
     publisher: P,
-    counts: Arc<Counts>,
+    stats: Arc<LoadStats>,
     mailboxes: u32,
     filler: [u8; MESSAGE_BYTES],
 }
 
-impl<P: Publisher> Sender<P> {
-    async fn closed(self, window: u32) -> Result<()> {
+impl<P: Publisher> LoadSender<P> {
+    async fn run_closed_loop(self, window: u32) -> Result<()> {
         let numbers = (u64::from(self.number)..).step_by(self.senders as usize);
-        let mut answers = FuturesUnordered::new();
+        let mut responses = FuturesUnordered::new();
         for (sent, number) in (0..).zip(numbers) {
             // Once the window is full, each answer makes room for a message.
             if sent >= window {
-                let Some((sent, answer)) = answers.next().await else { break };
-                self.counts.note_answer(sent, answer?);
-                if self.counts.started.elapsed() >= self.counts.measure_until {
+                let Some((sent, response)) = responses.next().await else { break };
+                self.stats.record_response(sent, response?);
+                if self.stats.started_at.elapsed() >= self.stats.measure_until {
                     break;
                 }
             }
-            let answer = self.send(number, self.counts.started.elapsed()).await?;
-            answers.push(answer);
+            let response = self.send(number, self.stats.started_at.elapsed()).await?;
+            responses.push(response);
         }
-        self.last(answers).await
+        self.drain_responses(responses).await
     }
 
-    async fn open(self, mut waiting: mpsc::Receiver<(u64, Duration)>) -> Result<()> {
-        let mut answers = FuturesUnordered::new();
+    async fn run_open_loop(self, mut scheduled: mpsc::Receiver<(u64, Duration)>) -> Result<()> {
+        let mut responses = FuturesUnordered::new();
         loop {
             tokio::select! {
                 // What is due goes out before answers are counted.
                 biased;
-                due = waiting.recv() => match due {
+                due = scheduled.recv() => match due {
                     Some((number, due)) => {
-                        let answer = self.send(number, due).await?;
-                        answers.push(answer);
+                        let response = self.send(number, due).await?;
+                        responses.push(response);
                     }
                     None => break,
                 },
-                Some((sent, answer)) = answers.next() => self.counts.note_answer(sent, answer?),
+                Some((sent, response)) = responses.next() => self.stats.record_response(sent, response?),
             }
         }
-        self.last(answers).await
+        self.drain_responses(responses).await
     }
 
     /// Waits for the answers to the last messages.
-    async fn last(
+    async fn drain_responses(
         &self,
-        mut answers: FuturesUnordered<impl Future<Output = (Duration, Result<bool>)>>,
+        mut responses: FuturesUnordered<impl Future<Output = (Duration, Result<bool>)>>,
     ) -> Result<()> {
-        while let Some((sent, answer)) = answers.next().await {
-            self.counts.note_answer(sent, answer?);
+        while let Some((sent, response)) = responses.next().await {
+            self.stats.record_response(sent, response?);
         }
         Ok(())
     }
 
     async fn send(
         &self,
-        number: u64,
-        at: Duration,
+        seq: u64,
+        sent_at: Duration,
     ) -> Result<impl Future<Output = (Duration, Result<bool>)> + Send + use<P>> {
-        let mailbox = (number % u64::from(self.mailboxes)) as u32;
-        let header = Header { run: self.counts.run, sent: at, number };
-        let answer = self.publisher.send(mailbox, header.message(&self.filler)).await?;
-        Ok(async move { (at, answer.await) })
+        let mailbox = (seq % u64::from(self.mailboxes)) as u32;
+        let header = MessageHeader { run_id: self.stats.run_id, sent_at: sent_at, seq };
+        let response = self.publisher.send(mailbox, header.encode(&self.filler)).await?;
+        Ok(async move { (sent_at, response.await) })
     }
 }
 
 /// Keeps the rate from a thread of its own: the async timer resolves only a millisecond, which
 /// would be most of the latency that is measured.
-fn pace(rate: u32, counts: &Counts, queues: &[mpsc::Sender<(u64, Duration)>]) -> Result<()> {
+fn pace(rate: u32, stats: &LoadStats, queues: &[mpsc::Sender<(u64, Duration)>]) -> Result<()> {
     for number in 0u64.. {
         let due = Duration::from_nanos(number * 1_000_000_000 / u64::from(rate));
-        if due >= counts.measure_until {
+        if due >= stats.measure_until {
             break;
         }
-        let wait = due.saturating_sub(counts.started.elapsed());
+        let wait = due.saturating_sub(stats.started_at.elapsed());
         if !wait.is_zero() {
             // An early wake-up by a signal sends one message a little early.
             let _ = poll(&mut [], Some(&Timespec::try_from(wait)?));

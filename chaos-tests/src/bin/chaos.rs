@@ -9,22 +9,25 @@ use std::{
 use anyhow::{Context as _, Result};
 use clap::{Args, Parser, Subcommand};
 use heliograph_chaos_tests::{
-    checker::{Outcome, Verdict, check},
+    checker::{Validity, Verdict, check},
     cluster::{heliograph_binary, run_directory},
     history::History,
     namespace,
-    report::{About, Judged, REPORT},
-    run::{self, Finished, Order, Profile, Until, Watcher, profile::BUILT_IN},
+    report::{REPORT_FILE, RunMetadata, RunReport},
+    run::{
+        self, Profile, ProgressListener, RunConfig, RunResult, StopCondition,
+        profile::BUILT_IN_PROFILES,
+    },
 };
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio_util::sync::CancellationToken;
 
 /// The status of a program that could not do what it was asked for.
-const FAILED: u8 = 3;
+const EXIT_FAILURE: u8 = 3;
 /// What a build with faults compiled in reads to know which of them is on.
-const MUTANT: &str = "HELIOGRAPH_MUTANT";
+const INJECTED_BUG_ENV: &str = "HELIOGRAPH_MUTANT";
 /// The faults that builds with debug assertions have.
-const MUTANTS: [&str; 3] = ["ack-before-sync", "no-fence", "acknowledgements-not-replicated"];
+const INJECTED_BUGS: [&str; 3] = ["ack-before-sync", "no-fence", "acknowledgements-not-replicated"];
 
 /// Tortures a cluster and says whether it kept its promises.
 ///
@@ -56,10 +59,10 @@ enum Command {
         #[arg(long, value_name = "FILE")]
         bin: PathBuf,
         /// Only this one
-        #[arg(long, value_parser = MUTANTS)]
+        #[arg(long, value_parser = INJECTED_BUGS)]
         only: Option<String>,
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
     },
     /// Run the Helm chart's pods as Kubernetes would: install, change, kill, grow and shrink, under traffic. Needs root and helm
     Chart {
@@ -83,7 +86,7 @@ enum Command {
 #[derive(Debug, Args)]
 struct RunArgs {
     #[command(flatten)]
-    common: Common,
+    common: CommonArgs,
     /// The build under test; the one beside this program, built when needed, if not given
     #[arg(long, value_name = "FILE")]
     bin: Option<PathBuf>,
@@ -93,7 +96,7 @@ struct RunArgs {
 }
 
 #[derive(Debug, Clone, Args)]
-struct Common {
+struct CommonArgs {
     /// A built-in profile, or a TOML file
     #[arg(long, default_value = "standard")]
     profile: String,
@@ -117,42 +120,44 @@ struct Common {
 fn main() -> ExitCode {
     let cli = Cli::parse();
     match execute(cli) {
-        Ok(outcome) => ExitCode::from(outcome.exit_status()),
+        Ok(outcome) => ExitCode::from(outcome.exit_code()),
         Err(error) => {
             eprintln!("chaos: {error:#}");
-            ExitCode::from(FAILED)
+            ExitCode::from(EXIT_FAILURE)
         }
     }
 }
 
-fn execute(cli: Cli) -> Result<Outcome> {
+fn execute(cli: Cli) -> Result<Validity> {
     match cli.command {
-        Command::Profiles { name } => list(name.as_deref()),
-        Command::Judge { path, profile } => judge(&path, &profile),
+        Command::Profiles { name } => list_profiles(name.as_deref()),
+        Command::Judge { path, profile } => check_history(&path, &profile),
         Command::Run(args) => {
-            enter(&args.common);
-            let order = order(&args.common, args.bin, args.upgrade_to)?;
-            runtime()?.block_on(run_one(&order, &args.common, "")).map(|(outcome, _)| outcome)
+            enter_namespace(&args.common);
+            let config = build_run_config(&args.common, args.bin, args.upgrade_to)?;
+            build_runtime()?
+                .block_on(run_profile(&config, &args.common, ""))
+                .map(|(outcome, _)| outcome)
         }
         Command::Chart { kubeconfig, bin, out } => {
             namespace::enter_with_mounts()?;
             let binary = bin.map_or_else(heliograph_binary, Ok)?;
-            runtime()?.block_on(run_chart(&binary, kubeconfig.as_deref(), out.as_deref()))
+            build_runtime()?.block_on(run_chart(&binary, kubeconfig.as_deref(), out.as_deref()))
         }
         Command::Mutants { bin, only, common } => {
-            enter(&common);
-            runtime()?.block_on(mutants(&bin, only.as_deref(), &common))
+            enter_namespace(&common);
+            build_runtime()?.block_on(run_injected_bugs(&bin, only.as_deref(), &common))
         }
     }
 }
 
-fn runtime() -> Result<tokio::runtime::Runtime> {
+fn build_runtime() -> Result<tokio::runtime::Runtime> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     runtime.context("cannot start the runtime")
 }
 
 /// Goes on in an own namespace, or says what that costs.
-fn enter(common: &Common) {
+fn enter_namespace(common: &CommonArgs) {
     if common.no_namespace {
         eprintln!("No own network namespace: partitions are skipped.");
         return;
@@ -162,95 +167,110 @@ fn enter(common: &Common) {
     }
 }
 
-fn list(name: Option<&str>) -> Result<Outcome> {
+fn list_profiles(name: Option<&str>) -> Result<Validity> {
     match name {
         Some(name) => {
-            let known = BUILT_IN.iter().find(|(known, _)| *known == name);
-            let (_, text) = known.with_context(|| format!("there is no profile {name}"))?;
+            let built_in = BUILT_IN_PROFILES.iter().find(|(built_in, _)| *built_in == name);
+            let (_, text) = built_in.with_context(|| format!("there is no profile {name}"))?;
             print!("{text}");
         }
         None => {
-            for (name, _) in BUILT_IN {
+            for (name, _) in BUILT_IN_PROFILES {
                 let profile = Profile::load(name)?;
                 println!("{name:<10} {} min  {}", profile.minutes, profile.about);
             }
         }
     }
-    Ok(Outcome::Valid)
+    Ok(Validity::Valid)
 }
 
-fn judge(path: &Path, profile: &str) -> Result<Outcome> {
+fn check_history(path: &Path, profile: &str) -> Result<Validity> {
     let file = if path.is_dir() { path.join("history.jsonl") } else { path.to_owned() };
     let history = History::load(&file).with_context(|| format!("{}", file.display()))?;
     let verdict = check(&history, &Profile::load(profile)?.expectation());
     print!("{verdict}");
-    println!("{}", verdict.outcome());
-    Ok(verdict.outcome())
+    println!("{}", verdict.validity());
+    Ok(verdict.validity())
 }
 
-fn order(common: &Common, bin: Option<PathBuf>, second: Option<PathBuf>) -> Result<Order> {
+fn build_run_config(
+    common: &CommonArgs,
+    bin: Option<PathBuf>,
+    upgrade_binary: Option<PathBuf>,
+) -> Result<RunConfig> {
     let mut profile = Profile::load(&common.profile)?;
     profile.minutes = common.minutes.unwrap_or(profile.minutes);
     profile.nodes = common.nodes.unwrap_or(profile.nodes);
-    profile.check()?;
+    profile.validate()?;
     let binary = bin.map_or_else(heliograph_binary, Ok)?;
     let seed = common.seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
-    Ok(Order { profile, seed, binary, second, environment: Vec::new(), until: Until::Done })
+    Ok(RunConfig {
+        profile,
+        seed,
+        binary,
+        upgrade_binary,
+        environment: Vec::new(),
+        stop_condition: StopCondition::Completed,
+    })
 }
 
-async fn run_one(order: &Order, common: &Common, variant: &str) -> Result<(Outcome, Verdict)> {
-    let name = format!("{}-{}{variant}", order.profile.name, order.seed);
-    let folder = folder(&name, common.out.as_deref())?;
-    eprintln!("{}", command(order, common));
+async fn run_profile(
+    config: &RunConfig,
+    common: &CommonArgs,
+    suffix: &str,
+) -> Result<(Validity, Verdict)> {
+    let name = format!("{}-{}{suffix}", config.profile.name, config.seed);
+    let run_dir = create_run_dir(&name, common.out.as_deref())?;
+    eprintln!("{}", repro_command(config, common));
     let stop = CancellationToken::new();
     let interrupted = stop.clone();
-    let listener = tokio::spawn(async move {
+    let signal_task = tokio::spawn(async move {
         if tokio::signal::ctrl_c().await.is_ok() {
             eprintln!("ending the faults; what was seen is judged");
             interrupted.cancel();
         }
     });
-    eprintln!("faults for {} min, and then until each was there once", order.profile.minutes);
-    let mut display = Display::new();
-    let finished = run::run(order, &folder, &stop, &mut display).await;
-    listener.abort();
+    eprintln!("faults for {} min, and then until each was there once", config.profile.minutes);
+    let mut display = ProgressDisplay::new();
+    let result = run::run(config, &run_dir, &stop, &mut display).await;
+    signal_task.abort();
     display.bar.finish_and_clear();
-    let finished = finished?;
-    let cut_short = match stop.is_cancelled() {
+    let result = result?;
+    let abort_reason = match stop.is_cancelled() {
         true => Some("interrupted".to_owned()),
-        false => finished.cut_short.clone(),
+        false => result.abort_reason.clone(),
     };
-    let about = About {
-        profile: order.profile.name.clone(),
-        about: order.profile.about.clone(),
-        seed: order.seed,
-        minutes: order.profile.minutes,
-        nodes: order.profile.nodes,
-        build: order.binary.display().to_string(),
-        command: command(order, common),
-        cut_short,
+    let metadata = RunMetadata {
+        profile: config.profile.name.clone(),
+        about: config.profile.about.clone(),
+        seed: config.seed,
+        minutes: config.profile.minutes,
+        nodes: config.profile.nodes,
+        build: config.binary.display().to_string(),
+        command: repro_command(config, common),
+        cut_short: abort_reason,
         refused: Vec::new(),
     };
-    let outcome = tell(about, &finished, &folder)?;
-    Ok((outcome, finished.verdict))
+    let outcome = write_report(metadata, &result, &run_dir)?;
+    Ok((outcome, result.verdict))
 }
 
 async fn run_chart(
     binary: &Path,
     kubeconfig: Option<&Path>,
     out: Option<&Path>,
-) -> Result<Outcome> {
-    let folder = folder("chart", out)?;
-    let mut display = Display::new();
+) -> Result<Validity> {
+    let run_dir = create_run_dir("chart", out)?;
+    let mut display = ProgressDisplay::new();
     // What is given up so takes its pods with it.
-    let finished = tokio::select! {
-        finished = run::chart(binary, &folder, kubeconfig, &mut display) => finished,
+    let result = tokio::select! {
+        result = run::run_helm_chart(binary, &run_dir, kubeconfig, &mut display) => result,
         _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
     };
     display.bar.finish_and_clear();
-    let finished = finished?;
+    let result = result?;
     let command = if kubeconfig.is_some() { ".ci/kubernetes chaos" } else { "chaos chart" };
-    let about = About {
+    let metadata = RunMetadata {
         profile: "chart".to_owned(),
         about: "The pods of the Helm chart, and what operators do with them.".to_owned(),
         seed: 0,
@@ -258,67 +278,71 @@ async fn run_chart(
         nodes: 3,
         build: binary.display().to_string(),
         command: format!("sudo {command} --bin {}", binary.display()),
-        cut_short: finished.cut_short.clone(),
+        cut_short: result.abort_reason.clone(),
         refused: Vec::new(),
     };
-    tell(about, &finished, &folder)
+    write_report(metadata, &result, &run_dir)
 }
 
 /// Leaves what there is to say of a run in its folder, and says the most of it.
-fn tell(mut about: About, finished: &Finished, folder: &Path) -> Result<Outcome> {
-    about.refused = finished.report.iter().flat_map(|report| report.refused.clone()).collect();
-    let judged = Judged::new(about, &finished.history, &finished.verdict);
-    judged.write(folder)?;
-    print!("{}", finished.verdict);
-    if let Some(why) = &judged.about.cut_short {
-        println!("cut short: {why}");
+fn write_report(mut metadata: RunMetadata, result: &RunResult, run_dir: &Path) -> Result<Validity> {
+    metadata.refused = result.report.iter().flat_map(|report| report.rejections.clone()).collect();
+    let run_report = RunReport::new(metadata, &result.history, &result.verdict);
+    run_report.write(run_dir)?;
+    print!("{}", result.verdict);
+    if let Some(reason) = &run_report.about.cut_short {
+        println!("cut short: {reason}");
     }
-    for refused in &judged.about.refused {
-        println!("refused: {refused}");
+    for rejection in &run_report.about.refused {
+        println!("refused: {rejection}");
     }
-    println!("{}: {}", judged.outcome, folder.join(REPORT).display());
-    Ok(judged.outcome)
+    println!("{}: {}", run_report.outcome, run_dir.join(REPORT_FILE).display());
+    Ok(run_report.outcome)
 }
 
 /// A folder of its own for each run.
-fn folder(name: &str, out: Option<&Path>) -> Result<PathBuf> {
+fn create_run_dir(name: &str, out: Option<&Path>) -> Result<PathBuf> {
     let base =
         out.map_or_else(|| Ok(run_directory()?.join("reports")), |out| anyhow::Ok(out.to_owned()))?;
-    let mut folder = base.join(name);
-    for again in 2.. {
-        if !folder.exists() {
+    let mut run_dir = base.join(name);
+    for attempt in 2.. {
+        if !run_dir.exists() {
             break;
         }
-        folder = base.join(format!("{name}-{again}"));
+        run_dir = base.join(format!("{name}-{attempt}"));
     }
-    std::fs::create_dir_all(&folder).with_context(|| format!("{}", folder.display()))?;
-    Ok(folder)
+    std::fs::create_dir_all(&run_dir).with_context(|| format!("{}", run_dir.display()))?;
+    Ok(run_dir)
 }
 
 /// What does the same again.
-fn command(order: &Order, common: &Common) -> String {
+fn repro_command(config: &RunConfig, common: &CommonArgs) -> String {
     let mut command = format!(
         "cargo run -p heliograph-chaos-tests --bin chaos -- run --profile {} --seed {} \
          --minutes {} --nodes {} --bin {}",
         common.profile,
-        order.seed,
-        order.profile.minutes,
-        order.profile.nodes,
-        order.binary.display()
+        config.seed,
+        config.profile.minutes,
+        config.profile.nodes,
+        config.binary.display()
     );
-    if let Some(second) = &order.second {
-        command += &format!(" --upgrade-to {}", second.display());
+    if let Some(upgrade_binary) = &config.upgrade_binary {
+        command += &format!(" --upgrade-to {}", upgrade_binary.display());
     }
     if common.no_namespace {
         command += " --no-namespace";
     }
-    for (name, value) in &order.environment {
+    for (name, value) in &config.environment {
         command = format!("{name}={value} {command}");
     }
     command
 }
 
-async fn mutants(bin: &Path, only: Option<&str>, common: &Common) -> Result<Outcome> {
+async fn run_injected_bugs(
+    bin: &Path,
+    only: Option<&str>,
+    common: &CommonArgs,
+) -> Result<Validity> {
     let version = std::process::Command::new(bin).arg("--version").output();
     let version =
         anyhow::Context::with_context(version, || format!("cannot run {}", bin.display()))?;
@@ -327,32 +351,32 @@ async fn mutants(bin: &Path, only: Option<&str>, common: &Common) -> Result<Outc
         "{} has no injected bugs. Build it with `cargo build --features injected-bugs`.",
         bin.display()
     );
-    let mut missed = Vec::new();
-    for mutant in MUTANTS.into_iter().filter(|mutant| only.is_none_or(|only| only == *mutant)) {
-        let mut order = order(common, Some(bin.to_owned()), None)?;
-        order.until = Until::Broken;
-        order.environment.push((MUTANT.to_owned(), mutant.to_owned()));
-        let (outcome, verdict) = run_one(&order, common, &format!("-{mutant}")).await?;
-        println!("{mutant}: judged {outcome}");
-        if !verdict.is_broken_at_any_speed() {
-            missed.push(mutant);
+    let mut undetected = Vec::new();
+    for bug in INJECTED_BUGS.into_iter().filter(|bug| only.is_none_or(|only| only == *bug)) {
+        let mut config = build_run_config(common, Some(bin.to_owned()), None)?;
+        config.stop_condition = StopCondition::FirstViolation;
+        config.environment.push((INJECTED_BUG_ENV.to_owned(), bug.to_owned()));
+        let (outcome, verdict) = run_profile(&config, common, &format!("-{bug}")).await?;
+        println!("{bug}: judged {outcome}");
+        if !verdict.has_safety_violation() {
+            undetected.push(bug);
         }
     }
-    if missed.is_empty() {
+    if undetected.is_empty() {
         println!("every fault that was compiled in was found");
-        return Ok(Outcome::Valid);
+        return Ok(Validity::Valid);
     }
-    println!("NOT FOUND: {}", missed.join(", "));
-    Ok(Outcome::Invalid)
+    println!("NOT FOUND: {}", undetected.join(", "));
+    Ok(Validity::Invalid)
 }
 
 /// How far a run is, on a terminal; a line a step elsewhere.
-struct Display {
+struct ProgressDisplay {
     bar: ProgressBar,
     accepted: u64,
 }
 
-impl Display {
+impl ProgressDisplay {
     fn new() -> Self {
         let style = ProgressStyle::with_template("{elapsed_precise} {spinner} {msg}");
         let bar = ProgressBar::new_spinner().with_style(style.expect("a good template"));
@@ -361,19 +385,19 @@ impl Display {
     }
 }
 
-impl Watcher for Display {
-    fn step(&mut self, what: &str) {
+impl ProgressListener for ProgressDisplay {
+    fn on_step(&mut self, description: &str) {
         if self.bar.is_hidden() {
             eprintln!(
-                "{:>7.1} s  {} accepted  {what}",
+                "{:>7.1} s  {} accepted  {description}",
                 self.bar.elapsed().as_secs_f64(),
                 self.accepted
             );
         }
-        self.bar.set_message(format!("{} accepted  {what}", self.accepted));
+        self.bar.set_message(format!("{} accepted  {description}", self.accepted));
     }
 
-    fn accepted(&mut self, count: u64) {
+    fn on_accepted(&mut self, count: u64) {
         self.accepted = count;
     }
 }

@@ -1,51 +1,54 @@
 //! Coverage: a run whose faults did not happen has shown nothing.
 
 use super::{
-    Demand, Expectation,
-    verdict::{Check, Doubt},
+    Expectation, RequiredFault,
+    verdict::{CheckResult, CoverageGap},
 };
 use crate::history::{History, Operation, Phase};
 
 /// Checks that each fault that is demanded was installed, and that the faults hit a node that led
 /// some group and one that followed in some. What is missing is a doubt, no finding. Counts faults
 /// that were installed.
-pub fn check(history: &History, expectation: &Expectation) -> Check {
-    let mut check = Check::new("coverage");
+pub fn check(history: &History, expectation: &Expectation) -> CheckResult {
+    let mut result = CheckResult::new("coverage");
     let mut installed: Vec<(&str, &Vec<_>)> = Vec::new();
     let mut failed: Vec<(&str, Option<&String>)> = Vec::new();
     for event in &history.events {
-        let Operation::Fault { fault, hit, why } = &event.operation else { continue };
+        let Operation::Fault { fault, targets: target, reason } = &event.operation else {
+            continue;
+        };
         match event.phase {
-            _ if fault.is_remedy() => {}
-            Phase::Ok => installed.push((fault.kind(), hit)),
-            Phase::Fail | Phase::Unknown => failed.push((fault.kind(), why.as_ref())),
+            _ if fault.is_recovery() => {}
+            Phase::Ok => installed.push((fault.kind(), target)),
+            Phase::Fail | Phase::Unknown => failed.push((fault.kind(), reason.as_ref())),
             Phase::Invoke => {}
         }
     }
-    check.counted = installed.len() as u64;
-    for Demand { kind, times } in &expectation.demands {
+    result.checked_count = installed.len() as u64;
+    for RequiredFault { kind, min_count } in &expectation.required_faults {
         let count = installed.iter().filter(|(other, _)| other == kind).count();
         let count = u32::try_from(count).unwrap_or(u32::MAX);
-        if count < *times {
-            let why = failed.iter().find(|(other, _)| other == kind).and_then(|(_, why)| *why);
-            check.doubt(Doubt::NotInstalled {
+        if count < *min_count {
+            let reason =
+                failed.iter().find(|(other, _)| other == kind).and_then(|(_, reason)| *reason);
+            result.add_coverage_gap(CoverageGap::NotInstalled {
                 fault: kind.clone(),
-                wanted: *times,
+                required: *min_count,
                 installed: count,
-                why: why.cloned(),
+                reason: reason.cloned(),
             });
         }
     }
-    if !expectation.demands.is_empty() {
-        let hits = || installed.iter().flat_map(|(_, hit)| hit.iter());
-        if !hits().any(|hit| hit.leads > 0) {
-            check.doubt(Doubt::NeverHit { role: "leader" });
+    if !expectation.required_faults.is_empty() {
+        let targets = || installed.iter().flat_map(|(_, target)| target.iter());
+        if !targets().any(|target| target.leader_count > 0) {
+            result.add_coverage_gap(CoverageGap::RoleNotTargeted { role: "leader" });
         }
-        if !hits().any(|hit| hit.leads < hit.holds) {
-            check.doubt(Doubt::NeverHit { role: "follower" });
+        if !targets().any(|target| target.leader_count < target.replica_count) {
+            result.add_coverage_gap(CoverageGap::RoleNotTargeted { role: "follower" });
         }
     }
-    check
+    result
 }
 
 #[cfg(test)]
@@ -54,47 +57,59 @@ mod tests {
 
     use super::*;
     use crate::{
-        checker::{Outcome, histories::then},
-        history::{Fault, Hit},
+        checker::{Validity, histories::append_op},
+        history::{Fault, NodeRoles},
     };
 
     fn expectation() -> Expectation {
-        let demand = Demand { kind: "kill".to_owned(), times: 1 };
-        let (window, pause_max) = (Duration::from_secs(1), Duration::from_secs(1));
-        let of_three = Expectation::of_three(window, pause_max);
-        Expectation { is_whole: true, demands: vec![demand], ..of_three }
+        let required = RequiredFault { kind: "kill".to_owned(), min_count: 1 };
+        let (window, max_downtime) = (Duration::from_secs(1), Duration::from_secs(1));
+        let base = Expectation::three_nodes(window, max_downtime);
+        Expectation { require_all_checks: true, required_faults: vec![required], ..base }
     }
 
-    fn with(phase: Phase, hit: &[Hit], why: Option<&str>) -> Check {
+    fn check_with_fault(phase: Phase, targets: &[NodeRoles], reason: Option<&str>) -> CheckResult {
         let fault = Fault::Kill { nodes: vec![1] };
-        let why = why.map(str::to_owned);
-        let fault = Operation::Fault { fault, hit: hit.to_vec(), why };
-        check(&then(History::default(), phase, fault), &expectation())
+        let reason = reason.map(str::to_owned);
+        let fault = Operation::Fault { fault, targets: targets.to_vec(), reason };
+        check(&append_op(History::default(), phase, fault), &expectation())
     }
 
-    const BOTH: Hit = Hit { node: 1, leads: 2, holds: 17 };
+    const LEADER_AND_FOLLOWER: NodeRoles =
+        NodeRoles { node: 1, leader_count: 2, replica_count: 17 };
 
     #[test]
-    fn a_fault_that_happened_covers_and_one_that_did_not_is_a_doubt() {
-        assert!(with(Phase::Ok, &[BOTH], None).passed());
-        let skipped = with(Phase::Fail, &[BOTH], Some("there is no nft"));
-        assert_eq!(skipped.outcome(), Outcome::Unknown);
-        let [Doubt::NotInstalled { wanted: 1, installed: 0, why: Some(why), .. }, ..] =
-            &skipped.doubts[..]
+    fn only_installed_fault_counts_as_coverage() {
+        assert!(check_with_fault(Phase::Ok, &[LEADER_AND_FOLLOWER], None).passed());
+        let skipped =
+            check_with_fault(Phase::Fail, &[LEADER_AND_FOLLOWER], Some("there is no nft"));
+        assert_eq!(skipped.validity(), Validity::Unknown);
+        let [CoverageGap::NotInstalled { required: 1, installed: 0, reason: Some(reason), .. }, ..] =
+            &skipped.coverage_gaps[..]
         else {
             panic!("{skipped:?}");
         };
-        assert_eq!(why, "there is no nft");
-        assert_eq!(with(Phase::Unknown, &[BOTH], None).outcome(), Outcome::Unknown);
-        assert_eq!(with(Phase::Invoke, &[BOTH], None).outcome(), Outcome::Unknown);
+        assert_eq!(reason, "there is no nft");
+        assert_eq!(
+            check_with_fault(Phase::Unknown, &[LEADER_AND_FOLLOWER], None).validity(),
+            Validity::Unknown
+        );
+        assert_eq!(
+            check_with_fault(Phase::Invoke, &[LEADER_AND_FOLLOWER], None).validity(),
+            Validity::Unknown
+        );
     }
 
     #[test]
-    fn faults_that_never_hit_a_leader_or_a_follower_are_a_doubt() {
-        for (leads, role) in [(0, "leader"), (17, "follower")] {
-            let check = with(Phase::Ok, &[Hit { leads, ..BOTH }], None);
-            assert_eq!(check.doubts, [Doubt::NeverHit { role }]);
-            assert_eq!(check.outcome(), Outcome::Unknown);
+    fn untargeted_leader_or_follower_role_is_coverage_gap() {
+        for (leader_count, role) in [(0, "leader"), (17, "follower")] {
+            let result = check_with_fault(
+                Phase::Ok,
+                &[NodeRoles { leader_count, ..LEADER_AND_FOLLOWER }],
+                None,
+            );
+            assert_eq!(result.coverage_gaps, [CoverageGap::RoleNotTargeted { role }]);
+            assert_eq!(result.validity(), Validity::Unknown);
         }
     }
 }

@@ -2,56 +2,63 @@
 
 use std::collections::HashMap;
 
-use super::verdict::{Check, Finding};
-use crate::history::{History, Intact, MailboxNumber, MessageNumber, Operation};
+use super::verdict::{Anomaly, CheckResult};
+use crate::history::{History, Integrity, MailboxNumber, MessageNumber, Operation};
 
 /// Checks that each frame that was seen had been sent, to that device, and is what was sent. Frames
 /// may be lost: nothing is stored. Counts frames that were seen.
-pub fn check(history: &History) -> Check {
-    let mut check = Check::new("live");
+pub fn check(history: &History) -> CheckResult {
+    let mut result = CheckResult::new("live");
     let mut sent: HashMap<MessageNumber, MailboxNumber> = HashMap::new();
     for event in &history.events {
         match &event.operation {
             Operation::SendLive { mailbox, frame } => drop(sent.insert(*frame, *mailbox)),
-            Operation::SeeLive { mailbox, frame, intact } => {
-                check.counted += 1;
-                let known = frame.as_ref().and_then(|frame| sent.get(frame));
-                if known != Some(mailbox) || *intact == Intact::No {
-                    check.find(Finding::LiveWrong { mailbox: *mailbox, frame: *frame });
+            Operation::ReceiveLive { mailbox, frame, integrity } => {
+                result.checked_count += 1;
+                let recipient = frame.as_ref().and_then(|frame| sent.get(frame));
+                if recipient != Some(mailbox) || *integrity == Integrity::Corrupt {
+                    result.add_anomaly(Anomaly::InvalidLiveFrame {
+                        mailbox: *mailbox,
+                        frame: *frame,
+                    });
                 }
             }
             _ => {}
         }
     }
-    check
+    result
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::{
-        checker::histories::{A, B, then},
+        checker::histories::{A, B, append_op},
         history::Phase,
     };
 
     #[test]
-    fn invented_misled_and_changed_frames_are_found() {
+    fn unexpected_misdelivered_and_corrupt_frames_are_reported() {
         let frame = MessageNumber(5);
         let sent = Operation::SendLive { mailbox: A, frame };
-        let sent = then(History::default(), Phase::Ok, sent);
+        let sent = append_op(History::default(), Phase::Ok, sent);
         assert!(!check(&sent).passed(), "nothing was seen");
-        let see = |mailbox, frame, intact| {
-            let seen = Operation::SeeLive { mailbox, frame, intact };
-            check(&then(sent.clone(), Phase::Ok, seen))
+        let check_received = |mailbox, frame, integrity| {
+            let received = Operation::ReceiveLive { mailbox, frame, integrity };
+            check(&append_op(sent.clone(), Phase::Ok, received))
         };
-        assert!(see(A, Some(frame), Intact::Yes).passed());
-        for (mailbox, frame, intact) in [
-            (B, Some(frame), Intact::Yes),
-            (A, Some(frame), Intact::No),
-            (A, Some(MessageNumber(6)), Intact::Yes),
-            (A, None, Intact::Yes),
+        assert!(check_received(A, Some(frame), Integrity::Intact).passed());
+        for (mailbox, frame, integrity) in [
+            (B, Some(frame), Integrity::Intact),
+            (A, Some(frame), Integrity::Corrupt),
+            (A, Some(MessageNumber(6)), Integrity::Intact),
+            (A, None, Integrity::Intact),
         ] {
-            assert_eq!(see(mailbox, frame, intact).broken, 1, "{mailbox:?} {frame:?} {intact:?}");
+            assert_eq!(
+                check_received(mailbox, frame, integrity).anomaly_count,
+                1,
+                "{mailbox:?} {frame:?} {integrity:?}"
+            );
         }
     }
 }

@@ -7,11 +7,11 @@ use std::{
 
 use super::{
     Expectation,
-    pause::Pause,
-    verdict::{Check, Finding},
+    pause::Downtime,
+    verdict::{Anomaly, CheckResult},
 };
 use crate::{
-    faults::Effect,
+    faults::QuorumEffect,
     history::{Fault, History, MailboxNumber, MessageNumber, Operation, Phase},
 };
 
@@ -21,145 +21,155 @@ use crate::{
 ///
 /// A mailbox takes part if something was sent to it before the fault and something was being sent
 /// to it after it.
-pub fn check(history: &History, expectation: &Expectation) -> (Check, Vec<Pause>) {
-    let mut check = Check::new("liveness");
-    let mut pauses = Vec::new();
-    let mut dead: BTreeSet<u16> = BTreeSet::new();
-    let mut cut_off: BTreeSet<u16> = BTreeSet::new();
-    let majority = |dead: &BTreeSet<u16>, cut_off: &BTreeSet<u16>| {
-        dead.union(cut_off).count() * 2 < expectation.nodes
+pub fn check(history: &History, expectation: &Expectation) -> (CheckResult, Vec<Downtime>) {
+    let mut result = CheckResult::new("liveness");
+    let mut downtimes = Vec::new();
+    let mut down: BTreeSet<u16> = BTreeSet::new();
+    let mut partitioned: BTreeSet<u16> = BTreeSet::new();
+    let has_quorum = |down: &BTreeSet<u16>, partitioned: &BTreeSet<u16>| {
+        down.union(partitioned).count() * 2 < expectation.nodes
     };
-    let faults = inflicted(history);
+    let faults = injected_faults(history);
     if faults.is_empty() {
         // Without a fault the whole run is the window.
-        check.counted = accepted_between(history, Duration::ZERO, Duration::MAX);
+        result.checked_count = count_accepted(history, Duration::ZERO, Duration::MAX);
     }
     for (i, (at, fault)) in faults.iter().enumerate() {
-        let before = majority(&dead, &cut_off);
-        match fault.effect(expectation.nodes) {
-            Effect::Away(nodes) if matches!(fault, Fault::Partition { .. }) => {
-                cut_off.extend(nodes)
+        let had_quorum = has_quorum(&down, &partitioned);
+        match fault.quorum_effect(expectation.nodes) {
+            QuorumEffect::Down(nodes) if matches!(fault, Fault::Partition { .. }) => {
+                partitioned.extend(nodes)
             }
-            Effect::Away(nodes) => dead.extend(nodes),
-            Effect::Back(nodes) => dead.retain(|node| !nodes.contains(node)),
-            Effect::Reached => cut_off.clear(),
-            Effect::Disturbed => {}
+            QuorumEffect::Down(nodes) => down.extend(nodes),
+            QuorumEffect::Up(nodes) => down.retain(|node| !nodes.contains(node)),
+            QuorumEffect::Reconnected => partitioned.clear(),
+            QuorumEffect::Unchanged => {}
         }
-        let promised = before && majority(&dead, &cut_off);
-        let next = faults.get(i + 1).map_or(Duration::MAX, |(at, _)| *at);
-        let until = next.min(*at + expectation.window);
-        check.counted += accepted_between(history, *at, until);
-        let Some(pause) = measure(history, *at, until, fault, promised) else { continue };
-        if promised && pause.in_a_mailbox > expectation.pause_max {
-            check.find(Finding::Stalled {
-                mailbox: pause.mailbox,
-                pause: pause.in_a_mailbox,
-                bound: expectation.pause_max,
+        let quorum_available = had_quorum && has_quorum(&down, &partitioned);
+        let next_fault_at = faults.get(i + 1).map_or(Duration::MAX, |(at, _)| *at);
+        let window_end = next_fault_at.min(*at + expectation.window);
+        result.checked_count += count_accepted(history, *at, window_end);
+        let Some(downtime) = measure_downtime(history, *at, window_end, fault, quorum_available)
+        else {
+            continue;
+        };
+        if quorum_available && downtime.worst_mailbox > expectation.max_downtime {
+            result.add_anomaly(Anomaly::Stalled {
+                mailbox: downtime.mailbox,
+                downtime: downtime.worst_mailbox,
+                limit: expectation.max_downtime,
             });
         }
-        pauses.push(pause);
+        downtimes.push(downtime);
     }
-    not_back(history, &mut check);
-    (check, pauses)
+    check_recovery(history, &mut result);
+    (result, downtimes)
 }
 
 /// The faults that happened, or perhaps did: one that was skipped excuses nothing.
-fn inflicted(history: &History) -> Vec<(Duration, &Fault)> {
-    let mut inflicted: Vec<(Duration, &Fault)> = Vec::new();
+fn injected_faults(history: &History) -> Vec<(Duration, &Fault)> {
+    let mut faults: Vec<(Duration, &Fault)> = Vec::new();
     // They are inflicted one after the other.
     for event in &history.events {
         let Operation::Fault { fault, .. } = &event.operation else { continue };
         match event.phase {
-            Phase::Invoke => inflicted.push((event.at, fault)),
-            Phase::Fail => drop(inflicted.pop_if(|(_, begun)| *begun == fault)),
+            Phase::Invoke => faults.push((event.at, fault)),
+            Phase::Fail => drop(faults.pop_if(|(_, invoked)| *invoked == fault)),
             Phase::Ok | Phase::Unknown => {}
         }
     }
-    inflicted
+    faults
 }
 
 /// Finds remedies, and changes of a cluster, that did not come to their end.
-pub(super) fn not_back(history: &History, check: &mut Check) {
+pub(super) fn check_recovery(history: &History, result: &mut CheckResult) {
     for event in &history.events {
-        if let Operation::Fault { fault, why, .. } = &event.operation
+        if let Operation::Fault { fault, reason, .. } = &event.operation
             && event.phase == Phase::Unknown
             && fault.must_succeed()
         {
-            let why = why.clone().unwrap_or_default();
-            check.find(Finding::NotBack { fault: fault.to_string(), why });
+            let reason = reason.clone().unwrap_or_default();
+            result.add_anomaly(Anomaly::RecoveryFailed { fault: fault.to_string(), reason });
         }
     }
 }
 
-fn accepted_between(history: &History, from: Duration, until: Duration) -> u64 {
+fn count_accepted(history: &History, from: Duration, window_end: Duration) -> u64 {
     let accepted = history.events.iter().filter(|event| {
         event.phase == Phase::Ok
             && matches!(event.operation, Operation::Send { .. })
-            && (from..until).contains(&event.at)
+            && (from..window_end).contains(&event.at)
     });
     accepted.count() as u64
 }
 
 /// What is known of a mailbox around a fault.
 #[derive(Debug, Default)]
-struct Traffic {
-    before: bool,
+struct SendActivity {
+    active_before: bool,
     accepted: Vec<Duration>,
     /// The last time at which somebody is known to have been sending.
-    wanted_until: Duration,
+    active_until: Duration,
     /// Begun and not ended.
-    open: BTreeSet<MessageNumber>,
+    in_flight: BTreeSet<MessageNumber>,
 }
 
-impl Traffic {
+impl SendActivity {
     /// The longest time without an accepted message.
-    fn longest(&self, at: Duration) -> Duration {
-        let begins = [at].into_iter().chain(self.accepted.iter().copied());
-        let ends = self.accepted.iter().copied().chain([self.wanted_until.max(at)]);
-        begins.zip(ends).map(|(a, b)| b.saturating_sub(a)).max().unwrap_or_default()
+    fn longest_gap(&self, at: Duration) -> Duration {
+        let starts = [at].into_iter().chain(self.accepted.iter().copied());
+        let ends = self.accepted.iter().copied().chain([self.active_until.max(at)]);
+        starts.zip(ends).map(|(a, b)| b.saturating_sub(a)).max().unwrap_or_default()
     }
 }
 
-fn measure(
+fn measure_downtime(
     history: &History,
     at: Duration,
-    until: Duration,
+    window_end: Duration,
     fault: &Fault,
-    promised: bool,
-) -> Option<Pause> {
-    let mut mailboxes: BTreeMap<MailboxNumber, Traffic> = BTreeMap::new();
-    let mut all = Traffic::default();
+    quorum_available: bool,
+) -> Option<Downtime> {
+    let mut mailboxes: BTreeMap<MailboxNumber, SendActivity> = BTreeMap::new();
+    let mut overall = SendActivity::default();
     for event in &history.events {
         let Operation::Send { mailbox, message, .. } = &event.operation else { continue };
-        for traffic in [mailboxes.entry(*mailbox).or_default(), &mut all] {
+        for activity in [mailboxes.entry(*mailbox).or_default(), &mut overall] {
             match event.phase {
-                Phase::Invoke if event.at < until => drop(traffic.open.insert(*message)),
-                _ => drop(traffic.open.remove(message)),
+                Phase::Invoke if event.at < window_end => drop(activity.in_flight.insert(*message)),
+                _ => drop(activity.in_flight.remove(message)),
             }
             if event.at < at {
-                traffic.before = true;
+                activity.active_before = true;
                 continue;
             }
             // Whatever happens to a sending, until then it was wanted.
-            traffic.wanted_until = traffic.wanted_until.max(event.at.min(until));
-            if event.phase == Phase::Ok && event.at < until {
-                traffic.accepted.push(event.at);
+            activity.active_until = activity.active_until.max(event.at.min(window_end));
+            if event.phase == Phase::Ok && event.at < window_end {
+                activity.accepted.push(event.at);
             }
         }
     }
-    let end = history.events.last().map_or(at, |event| event.at).min(until);
-    for traffic in mailboxes.values_mut().chain([&mut all]) {
-        if !traffic.open.is_empty() {
-            traffic.wanted_until = end;
+    let end = history.events.last().map_or(at, |event| event.at).min(window_end);
+    for activity in mailboxes.values_mut().chain([&mut overall]) {
+        if !activity.in_flight.is_empty() {
+            activity.active_until = end;
         }
     }
-    let (mailbox, in_a_mailbox) = mailboxes
+    let (mailbox, worst_mailbox) = mailboxes
         .iter()
-        .filter(|(_, traffic)| traffic.before && traffic.wanted_until > at)
-        .map(|(mailbox, traffic)| (*mailbox, traffic.longest(at)))
-        .max_by_key(|(_, pause)| *pause)?;
-    let anywhere = all.longest(at);
-    Some(Pause { fault: fault.clone(), at, anywhere, in_a_mailbox, mailbox, promised })
+        .filter(|(_, activity)| activity.active_before && activity.active_until > at)
+        .map(|(mailbox, activity)| (*mailbox, activity.longest_gap(at)))
+        .max_by_key(|(_, downtime)| *downtime)?;
+    let cluster_wide = overall.longest_gap(at);
+    Some(Downtime {
+        fault: fault.clone(),
+        at,
+        cluster_wide,
+        worst_mailbox,
+        mailbox,
+        quorum_available,
+    })
 }
 
 #[cfg(test)]

@@ -47,60 +47,63 @@ mod verdict;
 pub(crate) mod histories;
 
 pub use self::{
-    expectation::{Demand, Expectation, MEMORY_MORE},
-    pause::Pause,
-    verdict::{Check, Doubt, Finding, Outcome, Verdict},
+    expectation::{DEFAULT_MEMORY_SLACK, Expectation, RequiredFault},
+    pause::Downtime,
+    verdict::{Anomaly, CheckResult, CoverageGap, Validity, Verdict},
 };
 use crate::history::History;
 
 /// Whether a history that goes on shows already that a promise was broken. What is missing may still
 /// come.
-pub fn is_broken_so_far(history: &History) -> bool {
-    let mut back = Check::new("back");
-    liveness::not_back(history, &mut back);
-    back.broken > 0 || is_broken_for_good(history)
+pub fn has_anomaly_so_far(history: &History) -> bool {
+    let mut recovery = CheckResult::new("back");
+    liveness::check_recovery(history, &mut recovery);
+    recovery.anomaly_count > 0 || has_permanent_anomaly(history)
 }
 
 /// The same, but for what a machine does that is merely slow.
-pub fn is_broken_for_good(history: &History) -> bool {
-    let kept = &restored::forgiving(history);
+pub fn has_permanent_anomaly(history: &History) -> bool {
+    let adjusted = &restored::mark_indeterminate(history);
     let checks = [
-        total_queue::check(kept),
-        order::check(kept),
+        total_queue::check(adjusted),
+        order::check(adjusted),
         once::check(history),
         owner::check(history),
-        registration::check(kept),
+        registration::check(adjusted),
     ];
-    let may_change = |finding: &Finding| {
-        matches!(finding, Finding::Lost { .. } | Finding::Residue { .. } | Finding::Gap { .. })
+    let may_resolve = |anomaly: &Anomaly| {
+        matches!(anomaly, Anomaly::Lost { .. } | Anomaly::NotDrained { .. } | Anomaly::Gap { .. })
     };
-    checks.iter().flat_map(|check| &check.findings).any(|finding| !may_change(finding))
+    checks.iter().flat_map(|result| &result.anomalies).any(|anomaly| !may_resolve(anomaly))
 }
 
 /// Runs every check. Those beyond the first four count where the run showed them something, and
 /// where the expectation says that it had to.
 pub fn check(history: &History, expectation: &Expectation) -> Verdict {
-    let (liveness, pauses) = liveness::check(history, expectation);
+    let (liveness, downtimes) = liveness::check(history, expectation);
     // What a cluster that was restored has to have kept.
-    let kept = &restored::forgiving(history);
+    let adjusted = &restored::mark_indeterminate(history);
     let mut checks =
-        vec![total_queue::check(kept), order::check(kept), once::check(history), liveness];
-    let further = [
+        vec![total_queue::check(adjusted), order::check(adjusted), once::check(history), liveness];
+    let optional = [
         answered::check(history),
         owner::check(history),
         health::check(history),
         replicas::check(history),
         live::check(history),
-        registration::check(kept),
-        told::check(kept),
-        sums::check(kept),
+        registration::check(adjusted),
+        told::check(adjusted),
+        sums::check(adjusted),
         logs::check(history),
         resources::check(history, expectation),
         coverage::check(history, expectation),
     ];
-    let is_asked = |check: &Check| {
-        expectation.is_whole || check.counted > 0 || check.broken > 0 || !check.doubts.is_empty()
+    let is_relevant = |result: &CheckResult| {
+        expectation.require_all_checks
+            || result.checked_count > 0
+            || result.anomaly_count > 0
+            || !result.coverage_gaps.is_empty()
     };
-    checks.extend(further.into_iter().filter(is_asked));
-    Verdict { checks, pauses }
+    checks.extend(optional.into_iter().filter(is_relevant));
+    Verdict { checks, downtimes }
 }

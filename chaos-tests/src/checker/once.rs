@@ -6,51 +6,51 @@
 
 use std::collections::HashSet;
 
-use super::verdict::{Check, Finding};
-use crate::history::{History, Operation, Reading};
+use super::verdict::{Anomaly, CheckResult};
+use crate::history::{History, Operation, ReadId};
 
 /// Checks that within one reading no number of a priority comes twice. Counts deliveries.
-pub fn check(history: &History) -> Check {
-    let mut check = Check::new("once");
-    let mut seen: HashSet<(Reading, u8, u64)> = HashSet::new();
+pub fn check(history: &History) -> CheckResult {
+    let mut result = CheckResult::new("once");
+    let mut seen: HashSet<(ReadId, u8, u64)> = HashSet::new();
     for event in &history.events {
-        let Operation::Deliver { mailbox, reading, priority, seq, .. } = event.operation else {
+        let Operation::Deliver { mailbox, read_id, priority, seq, .. } = event.operation else {
             continue;
         };
-        check.counted += 1;
-        if !seen.insert((reading, priority, seq)) {
-            check.find(Finding::CameTwice { mailbox, priority, seq });
+        result.checked_count += 1;
+        if !seen.insert((read_id, priority, seq)) {
+            result.add_anomaly(Anomaly::Duplicated { mailbox, priority, seq });
         }
     }
-    check
+    result
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::{Event, Intact, MailboxNumber, Phase};
+    use crate::history::{Event, Integrity, MailboxNumber, Phase};
 
-    fn deliver(reading: u64, seq: u64) -> Event {
+    fn deliver(read_id: u64, seq: u64) -> Event {
         let operation = Operation::Deliver {
             mailbox: MailboxNumber(1),
-            reading: Reading(reading),
+            read_id: ReadId(read_id),
             priority: 1,
             seq,
             message: None,
-            intact: Intact::Yes,
+            integrity: Integrity::Intact,
         };
         Event { at: std::time::Duration::ZERO, process: 1, phase: Phase::Ok, operation }
     }
 
     #[test]
-    fn a_repetition_in_one_reading_is_found_and_one_in_another_is_none() {
+    fn duplicate_is_reported_only_within_one_read() {
         let events = vec![deliver(1, 1), deliver(1, 2), deliver(2, 1)];
         assert!(check(&History { events: events.clone() }).passed());
         let mut events = events;
         events.push(deliver(1, 1));
-        let check = check(&History { events });
-        let twice = Finding::CameTwice { mailbox: MailboxNumber(1), priority: 1, seq: 1 };
-        assert_eq!((check.broken, check.findings), (1, vec![twice]));
+        let result = check(&History { events });
+        let duplicate = Anomaly::Duplicated { mailbox: MailboxNumber(1), priority: 1, seq: 1 };
+        assert_eq!((result.anomaly_count, result.anomalies), (1, vec![duplicate]));
         assert!(!super::check(&History::default()).passed(), "it has shown nothing");
     }
 }

@@ -2,40 +2,42 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use super::verdict::{Check, Finding};
+use super::verdict::{Anomaly, CheckResult};
 use crate::history::{Event, History, Operation};
 
 /// For so long an older leader may still say that it acts after a newer one did. Its licence ends a
 /// second after it last heard a majority; whoever hears of two drops what the older one says. Three
 /// of them: the nodes share their processors with others.
-const GRACE: Duration = Duration::from_secs(3);
+const STALE_LEADER_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
-/// Checks that no node says that it acts for a group, being asked [`GRACE`] or more after another
+/// Checks that no node says that it acts for a group, being asked [`STALE_LEADER_GRACE_PERIOD`] or more after another
 /// has said so in a newer term. Counts what nodes said.
-pub fn check(history: &History) -> Check {
-    let mut check = Check::new("owner");
+pub fn check(history: &History) -> CheckResult {
+    let mut result = CheckResult::new("owner");
     // Of each group the terms that were seen to act, each when it was first seen.
-    let mut seen: HashMap<u32, Vec<(u64, Duration)>> = HashMap::new();
+    let mut terms_by_group: HashMap<u32, Vec<(u64, Duration)>> = HashMap::new();
     for Event { at, operation, .. } in &history.events {
-        let Operation::Acts { node, asked, groups } = operation else { continue };
+        let Operation::Leadership { node, requested_at, groups } = operation else { continue };
         for (group, term) in groups {
-            check.counted += 1;
-            let terms = seen.entry(*group).or_default();
-            let newer = terms
+            result.checked_count += 1;
+            let terms = terms_by_group.entry(*group).or_default();
+            let newer_term = terms
                 .iter()
-                .filter(|(other, since)| other > term && *since + GRACE <= *asked)
+                .filter(|(other, first_seen)| {
+                    other > term && *first_seen + STALE_LEADER_GRACE_PERIOD <= *requested_at
+                })
                 .map(|(other, _)| *other)
                 .max();
-            if let Some(newer) = newer {
+            if let Some(newer_term) = newer_term {
                 let (group, node, term) = (*group, *node, *term);
-                check.find(Finding::TwoOwners { group, node, term, newer });
+                result.add_anomaly(Anomaly::StaleLeader { group, node, term, newer_term });
             }
             if !terms.iter().any(|(other, _)| other == term) {
                 terms.push((*term, *at));
             }
         }
     }
-    check
+    result
 }
 
 #[cfg(test)]
@@ -43,28 +45,37 @@ mod tests {
     use super::*;
     use crate::history::Phase;
 
-    fn acts(asked: u64, node: u16, term: u64) -> Event {
-        let asked = Duration::from_millis(asked);
-        let operation = Operation::Acts { node, asked, groups: vec![(7, term)] };
-        let at = asked + Duration::from_millis(50);
+    fn leadership_event(requested_at: u64, node: u16, term: u64) -> Event {
+        let requested_at = Duration::from_millis(requested_at);
+        let operation = Operation::Leadership { node, requested_at, groups: vec![(7, term)] };
+        let at = requested_at + Duration::from_millis(50);
         Event { at, process: 0, phase: Phase::Ok, operation }
     }
 
     #[test]
-    fn who_still_acts_long_after_a_newer_leader_did_is_found() {
-        let events = vec![acts(0, 1, 3), acts(1_000, 2, 4), acts(2_000, 1, 3), acts(8_000, 2, 4)];
+    fn stale_leader_after_grace_period_is_reported() {
+        let events = vec![
+            leadership_event(0, 1, 3),
+            leadership_event(1_000, 2, 4),
+            leadership_event(2_000, 1, 3),
+            leadership_event(8_000, 2, 4),
+        ];
         // For a moment both may think so.
         assert!(check(&History { events: events.clone() }).passed());
         let mut stale = events;
-        stale.push(acts(9_000, 1, 3));
-        let found = check(&History { events: stale }).findings;
-        assert_eq!(found, [Finding::TwoOwners { group: 7, node: 1, term: 3, newer: 4 }]);
+        stale.push(leadership_event(9_000, 1, 3));
+        let anomalies = check(&History { events: stale }).anomalies;
+        assert_eq!(anomalies, [Anomaly::StaleLeader { group: 7, node: 1, term: 3, newer_term: 4 }]);
         assert!(!check(&History::default()).passed());
     }
 
     #[test]
-    fn a_leader_that_comes_back_has_a_newer_term() {
-        let events = vec![acts(0, 1, 3), acts(5_000, 2, 4), acts(10_000, 1, 5)];
+    fn reelected_leader_with_newer_term_passes() {
+        let events = vec![
+            leadership_event(0, 1, 3),
+            leadership_event(5_000, 2, 4),
+            leadership_event(10_000, 1, 5),
+        ];
         assert!(check(&History { events }).passed());
     }
 }

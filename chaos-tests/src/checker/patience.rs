@@ -6,7 +6,7 @@ use crate::history::{History, MessageNumber, Operation, Phase};
 
 /// How long messages took to be accepted, all attempts together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Waits {
+pub struct AcceptLatency {
     /// How many messages.
     pub count: usize,
     /// Half of them took no longer.
@@ -14,12 +14,12 @@ pub struct Waits {
     /// Of a hundred, ninety-nine took no longer.
     pub p99: Duration,
     /// The longest.
-    pub longest: Duration,
+    pub max: Duration,
     /// How many took longer than a second.
-    pub over_a_second: usize,
+    pub over_one_second: usize,
 }
 
-impl fmt::Display for Waits {
+impl fmt::Display for AcceptLatency {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -27,34 +27,42 @@ impl fmt::Display for Waits {
             self.count,
             self.p50.as_millis(),
             self.p99.as_millis(),
-            self.longest.as_millis(),
-            self.over_a_second
+            self.max.as_millis(),
+            self.over_one_second
         )
     }
 }
 
 /// Measures the messages whose sending began at `from` or later. What was never accepted counts
 /// until the end of the history.
-pub fn waits(history: &History, from: Duration) -> Waits {
-    let mut open: HashMap<MessageNumber, Duration> = HashMap::new();
-    let mut waits = Vec::new();
+pub fn accept_latency(history: &History, from: Duration) -> AcceptLatency {
+    let mut in_flight: HashMap<MessageNumber, Duration> = HashMap::new();
+    let mut latencies = Vec::new();
     for event in &history.events {
         let Operation::Send { message, .. } = event.operation else { continue };
         match event.phase {
-            Phase::Invoke if event.at >= from => drop(open.insert(message, event.at)),
+            Phase::Invoke if event.at >= from => drop(in_flight.insert(message, event.at)),
             Phase::Ok | Phase::Fail => {
-                waits.extend(open.remove(&message).map(|began| event.at - began));
+                latencies
+                    .extend(in_flight.remove(&message).map(|started_at| event.at - started_at));
             }
             Phase::Invoke | Phase::Unknown => {}
         }
     }
     let end = history.events.last().map_or(from, |event| event.at);
-    waits.extend(open.values().map(|began| end - *began));
-    waits.sort();
-    let Some(longest) = waits.last().copied() else { return Waits::default() };
-    let at = |percent: usize| waits[(waits.len() - 1) * percent / 100];
-    let over_a_second = waits.iter().filter(|wait| **wait > Duration::from_secs(1)).count();
-    Waits { count: waits.len(), p50: at(50), p99: at(99), longest, over_a_second }
+    latencies.extend(in_flight.values().map(|started_at| end - *started_at));
+    latencies.sort();
+    let Some(max) = latencies.last().copied() else { return AcceptLatency::default() };
+    let percentile = |percent: usize| latencies[(latencies.len() - 1) * percent / 100];
+    let over_one_second =
+        latencies.iter().filter(|latency| **latency > Duration::from_secs(1)).count();
+    AcceptLatency {
+        count: latencies.len(),
+        p50: percentile(50),
+        p99: percentile(99),
+        max,
+        over_one_second,
+    }
 }
 
 #[cfg(test)]
@@ -69,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_wait_is_found_and_one_without_an_end_counts() {
+    fn max_latency_includes_unfinished_sends() {
         let mut events = vec![
             send(0, Phase::Invoke, 1),
             send(5_000, Phase::Ok, 1),
@@ -79,13 +87,13 @@ mod tests {
             send(8_500, Phase::Ok, 3),
         ];
         let from = Duration::from_secs(6);
-        let waits = super::waits(&History { events: events.clone() }, from);
-        assert_eq!((waits.count, waits.over_a_second), (2, 1));
-        assert_eq!(waits.longest, Duration::from_millis(1_500));
+        let latency = super::accept_latency(&History { events: events.clone() }, from);
+        assert_eq!((latency.count, latency.over_one_second), (2, 1));
+        assert_eq!(latency.max, Duration::from_millis(1_500));
         events.push(send(9_000, Phase::Invoke, 4));
         events.push(send(19_000, Phase::Invoke, 5));
-        let waits = super::waits(&History { events }, from);
-        assert_eq!(waits.longest, Duration::from_secs(10));
-        assert_eq!(super::waits(&History::default(), from), Waits::default());
+        let latency = super::accept_latency(&History { events }, from);
+        assert_eq!(latency.max, Duration::from_secs(10));
+        assert_eq!(super::accept_latency(&History::default(), from), AcceptLatency::default());
     }
 }

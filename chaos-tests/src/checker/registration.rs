@@ -2,12 +2,12 @@
 
 use std::collections::HashSet;
 
-use super::verdict::{Check, Finding};
+use super::verdict::{Anomaly, CheckResult};
 use crate::history::{History, Operation, Phase};
 
 /// Checks that no key is refused once the registration was answered. Counts keys that were taken.
-pub fn check(history: &History) -> Check {
-    let mut check = Check::new("registration");
+pub fn check(history: &History) -> CheckResult {
+    let mut result = CheckResult::new("registration");
     let mut registered: HashSet<u32> = HashSet::new();
     for event in &history.events {
         match (&event.operation, event.phase) {
@@ -15,34 +15,34 @@ pub fn check(history: &History) -> Check {
                 registered.insert(*device);
             }
             (Operation::Authenticate { device, .. }, Phase::Ok) => {
-                check.counted += u64::from(registered.contains(device));
+                result.checked_count += u64::from(registered.contains(device));
             }
             (Operation::Authenticate { device, node }, Phase::Fail)
                 if registered.contains(device) =>
             {
-                check.find(Finding::KeyRefused { device: *device, node: *node });
+                result.add_anomaly(Anomaly::KeyRejected { device: *device, node: *node });
             }
             _ => {}
         }
     }
-    check
+    result
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checker::histories::then;
+    use crate::checker::histories::append_op;
 
     #[test]
-    fn a_key_that_is_refused_after_its_registration_is_found() {
+    fn key_rejected_after_registration_is_reported() {
         let registered = Operation::Register { device: 4, node: 1 };
-        let used = Operation::Authenticate { device: 4, node: 2 };
-        let registered = then(History::default(), Phase::Ok, registered);
+        let authenticate = Operation::Authenticate { device: 4, node: 2 };
+        let registered = append_op(History::default(), Phase::Ok, registered);
         assert!(!check(&registered).passed(), "no key was used");
-        let good = then(registered, Phase::Ok, used.clone());
-        assert!(check(&good).passed());
-        assert!(check(&then(good.clone(), Phase::Unknown, used.clone())).passed());
-        let found = check(&then(good, Phase::Fail, used)).findings;
-        assert_eq!(found, [Finding::KeyRefused { device: 4, node: 2 }]);
+        let valid = append_op(registered, Phase::Ok, authenticate.clone());
+        assert!(check(&valid).passed());
+        assert!(check(&append_op(valid.clone(), Phase::Unknown, authenticate.clone())).passed());
+        let anomalies = check(&append_op(valid, Phase::Fail, authenticate)).anomalies;
+        assert_eq!(anomalies, [Anomaly::KeyRejected { device: 4, node: 2 }]);
     }
 }

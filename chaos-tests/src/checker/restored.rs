@@ -5,24 +5,26 @@ use std::borrow::Cow;
 use crate::history::{Fault, History, Operation, Phase};
 
 /// The history with such answers unknown.
-pub(super) fn forgiving(history: &History) -> Cow<'_, History> {
-    let (mut begun, mut lost) = (None, Vec::new());
-    for (at, event) in history.events.iter().enumerate() {
+pub(super) fn mark_indeterminate(history: &History) -> Cow<'_, History> {
+    let (mut backup_start, mut windows) = (None, Vec::new());
+    for (index, event) in history.events.iter().enumerate() {
         match (&event.operation, event.phase) {
-            (Operation::Fault { fault: Fault::Backup, .. }, Phase::Invoke) => begun = Some(at),
+            (Operation::Fault { fault: Fault::Backup, .. }, Phase::Invoke) => {
+                backup_start = Some(index)
+            }
             (Operation::Fault { fault: Fault::Restore { .. }, .. }, Phase::Ok) => {
-                lost.extend(begun.map(|begun| begun..at));
+                windows.extend(backup_start.map(|backup_start| backup_start..index));
             }
             _ => {}
         }
     }
-    if lost.is_empty() {
+    if windows.is_empty() {
         return Cow::Borrowed(history);
     }
     let mut history = history.clone();
-    for range in lost {
+    for range in windows {
         for event in &mut history.events[range] {
-            let is_change = matches!(
+            let is_write = matches!(
                 event.operation,
                 Operation::Send { .. }
                     | Operation::Acknowledge { .. }
@@ -30,7 +32,7 @@ pub(super) fn forgiving(history: &History) -> Cow<'_, History> {
                     | Operation::Invite { .. }
                     | Operation::Spend { .. }
             );
-            if is_change && event.phase == Phase::Ok {
+            if is_write && event.phase == Phase::Ok {
                 event.phase = Phase::Unknown;
             }
         }
@@ -42,40 +44,51 @@ pub(super) fn forgiving(history: &History) -> Cow<'_, History> {
 mod tests {
     use super::*;
     use crate::checker::{
-        Finding,
-        histories::{A, Writer},
+        Anomaly,
+        histories::{A, HistoryBuilder},
         order, total_queue,
     };
 
     /// A backup with a message before it and one in the time that is lost, and the first number of the new cluster.
-    fn lost(before: &[u64], after: &[(u64, u64)]) -> Vec<Finding> {
-        let mut writer = Writer::default();
-        writer.read(A, 1).sent(A, 1, 10).sent(A, 1, 11).fault(Fault::Backup).sent(A, 1, 12);
+    fn anomalies_after_restore(before: &[u64], after: &[(u64, u64)]) -> Vec<Anomaly> {
+        let mut builder = HistoryBuilder::default();
+        builder
+            .read(A, 1)
+            .send_ok(A, 1, 10)
+            .send_ok(A, 1, 11)
+            .fault(Fault::Backup)
+            .send_ok(A, 1, 12);
         for (seq, message) in (1..).zip(before) {
-            writer.delivered(A, 1, 1, seq, *message);
+            builder.deliver(A, 1, 1, seq, *message);
         }
-        writer.acknowledged(A, before).fault(Fault::Restore { nodes: vec![1, 2, 3] });
-        writer.sent(A, 1, 13).read(A, 2);
+        builder.ack(A, before).fault(Fault::Restore { nodes: vec![1, 2, 3] });
+        builder.send_ok(A, 1, 13).read(A, 2);
         for (seq, message) in after {
-            writer.delivered(A, 2, 1, *seq, *message);
+            builder.deliver(A, 2, 1, *seq, *message);
         }
-        let history = writer.residue(A, 0).done();
-        let history = forgiving(&history);
+        let history = builder.final_read(A, 0).build();
+        let history = mark_indeterminate(&history);
         let checks = [total_queue::check(&history), order::check(&history)];
-        checks.into_iter().flat_map(|check| check.findings).collect()
+        checks.into_iter().flat_map(|result| result.anomalies).collect()
     }
 
     #[test]
-    fn what_came_after_a_backup_may_be_gone_or_come_again_and_nothing_else() {
-        const NEW: u64 = 1 << 32;
-        assert_eq!(lost(&[], &[(1, 10), (2, 11), (NEW + 3, 13)]), []);
+    fn restore_may_undo_only_writes_after_backup() {
+        const NEW_EPOCH: u64 = 1 << 32;
+        assert_eq!(anomalies_after_restore(&[], &[(1, 10), (2, 11), (NEW_EPOCH + 3, 13)]), []);
         // What was acknowledged meanwhile comes again, and so does what its sender repeats.
-        assert_eq!(lost(&[10, 11, 12], &[(1, 10), (2, 11), (NEW + 3, 12), (NEW + 4, 13)]), []);
-        let gone =
-            |message| Finding::Lost { mailbox: A, message: crate::history::MessageNumber(message) };
-        assert_eq!(lost(&[10], &[(NEW + 3, 13)]), [gone(11)]);
-        assert_eq!(lost(&[], &[(1, 10), (2, 11)]), [gone(13)]);
-        let gap = Finding::Gap { mailbox: A, priority: 1, expected: 3, seq: 2 * NEW };
-        assert_eq!(lost(&[], &[(1, 10), (2, 11), (2 * NEW, 13)]), [gap]);
+        assert_eq!(
+            anomalies_after_restore(
+                &[10, 11, 12],
+                &[(1, 10), (2, 11), (NEW_EPOCH + 3, 12), (NEW_EPOCH + 4, 13)]
+            ),
+            []
+        );
+        let lost =
+            |message| Anomaly::Lost { mailbox: A, message: crate::history::MessageNumber(message) };
+        assert_eq!(anomalies_after_restore(&[10], &[(NEW_EPOCH + 3, 13)]), [lost(11)]);
+        assert_eq!(anomalies_after_restore(&[], &[(1, 10), (2, 11)]), [lost(13)]);
+        let gap = Anomaly::Gap { mailbox: A, priority: 1, expected: 3, seq: 2 * NEW_EPOCH };
+        assert_eq!(anomalies_after_restore(&[], &[(1, 10), (2, 11), (2 * NEW_EPOCH, 13)]), [gap]);
     }
 }

@@ -2,64 +2,70 @@
 
 use std::collections::BTreeMap;
 
-use super::verdict::{Check, Finding};
+use super::verdict::{Anomaly, CheckResult};
 use crate::history::{History, Operation, Phase};
 
 /// Checks that the list of invitations has each that was made and stays once, and none that is over or was
 /// certainly not made. Counts what it had right.
-pub fn check(history: &History) -> Check {
-    let mut check = Check::new("told");
-    let mut made: BTreeMap<u32, (bool, Phase)> = BTreeMap::new();
+pub fn check(history: &History) -> CheckResult {
+    let mut result = CheckResult::new("told");
+    let mut created: BTreeMap<u32, (bool, Phase)> = BTreeMap::new();
     for event in &history.events {
         match &event.operation {
-            Operation::Invite { invitation, stays } => {
-                made.insert(*invitation, (*stays, event.phase));
+            Operation::Invite { invitation, outlives_run } => {
+                created.insert(*invitation, (*outlives_run, event.phase));
             }
-            Operation::Invited { invitations } => {
-                for (&invitation, &(stays, phase)) in &made {
-                    let times = invitations.iter().filter(|listed| **listed == invitation).count();
-                    let is_right = match (stays, phase) {
-                        (false, _) | (_, Phase::Fail) => times == 0,
-                        (true, Phase::Ok) => times == 1,
-                        (true, Phase::Invoke | Phase::Unknown) => times <= 1,
+            Operation::ListInvitations { invitations } => {
+                for (&invitation, &(outlives_run, phase)) in &created {
+                    let count = invitations.iter().filter(|listed| **listed == invitation).count();
+                    let is_valid = match (outlives_run, phase) {
+                        (false, _) | (_, Phase::Fail) => count == 0,
+                        (true, Phase::Ok) => count == 1,
+                        (true, Phase::Invoke | Phase::Unknown) => count <= 1,
                     };
-                    match is_right {
-                        true => check.counted += u64::from(phase == Phase::Ok),
-                        false => check.find(Finding::ToldWrong { invitation, times }),
+                    match is_valid {
+                        true => result.checked_count += u64::from(phase == Phase::Ok),
+                        false => {
+                            result.add_anomaly(Anomaly::InvitationMismatch { invitation, count })
+                        }
                     }
                 }
             }
             _ => {}
         }
     }
-    check
+    result
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checker::histories::then;
+    use crate::checker::histories::append_op;
 
     #[test]
-    fn what_was_not_told_or_told_too_late_is_found() {
-        let invite = |history, invitation, stays, phase| {
-            then(history, phase, Operation::Invite { invitation, stays })
+    fn missing_duplicate_or_stale_invitation_is_reported() {
+        let invite = |history, invitation, outlives_run, phase| {
+            append_op(history, phase, Operation::Invite { invitation, outlives_run })
         };
         let history = invite(History::default(), 0, true, Phase::Ok);
         let history = invite(history, 1, false, Phase::Ok);
         let history = invite(history, 2, true, Phase::Unknown);
         let history = invite(history, 3, true, Phase::Fail);
         assert!(!check(&history).passed(), "nobody looked at the list");
-        let listed = |invitations: &[u32]| {
+        let check_listing = |invitations: &[u32]| {
             let invitations = invitations.to_vec();
-            check(&then(history.clone(), Phase::Ok, Operation::Invited { invitations }))
+            check(&append_op(
+                history.clone(),
+                Phase::Ok,
+                Operation::ListInvitations { invitations },
+            ))
         };
-        let wrong = |invitation, times| vec![Finding::ToldWrong { invitation, times }];
-        assert!(listed(&[0]).passed() && listed(&[2, 0]).passed());
-        assert_eq!(listed(&[]).findings, wrong(0, 0));
-        assert_eq!(listed(&[0, 0]).findings, wrong(0, 2));
-        assert_eq!(listed(&[0, 1]).findings, wrong(1, 1));
-        assert_eq!(listed(&[0, 3]).findings, wrong(3, 1));
-        assert_eq!(listed(&[2, 0, 2]).findings, wrong(2, 2));
+        let mismatch = |invitation, count| vec![Anomaly::InvitationMismatch { invitation, count }];
+        assert!(check_listing(&[0]).passed() && check_listing(&[2, 0]).passed());
+        assert_eq!(check_listing(&[]).anomalies, mismatch(0, 0));
+        assert_eq!(check_listing(&[0, 0]).anomalies, mismatch(0, 2));
+        assert_eq!(check_listing(&[0, 1]).anomalies, mismatch(1, 1));
+        assert_eq!(check_listing(&[0, 3]).anomalies, mismatch(3, 1));
+        assert_eq!(check_listing(&[2, 0, 2]).anomalies, mismatch(2, 2));
     }
 }

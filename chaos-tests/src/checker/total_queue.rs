@@ -5,14 +5,14 @@ use std::{
     time::Duration,
 };
 
-use super::verdict::{Check, Finding};
+use super::verdict::{Anomaly, CheckResult};
 use crate::history::{
-    Event, Fault, History, Intact, MailboxNumber, MessageNumber, Operation, Phase, Reading,
+    Event, Fault, History, Integrity, MailboxNumber, MessageNumber, Operation, Phase, ReadId,
 };
 
 /// What became of a sending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Sending {
+struct SendRecord {
     mailbox: MailboxNumber,
     priority: u8,
     outcome: Phase,
@@ -27,132 +27,139 @@ struct Sending {
 /// * nothing is pending at the end.
 ///
 /// Counts accepted messages.
-pub fn check(history: &History) -> Check {
-    let mut pass = Pass::new();
+pub fn check(history: &History) -> CheckResult {
+    let mut checker = QueueChecker::new();
     for event in &history.events {
-        pass.event(event);
+        checker.on_event(event);
     }
-    pass.end(history)
+    checker.finish(history)
 }
 
-struct Pass {
-    check: Check,
-    sendings: BTreeMap<MessageNumber, Sending>,
-    seen: HashMap<MessageNumber, u64>,
+struct QueueChecker {
+    result: CheckResult,
+    sends: BTreeMap<MessageNumber, SendRecord>,
+    delivered: HashMap<MessageNumber, u64>,
     /// Those of `seen` that have the same number for good.
-    numbered: HashMap<MessageNumber, u64>,
-    numbers: HashMap<(MailboxNumber, u8, u64), Option<MessageNumber>>,
+    seq_by_message: HashMap<MessageNumber, u64>,
+    message_by_seq: HashMap<(MailboxNumber, u8, u64), Option<MessageNumber>>,
     acknowledged_at: HashMap<(MailboxNumber, MessageNumber), Duration>,
-    reading_began: HashMap<Reading, Duration>,
-    settled: HashSet<MailboxNumber>,
+    read_started_at: HashMap<ReadId, Duration>,
+    final_reads: HashSet<MailboxNumber>,
 }
 
-impl Pass {
+impl QueueChecker {
     fn new() -> Self {
         Self {
-            check: Check::new("total-queue"),
-            sendings: BTreeMap::new(),
-            seen: HashMap::new(),
-            numbered: HashMap::new(),
-            numbers: HashMap::new(),
+            result: CheckResult::new("total-queue"),
+            sends: BTreeMap::new(),
+            delivered: HashMap::new(),
+            seq_by_message: HashMap::new(),
+            message_by_seq: HashMap::new(),
             acknowledged_at: HashMap::new(),
-            reading_began: HashMap::new(),
-            settled: HashSet::new(),
+            read_started_at: HashMap::new(),
+            final_reads: HashSet::new(),
         }
     }
 
-    fn event(&mut self, event: &Event) {
+    fn on_event(&mut self, event: &Event) {
         match (&event.operation, event.phase) {
             (Operation::Send { mailbox, priority, message }, phase) => {
-                let sending = Sending { mailbox: *mailbox, priority: *priority, outcome: phase };
-                self.sendings.insert(*message, sending);
+                let send = SendRecord { mailbox: *mailbox, priority: *priority, outcome: phase };
+                self.sends.insert(*message, send);
             }
-            (Operation::Read { reading, .. }, Phase::Invoke) => {
-                self.reading_began.insert(*reading, event.at);
+            (Operation::Read { read_id, .. }, Phase::Invoke) => {
+                self.read_started_at.insert(*read_id, event.at);
             }
             (Operation::Acknowledge { mailbox, messages }, Phase::Ok) => {
                 for message in messages {
                     self.acknowledged_at.entry((*mailbox, *message)).or_insert(event.at);
                 }
             }
-            (Operation::Deliver { .. }, _) => self.delivery(&event.operation),
+            (Operation::Deliver { .. }, _) => self.on_delivery(&event.operation),
             // What it has lost is new to it where it is sent again.
-            (Operation::Fault { fault: Fault::Restore { .. }, .. }, _) => self.numbered.clear(),
-            (Operation::Residue { mailbox, pending }, _) => {
-                self.settled.insert(*mailbox);
+            (Operation::Fault { fault: Fault::Restore { .. }, .. }, _) => {
+                self.seq_by_message.clear()
+            }
+            (Operation::FinalRead { mailbox, pending }, _) => {
+                self.final_reads.insert(*mailbox);
                 if *pending > 0 {
-                    self.check.find(Finding::Residue { mailbox: *mailbox, pending: *pending });
+                    self.result
+                        .add_anomaly(Anomaly::NotDrained { mailbox: *mailbox, pending: *pending });
                 }
             }
             _ => {}
         }
     }
 
-    fn delivery(&mut self, delivery: &Operation) {
-        let Operation::Deliver { mailbox, reading, priority, seq, message, intact } = delivery
+    fn on_delivery(&mut self, delivery: &Operation) {
+        let Operation::Deliver { mailbox, read_id, priority, seq, message, integrity } = delivery
         else {
             return;
         };
         let (mailbox, priority, seq) = (*mailbox, *priority, *seq);
-        let number = self.numbers.entry((mailbox, priority, seq)).or_insert(*message);
-        if *number != *message {
-            self.check.find(Finding::NumberReused { mailbox, priority, seq });
+        let first_message = self.message_by_seq.entry((mailbox, priority, seq)).or_insert(*message);
+        if *first_message != *message {
+            self.result.add_anomaly(Anomaly::SeqReused { mailbox, priority, seq });
         }
         // A refusal that is recorded later than the delivery is found at the end.
-        let known = message.and_then(|message| Some((message, *self.sendings.get(&message)?)));
-        let Some((message, sending)) = known else {
-            self.check.find(Finding::Unexpected { mailbox, priority, seq });
+        let lookup = message.and_then(|message| Some((message, *self.sends.get(&message)?)));
+        let Some((message, send)) = lookup else {
+            self.result.add_anomaly(Anomaly::Unexpected { mailbox, priority, seq });
             return;
         };
-        if sending.mailbox != mailbox || sending.priority != priority {
-            self.check.find(Finding::Misdelivered { mailbox, message });
+        if send.mailbox != mailbox || send.priority != priority {
+            self.result.add_anomaly(Anomaly::Misdelivered { mailbox, message });
             return;
         }
-        if *intact == Intact::No {
-            self.check.find(Finding::Corrupted { mailbox, message });
+        if *integrity == Integrity::Corrupt {
+            self.result.add_anomaly(Anomaly::Corrupted { mailbox, message });
         }
-        let is_repeated = self.seen.insert(message, seq).is_some();
-        match self.numbered.insert(message, seq) {
+        let is_redelivery = self.delivered.insert(message, seq).is_some();
+        match self.seq_by_message.insert(message, seq) {
             Some(first) if first != seq => {
-                self.check.find(Finding::StoredTwice { mailbox, message, seqs: [first, seq] });
+                self.result.add_anomaly(Anomaly::StoredTwice {
+                    mailbox,
+                    message,
+                    seqs: [first, seq],
+                });
             }
-            _ => self.check.repeated += u64::from(is_repeated),
+            _ => self.result.repeat_count += u64::from(is_redelivery),
         }
-        let began = self.reading_began.get(reading);
-        if let (Some(acknowledged), Some(began)) =
-            (self.acknowledged_at.get(&(mailbox, message)), began)
-            && began > acknowledged
+        let started_at = self.read_started_at.get(read_id);
+        if let (Some(acked_at), Some(started_at)) =
+            (self.acknowledged_at.get(&(mailbox, message)), started_at)
+            && started_at > acked_at
         {
-            self.check.find(Finding::BackAfterAcknowledgement { mailbox, message });
+            self.result.add_anomaly(Anomaly::RedeliveredAfterAck { mailbox, message });
         }
     }
 
-    fn end(mut self, history: &History) -> Check {
-        for (message, sending) in &self.sendings {
-            let seq = self.seen.get(message);
-            match (sending.outcome, seq) {
+    fn finish(mut self, history: &History) -> CheckResult {
+        for (message, send) in &self.sends {
+            let seq = self.delivered.get(message);
+            match (send.outcome, seq) {
                 (Phase::Ok, None) => {
-                    let mailbox = sending.mailbox;
-                    self.check.find(Finding::Lost { mailbox, message: *message });
+                    let mailbox = send.mailbox;
+                    self.result.add_anomaly(Anomaly::Lost { mailbox, message: *message });
                 }
-                (Phase::Fail, Some(seq)) => self.check.find(Finding::Unexpected {
-                    mailbox: sending.mailbox,
-                    priority: sending.priority,
+                (Phase::Fail, Some(seq)) => self.result.add_anomaly(Anomaly::Unexpected {
+                    mailbox: send.mailbox,
+                    priority: send.priority,
                     seq: *seq,
                 }),
                 _ => {}
             }
-            self.check.counted += u64::from(sending.outcome == Phase::Ok);
+            self.result.checked_count += u64::from(send.outcome == Phase::Ok);
         }
         // A run that never looked into its mailboxes at the end has not shown that they are empty.
-        let unsettled = history.events.iter().any(|event| match &event.operation {
-            Operation::Send { mailbox, .. } => !self.settled.contains(mailbox),
+        let lacks_final_read = history.events.iter().any(|event| match &event.operation {
+            Operation::Send { mailbox, .. } => !self.final_reads.contains(mailbox),
             _ => false,
         });
-        if unsettled {
-            self.check.counted = 0;
+        if lacks_final_read {
+            self.result.checked_count = 0;
         }
-        self.check
+        self.result
     }
 }
 

@@ -1,138 +1,150 @@
 use super::*;
-use crate::checker::histories::{A, B, Writer, delivery, good, replaced, send, then, without};
+use crate::checker::histories::{
+    A, B, HistoryBuilder, append_op, delivery, replace_op, send, valid_history, without_op,
+};
 
-fn findings(history: &History) -> Vec<Finding> {
-    let check = check(history);
-    assert_eq!(check.broken, check.findings.len() as u64);
-    check.findings
+fn anomalies(history: &History) -> Vec<Anomaly> {
+    let result = check(history);
+    assert_eq!(result.anomaly_count, result.anomalies.len() as u64);
+    result.anomalies
 }
 
 #[test]
-fn a_good_history_passes_and_counts_what_was_accepted() {
-    let check = check(&good());
-    assert!(check.passed(), "{check:?}");
-    assert_eq!((check.counted, check.repeated), (5, 1));
+fn valid_history_passes_and_counts_accepted_messages() {
+    let result = check(&valid_history());
+    assert!(result.passed(), "{result:?}");
+    assert_eq!((result.checked_count, result.repeat_count), (5, 1));
 }
 
 #[test]
-fn an_accepted_message_never_seen_is_lost() {
-    let history = without(good(), |op| *op == delivery(A, 101, 1, 2, 11));
-    assert_eq!(findings(&history), [Finding::Lost { mailbox: A, message: MessageNumber(11) }]);
+fn accepted_but_undelivered_message_is_lost() {
+    let history = without_op(valid_history(), |op| *op == delivery(A, 101, 1, 2, 11));
+    assert_eq!(anomalies(&history), [Anomaly::Lost { mailbox: A, message: MessageNumber(11) }]);
 }
 
 #[test]
-fn the_last_accepted_message_is_missed_too() {
-    let history = without(good(), |op| *op == delivery(B, 200, 1, 5, 24));
-    assert_eq!(findings(&history), [Finding::Lost { mailbox: B, message: MessageNumber(24) }]);
+fn undelivered_last_message_is_lost() {
+    let history = without_op(valid_history(), |op| *op == delivery(B, 200, 1, 5, 24));
+    assert_eq!(anomalies(&history), [Anomaly::Lost { mailbox: B, message: MessageNumber(24) }]);
 }
 
 #[test]
-fn an_unknown_sending_may_arrive_or_not_but_an_accepted_one_must() {
-    let mut history = good();
+fn undelivered_send_is_lost_only_if_accepted() {
+    let mut history = valid_history();
     for event in &mut history.events {
         if event.operation == send(B, 1, 22) && event.phase == Phase::Unknown {
             event.phase = Phase::Ok;
         }
     }
-    assert_eq!(findings(&history), [Finding::Lost { mailbox: B, message: MessageNumber(22) }]);
+    assert_eq!(anomalies(&history), [Anomaly::Lost { mailbox: B, message: MessageNumber(22) }]);
 }
 
 #[test]
-fn a_message_back_after_the_answer_to_its_acknowledgement_is_found() {
-    let history = then(good(), Phase::Ok, delivery(A, 102, 1, 2, 11));
-    let back = Finding::BackAfterAcknowledgement { mailbox: A, message: MessageNumber(11) };
-    assert_eq!(findings(&history), [back]);
+fn redelivery_after_confirmed_ack_is_reported() {
+    let history = append_op(valid_history(), Phase::Ok, delivery(A, 102, 1, 2, 11));
+    let redelivered = Anomaly::RedeliveredAfterAck { mailbox: A, message: MessageNumber(11) };
+    assert_eq!(anomalies(&history), [redelivered]);
 }
 
 #[test]
-fn a_frame_that_was_under_way_before_the_answer_is_no_finding() {
-    let history = then(good(), Phase::Ok, delivery(A, 101, 1, 2, 11));
-    assert_eq!(findings(&history), []);
+fn redelivery_in_read_started_before_ack_is_allowed() {
+    let history = append_op(valid_history(), Phase::Ok, delivery(A, 101, 1, 2, 11));
+    assert_eq!(anomalies(&history), []);
 }
 
 #[test]
-fn what_nobody_sent_is_unexpected() {
-    let unexpected = Finding::Unexpected { mailbox: A, priority: 1, seq: 3 };
-    let history = then(good(), Phase::Ok, delivery(A, 101, 1, 3, 99));
-    assert_eq!(findings(&history), *std::slice::from_ref(&unexpected));
+fn unsent_message_is_unexpected() {
+    let unexpected = Anomaly::Unexpected { mailbox: A, priority: 1, seq: 3 };
+    let history = append_op(valid_history(), Phase::Ok, delivery(A, 101, 1, 3, 99));
+    assert_eq!(anomalies(&history), *std::slice::from_ref(&unexpected));
     let foreign = Operation::Deliver {
         mailbox: A,
-        reading: Reading(101),
+        read_id: ReadId(101),
         priority: 1,
         seq: 3,
         message: None,
-        intact: Intact::Yes,
+        integrity: Integrity::Intact,
     };
-    assert_eq!(findings(&then(good(), Phase::Ok, foreign)), [unexpected]);
+    assert_eq!(anomalies(&append_op(valid_history(), Phase::Ok, foreign)), [unexpected]);
 }
 
 #[test]
-fn what_was_certainly_refused_is_unexpected() {
-    let history = then(good(), Phase::Ok, delivery(B, 200, 1, 6, 23));
-    assert_eq!(findings(&history), [Finding::Unexpected { mailbox: B, priority: 1, seq: 6 }]);
+fn delivery_of_rejected_message_is_unexpected() {
+    let history = append_op(valid_history(), Phase::Ok, delivery(B, 200, 1, 6, 23));
+    assert_eq!(anomalies(&history), [Anomaly::Unexpected { mailbox: B, priority: 1, seq: 6 }]);
 }
 
 #[test]
-fn a_message_in_another_mailbox_or_priority_is_misdelivered() {
-    let misdelivered = |mailbox| Finding::Misdelivered { mailbox, message: MessageNumber(20) };
-    let history = then(good(), Phase::Ok, delivery(A, 101, 1, 3, 20));
-    assert_eq!(findings(&history), [misdelivered(A)]);
-    let history = then(good(), Phase::Ok, delivery(B, 200, 2, 1, 20));
-    assert_eq!(findings(&history), [misdelivered(B)]);
+fn message_in_wrong_mailbox_or_priority_is_misdelivered() {
+    let misdelivered = |mailbox| Anomaly::Misdelivered { mailbox, message: MessageNumber(20) };
+    let history = append_op(valid_history(), Phase::Ok, delivery(A, 101, 1, 3, 20));
+    assert_eq!(anomalies(&history), [misdelivered(A)]);
+    let history = append_op(valid_history(), Phase::Ok, delivery(B, 200, 2, 1, 20));
+    assert_eq!(anomalies(&history), [misdelivered(B)]);
 }
 
 #[test]
-fn changed_content_is_found() {
-    let Operation::Deliver { mailbox, reading, priority, seq, message, .. } =
+fn corrupt_content_is_reported() {
+    let Operation::Deliver { mailbox, read_id, priority, seq, message, .. } =
         delivery(A, 100, 3, 1, 12)
     else {
         unreachable!("a delivery");
     };
-    let changed =
-        Operation::Deliver { mailbox, reading, priority, seq, message, intact: Intact::No };
-    let history = replaced(good(), &delivery(A, 100, 3, 1, 12), changed);
-    let corrupted = Finding::Corrupted { mailbox: A, message: MessageNumber(12) };
-    assert_eq!(findings(&history), [corrupted]);
+    let tampered = Operation::Deliver {
+        mailbox,
+        read_id,
+        priority,
+        seq,
+        message,
+        integrity: Integrity::Corrupt,
+    };
+    let history = replace_op(valid_history(), &delivery(A, 100, 3, 1, 12), tampered);
+    let corrupted = Anomaly::Corrupted { mailbox: A, message: MessageNumber(12) };
+    assert_eq!(anomalies(&history), [corrupted]);
 }
 
 #[test]
-fn a_message_stored_twice_is_found() {
-    let history = then(good(), Phase::Ok, delivery(B, 200, 1, 6, 24));
-    let twice = Finding::StoredTwice { mailbox: B, message: MessageNumber(24), seqs: [5, 6] };
-    assert_eq!(findings(&history), [twice]);
+fn message_stored_twice_is_reported() {
+    let history = append_op(valid_history(), Phase::Ok, delivery(B, 200, 1, 6, 24));
+    let duplicate = Anomaly::StoredTwice { mailbox: B, message: MessageNumber(24), seqs: [5, 6] };
+    assert_eq!(anomalies(&history), [duplicate]);
 }
 
 #[test]
-fn a_number_for_two_messages_is_found() {
-    let history = replaced(good(), &delivery(B, 200, 1, 2, 21), delivery(B, 200, 1, 1, 21));
-    let reused = Finding::NumberReused { mailbox: B, priority: 1, seq: 1 };
-    assert_eq!(findings(&history), [reused]);
+fn reused_seq_is_reported() {
+    let history =
+        replace_op(valid_history(), &delivery(B, 200, 1, 2, 21), delivery(B, 200, 1, 1, 21));
+    let reused = Anomaly::SeqReused { mailbox: B, priority: 1, seq: 1 };
+    assert_eq!(anomalies(&history), [reused]);
 }
 
 #[test]
-fn what_stays_pending_is_found() {
-    let history = then(good(), Phase::Ok, Operation::Residue { mailbox: A, pending: 2 });
-    assert_eq!(findings(&history), [Finding::Residue { mailbox: A, pending: 2 }]);
+fn pending_messages_in_final_read_are_reported() {
+    let history =
+        append_op(valid_history(), Phase::Ok, Operation::FinalRead { mailbox: A, pending: 2 });
+    assert_eq!(anomalies(&history), [Anomaly::NotDrained { mailbox: A, pending: 2 }]);
 }
 
 #[test]
-fn a_run_without_a_last_look_or_without_accepted_messages_is_no_pass() {
-    let blind = without(good(), |op| *op == Operation::Residue { mailbox: B, pending: 0 });
-    assert!(!check(&blind).passed());
+fn run_without_final_read_or_accepted_messages_does_not_pass() {
+    let without_final_read =
+        without_op(valid_history(), |op| *op == Operation::FinalRead { mailbox: B, pending: 0 });
+    assert!(!check(&without_final_read).passed());
     assert!(!check(&History::default()).passed());
-    let mut idle = Writer::default();
-    idle.send(Phase::Invoke, A, 1, 1).send(Phase::Unknown, A, 1, 1).residue(A, 0);
-    assert!(!check(&idle.done()).passed());
+    let mut idle = HistoryBuilder::default();
+    idle.send(Phase::Invoke, A, 1, 1).send(Phase::Unknown, A, 1, 1).final_read(A, 0);
+    assert!(!check(&idle.build()).passed());
 }
 
 #[test]
-fn a_history_that_goes_on_is_broken_only_by_what_cannot_be_mended() {
-    use crate::checker::is_broken_so_far;
-    assert!(!is_broken_so_far(&good()));
-    let lost = without(good(), |operation| {
+fn partial_history_fails_only_on_permanent_anomalies() {
+    use crate::checker::has_anomaly_so_far;
+    assert!(!has_anomaly_so_far(&valid_history()));
+    let lost = without_op(valid_history(), |operation| {
         matches!(operation, Operation::Deliver { message: Some(MessageNumber(24)), .. })
     });
-    assert!(!check(&lost).passed() && !is_broken_so_far(&lost), "it may still come");
-    let twice = replaced(good(), &delivery(A, 101, 1, 1, 10), delivery(A, 101, 1, 7, 10));
-    assert!(is_broken_so_far(&twice));
+    assert!(!check(&lost).passed() && !has_anomaly_so_far(&lost), "it may still come");
+    let duplicate =
+        replace_op(valid_history(), &delivery(A, 101, 1, 1, 10), delivery(A, 101, 1, 7, 10));
+    assert!(has_anomaly_so_far(&duplicate));
 }

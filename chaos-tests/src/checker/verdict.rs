@@ -4,18 +4,18 @@ use std::{fmt, time::Duration};
 
 use serde::Serialize;
 
-use super::pause::Pause;
+use super::pause::Downtime;
 use crate::history::{Balance, MailboxNumber, MessageNumber};
 
 /// How many findings of a check are kept in full; the rest is counted. Twenty show the pattern,
 /// twenty thousand hide it.
-const FINDINGS_KEPT_MAX: usize = 20;
+const MAX_RECORDED_ANOMALIES: usize = 20;
 
 /// A broken promise.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "finding", rename_all = "kebab-case")]
 #[non_exhaustive]
-pub enum Finding {
+pub enum Anomaly {
     /// A message was accepted and never seen by its recipient.
     Lost {
         /// Where it was sent.
@@ -24,7 +24,8 @@ pub enum Finding {
         message: MessageNumber,
     },
     /// A reading that began after a message's acknowledgement was answered showed it again.
-    BackAfterAcknowledgement {
+    #[serde(rename = "back-after-acknowledgement")]
+    RedeliveredAfterAck {
         /// Where.
         mailbox: MailboxNumber,
         /// Which.
@@ -40,7 +41,8 @@ pub enum Finding {
         seq: u64,
     },
     /// A number came twice in one reading.
-    CameTwice {
+    #[serde(rename = "came-twice")]
+    Duplicated {
         /// Where.
         mailbox: MailboxNumber,
         /// In which priority.
@@ -72,7 +74,8 @@ pub enum Finding {
         seqs: [u64; 2],
     },
     /// One number stands for two messages.
-    NumberReused {
+    #[serde(rename = "number-reused")]
+    SeqReused {
         /// Where.
         mailbox: MailboxNumber,
         /// In which priority.
@@ -114,7 +117,8 @@ pub enum Finding {
         accepted_before: u64,
     },
     /// Messages were still pending when everything had been acknowledged.
-    Residue {
+    #[serde(rename = "residue")]
+    NotDrained {
         /// Where.
         mailbox: MailboxNumber,
         /// How many.
@@ -125,26 +129,31 @@ pub enum Finding {
         /// In which mailbox the longest pause was.
         mailbox: MailboxNumber,
         /// How long it was.
-        pause: Duration,
+        #[serde(rename = "pause")]
+        downtime: Duration,
         /// The bound.
-        bound: Duration,
+        #[serde(rename = "bound")]
+        limit: Duration,
     },
     /// A message was neither accepted nor refused in all the time its sender repeated it.
-    Unanswered {
+    #[serde(rename = "unanswered")]
+    Incomplete {
         /// Where.
         mailbox: MailboxNumber,
         /// Which.
         message: MessageNumber,
     },
     /// A frame of a live stream was seen that nobody sent, elsewhere than it was sent, or changed.
-    LiveWrong {
+    #[serde(rename = "live-wrong")]
+    InvalidLiveFrame {
         /// Where.
         mailbox: MailboxNumber,
         /// Which, if it is known.
         frame: Option<MessageNumber>,
     },
     /// A key was refused although its registration had been answered.
-    KeyRefused {
+    #[serde(rename = "key-refused")]
+    KeyRejected {
         /// Which device.
         device: u32,
         /// Where.
@@ -152,14 +161,17 @@ pub enum Finding {
     },
     /// The list of invitations has one as often as it should not: what one shard told another was lost, or
     /// came twice or too late.
-    ToldWrong {
+    #[serde(rename = "told-wrong")]
+    InvitationMismatch {
         /// Which.
         invitation: u32,
         /// How often it is there.
-        times: usize,
+        #[serde(rename = "times")]
+        count: usize,
     },
     /// What an account gave away did not come back, or came more often: sums between entities do not add up.
-    SumWrong {
+    #[serde(rename = "sum-wrong")]
+    BalanceMismatch {
         /// What it has.
         #[serde(flatten)]
         balance: Balance,
@@ -167,7 +179,8 @@ pub enum Finding {
         spent: (u64, u64),
     },
     /// A node acted as leader long after another had acted in a newer term.
-    TwoOwners {
+    #[serde(rename = "two-owners")]
+    StaleLeader {
         /// Of which group.
         group: u32,
         /// Who acted in the older term.
@@ -175,57 +188,68 @@ pub enum Finding {
         /// The older term.
         term: u64,
         /// The newer one.
-        newer: u64,
+        #[serde(rename = "newer")]
+        newer_term: u64,
     },
     /// Status said `healthy` although the loss of one node would have stopped a group.
     FalselyHealthy {
         /// The node that reported the status.
         node: u16,
         /// When the status was requested.
-        asked: Duration,
+        #[serde(rename = "asked")]
+        requested_at: Duration,
         /// The node whose loss would have stopped the group.
         critical: u16,
     },
     /// Two replicas of one group hold different things.
-    ReplicasDiffer {
+    #[serde(rename = "replicas-differ")]
+    ReplicasDiverged {
         /// Of which group.
         group: u32,
         /// On which nodes.
         nodes: [u16; 2],
     },
     /// Blobs that a replica holds are not whole on its node's disk.
-    BlobsLacking {
+    #[serde(rename = "blobs-lacking")]
+    BlobsMissing {
         /// Of which group.
         group: u32,
         /// On which node.
         node: u16,
         /// How many.
-        lacking: u64,
+        #[serde(rename = "lacking")]
+        missing_blobs: u64,
     },
     /// A node logged an error that the profile does not expect.
-    Logged {
+    #[serde(rename = "logged")]
+    UnexpectedError {
         /// The node.
         node: u16,
         /// The line.
         line: String,
     },
     /// A node uses more than it should after everything has settled.
-    NotBackToBaseline {
+    #[serde(rename = "not-back-to-baseline")]
+    ResourceLeak {
         /// The node.
         node: u16,
         /// Of what.
         resource: &'static str,
         /// The most it should be.
-        bound: u64,
+        #[serde(rename = "bound")]
+        limit: u64,
         /// What it is.
-        used: u64,
+        #[serde(rename = "used")]
+        usage: u64,
     },
     /// A fault's remedy did not bring the nodes back.
-    NotBack {
+    #[serde(rename = "not-back")]
+    RecoveryFailed {
         /// The remedy.
         fault: String,
         /// What was seen.
-        why: String,
+        #[serde(rename = "why")]
+        reason: String,
     },
 }
 
@@ -233,22 +257,26 @@ pub enum Finding {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "doubt", rename_all = "kebab-case")]
 #[non_exhaustive]
-pub enum Doubt {
+pub enum CoverageGap {
     /// There was nothing to look at.
-    SawNothing,
+    #[serde(rename = "saw-nothing")]
+    NoObservations,
     /// A fault that the profile demands was not installed as often as it demands.
     NotInstalled {
         /// Its kind.
         fault: String,
         /// How often it is demanded.
-        wanted: u32,
+        #[serde(rename = "wanted")]
+        required: u32,
         /// How often it was installed.
         installed: u32,
         /// Why not, the first time that it was not.
-        why: Option<String>,
+        #[serde(rename = "why")]
+        reason: Option<String>,
     },
     /// No fault hit a node in that role.
-    NeverHit {
+    #[serde(rename = "never-hit")]
+    RoleNotTargeted {
         /// The role.
         role: &'static str,
     },
@@ -257,7 +285,7 @@ pub enum Doubt {
 /// What a check, or all of them, say.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Outcome {
+pub enum Validity {
     /// Everything that was promised was kept.
     Valid,
     /// Nothing broken was seen, and not enough was seen to say that nothing is. It never passes.
@@ -266,9 +294,9 @@ pub enum Outcome {
     Invalid,
 }
 
-impl Outcome {
+impl Validity {
     /// The exit status of a program that judged so.
-    pub fn exit_status(self) -> u8 {
+    pub fn exit_code(self) -> u8 {
         match self {
             Self::Valid => 0,
             Self::Invalid => 1,
@@ -277,7 +305,7 @@ impl Outcome {
     }
 }
 
-impl fmt::Display for Outcome {
+impl fmt::Display for Validity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Valid => "valid",
@@ -289,52 +317,64 @@ impl fmt::Display for Outcome {
 
 /// The outcome of one check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Check {
+pub struct CheckResult {
     /// Its name.
     pub name: &'static str,
     /// How many things it looked at; zero is no pass.
-    pub counted: u64,
+    #[serde(rename = "counted")]
+    pub checked_count: u64,
     /// How many are broken.
-    pub broken: u64,
+    #[serde(rename = "broken")]
+    pub anomaly_count: u64,
     /// Seen more than once, within what is promised.
-    pub repeated: u64,
+    #[serde(rename = "repeated")]
+    pub repeat_count: u64,
     /// The first of the broken ones.
-    pub findings: Vec<Finding>,
+    #[serde(rename = "findings")]
+    pub anomalies: Vec<Anomaly>,
     /// Why it cannot say that all is well, though it found nothing broken.
-    pub doubts: Vec<Doubt>,
+    #[serde(rename = "doubts")]
+    pub coverage_gaps: Vec<CoverageGap>,
 }
 
-impl Check {
+impl CheckResult {
     /// A check that has looked at nothing yet.
     pub(crate) fn new(name: &'static str) -> Self {
-        Self { name, counted: 0, broken: 0, repeated: 0, findings: Vec::new(), doubts: Vec::new() }
+        Self {
+            name,
+            checked_count: 0,
+            anomaly_count: 0,
+            repeat_count: 0,
+            anomalies: Vec::new(),
+            coverage_gaps: Vec::new(),
+        }
     }
 
     /// Adds a broken promise.
-    pub(crate) fn find(&mut self, finding: Finding) {
-        self.broken += 1;
-        if self.findings.len() < FINDINGS_KEPT_MAX {
-            self.findings.push(finding);
+    pub(crate) fn add_anomaly(&mut self, anomaly: Anomaly) {
+        self.anomaly_count += 1;
+        if self.anomalies.len() < MAX_RECORDED_ANOMALIES {
+            self.anomalies.push(anomaly);
         }
     }
 
     /// Adds a reason not to be sure.
-    pub(crate) fn doubt(&mut self, doubt: Doubt) {
-        self.doubts.push(doubt);
+    pub(crate) fn add_coverage_gap(&mut self, gap: CoverageGap) {
+        self.coverage_gaps.push(gap);
     }
 
     /// What it says.
-    pub fn outcome(&self) -> Outcome {
-        match (self.broken, self.counted) {
-            (1.., _) => Outcome::Invalid,
-            (0, 1..) if self.doubts.is_empty() => Outcome::Valid,
-            _ => Outcome::Unknown,
+    pub fn validity(&self) -> Validity {
+        match (self.anomaly_count, self.checked_count) {
+            (1.., _) => Validity::Invalid,
+            (0, 1..) if self.coverage_gaps.is_empty() => Validity::Valid,
+            _ => Validity::Unknown,
         }
     }
 
     /// Whether it looked at enough and found nothing broken.
     pub fn passed(&self) -> bool {
-        self.outcome() == Outcome::Valid
+        self.validity() == Validity::Valid
     }
 }
 
@@ -342,56 +382,57 @@ impl Check {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Verdict {
     /// Each check.
-    pub checks: Vec<Check>,
+    pub checks: Vec<CheckResult>,
     /// How long traffic stood still after each fault.
-    pub pauses: Vec<Pause>,
+    #[serde(rename = "pauses")]
+    pub downtimes: Vec<Downtime>,
 }
 
 impl Verdict {
     /// What all checks say together: the worst of them, and nothing without any.
-    pub fn outcome(&self) -> Outcome {
-        self.checks.iter().map(Check::outcome).max().unwrap_or(Outcome::Unknown)
+    pub fn validity(&self) -> Validity {
+        self.checks.iter().map(CheckResult::validity).max().unwrap_or(Validity::Unknown)
     }
 
     /// Whether every check passed.
     pub fn passed(&self) -> bool {
-        self.outcome() == Outcome::Valid
+        self.validity() == Validity::Valid
     }
 
     /// Whether a promise was broken that a machine which is merely slow does not break.
-    pub fn is_broken_at_any_speed(&self) -> bool {
-        let mut broken = self.checks.iter().filter(|check| check.broken > 0);
-        broken.any(|check| !["liveness", "answered", "logs", "resources"].contains(&check.name))
+    pub fn has_safety_violation(&self) -> bool {
+        let mut failed = self.checks.iter().filter(|check| check.anomaly_count > 0);
+        failed.any(|check| !["liveness", "answered", "logs", "resources"].contains(&check.name))
     }
 
     /// All findings that were kept.
-    pub fn findings(&self) -> impl Iterator<Item = &Finding> {
-        self.checks.iter().flat_map(|check| &check.findings)
+    pub fn anomalies(&self) -> impl Iterator<Item = &Anomaly> {
+        self.checks.iter().flat_map(|check| &check.anomalies)
     }
 }
 
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for check in &self.checks {
-            let word = match check.outcome() {
-                Outcome::Valid => "ok",
-                Outcome::Unknown => "UNKNOWN",
-                Outcome::Invalid => "BROKEN",
+            let label = match check.validity() {
+                Validity::Valid => "ok",
+                Validity::Unknown => "UNKNOWN",
+                Validity::Invalid => "BROKEN",
             };
             writeln!(
                 f,
-                "{:<12} {word}: {} looked at, {} broken, {} repeated",
-                check.name, check.counted, check.broken, check.repeated
+                "{:<12} {label}: {} looked at, {} broken, {} repeated",
+                check.name, check.checked_count, check.anomaly_count, check.repeat_count
             )?;
-            for finding in &check.findings {
-                writeln!(f, "  {finding:?}")?;
+            for anomaly in &check.anomalies {
+                writeln!(f, "  {anomaly:?}")?;
             }
-            for doubt in &check.doubts {
-                writeln!(f, "  {doubt:?}")?;
+            for gap in &check.coverage_gaps {
+                writeln!(f, "  {gap:?}")?;
             }
         }
-        for pause in &self.pauses {
-            writeln!(f, "{pause}")?;
+        for downtime in &self.downtimes {
+            writeln!(f, "{downtime}")?;
         }
         Ok(())
     }

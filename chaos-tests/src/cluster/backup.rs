@@ -5,7 +5,7 @@ use std::{fs, path::PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use tokio::task::spawn_blocking;
 
-use super::{LocalCluster, carry_out};
+use super::{LocalCluster, run_checked};
 
 impl LocalCluster {
     /// Copies the running cluster.
@@ -13,16 +13,21 @@ impl LocalCluster {
     /// # Errors
     /// When it cannot be copied.
     pub async fn back_up(&mut self) -> Result<()> {
-        let [to, keys] = self.backup();
-        for old in [&to, &keys].into_iter().filter(|old| old.exists()) {
+        let [backup_dir, keys_dir] = self.backup_dirs();
+        for old in [&backup_dir, &keys_dir].into_iter().filter(|old| old.exists()) {
             fs::remove_dir_all(old)?;
         }
         let admins = self.nodes().iter().filter_map(|node| node.admin);
         let urls: Vec<String> = admins.map(|admin| format!("http://{admin}")).collect();
-        let mut command = std::process::Command::new(self.first_build()?);
+        let mut command = std::process::Command::new(self.initial_binary()?);
         command.args(["backup", "--url", &urls.join(","), "--token-file"]);
-        command.arg(self.layout.token_file()).arg("--to").arg(to).arg("--keys").arg(keys);
-        spawn_blocking(move || carry_out(&mut command))
+        command
+            .arg(self.layout.admin_token_file())
+            .arg("--to")
+            .arg(backup_dir)
+            .arg("--keys")
+            .arg(keys_dir);
+        spawn_blocking(move || run_checked(&mut command))
             .await
             .context("a backup was not waited for")?
     }
@@ -33,20 +38,20 @@ impl LocalCluster {
     /// # Errors
     /// When there is no backup, or a disk cannot be made of it.
     pub async fn restore(&mut self) -> Result<()> {
-        let [from, keys] = self.backup();
-        ensure!(from.join("manifest.json").exists(), "there is no backup");
+        let [backup_dir, keys_dir] = self.backup_dirs();
+        ensure!(backup_dir.join("manifest.json").exists(), "there is no backup");
         let ids = self.ids();
         let running: Vec<u16> = ids.iter().copied().filter(|id| self.is_running(*id)).collect();
         self.kill(&running).await?;
-        let binary = self.first_build()?;
-        self.layout.found(&binary)?;
-        self.tokens.clear();
+        let binary = self.initial_binary()?;
+        self.layout.init_cluster(&binary)?;
+        self.join_tokens.clear();
         for id in ids {
-            self.lose_disk(id)?;
+            self.wipe_disk(id)?;
             let mut command = self.command(id)?;
-            command.arg("restore").arg("--from").arg(&from).arg("--keys").arg(&keys);
+            command.arg("restore").arg("--from").arg(&backup_dir).arg("--keys").arg(&keys_dir);
             command.arg("--config").arg(&self.node(id)?.config);
-            spawn_blocking(move || carry_out(&mut command))
+            spawn_blocking(move || run_checked(&mut command))
                 .await
                 .context("a restore was not waited for")??;
         }
@@ -54,7 +59,7 @@ impl LocalCluster {
     }
 
     /// Where the backup lies, and its keys.
-    fn backup(&self) -> [PathBuf; 2] {
-        ["backup", "backup-keys"].map(|name| self.data().join(name))
+    fn backup_dirs(&self) -> [PathBuf; 2] {
+        ["backup", "backup-keys"].map(|name| self.data_dir().join(name))
     }
 }

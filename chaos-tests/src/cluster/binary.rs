@@ -10,9 +10,9 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 
 /// Names the binary to test, in place of one that is built.
-const BINARY_VARIABLE: &str = "HELIOGRAPH_BIN";
+const BINARY_ENV_VAR: &str = "HELIOGRAPH_BIN";
 /// The workspace this program was built from, if it is still there.
-const WORKSPACE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../Cargo.toml");
+const WORKSPACE_MANIFEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../Cargo.toml");
 
 /// The `heliograph` binary: `HELIOGRAPH_BIN`, or the one beside this executable, which is built
 /// (in the same profile) on the first call where the source tree is still there.
@@ -20,17 +20,17 @@ const WORKSPACE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../Cargo.toml");
 /// # Errors
 /// When there is none and it cannot be built.
 pub fn heliograph_binary() -> Result<PathBuf> {
-    if let Some(path) = std::env::var_os(BINARY_VARIABLE) {
+    if let Some(path) = std::env::var_os(BINARY_ENV_VAR) {
         let path = PathBuf::from(path);
-        ensure!(path.is_file(), "{BINARY_VARIABLE} is {}, which is no file", path.display());
+        ensure!(path.is_file(), "{BINARY_ENV_VAR} is {}, which is no file", path.display());
         return Ok(path);
     }
-    static FOUND: OnceLock<PathBuf> = OnceLock::new();
-    if let Some(path) = FOUND.get() {
+    static CACHED_PATH: OnceLock<PathBuf> = OnceLock::new();
+    if let Some(path) = CACHED_PATH.get() {
         return Ok(path.clone());
     }
-    let path = find(&own_directory()?, Path::new(WORKSPACE))?;
-    Ok(FOUND.get_or_init(|| path).clone())
+    let path = find_or_build(&executable_directory()?, Path::new(WORKSPACE_MANIFEST))?;
+    Ok(CACHED_PATH.get_or_init(|| path).clone())
 }
 
 /// Where runs keep their data: beside the executables of a build, so on a real disk and not in a
@@ -39,9 +39,9 @@ pub fn heliograph_binary() -> Result<PathBuf> {
 /// # Errors
 /// When it cannot be made.
 pub fn run_directory() -> Result<PathBuf> {
-    let own = own_directory()?;
-    let base = match target_directory(&own) {
-        Some(_) => own,
+    let bin_dir = executable_directory()?;
+    let base = match target_directory(&bin_dir) {
+        Some(_) => bin_dir,
         None => std::env::current_dir().context("there is no current directory")?,
     };
     let dir = base.join("chaos-runs");
@@ -51,16 +51,16 @@ pub fn run_directory() -> Result<PathBuf> {
     Ok(dir)
 }
 
-fn find(own: &Path, workspace: &Path) -> Result<PathBuf> {
-    let path = own.join("heliograph");
-    if let Some(target) = target_directory(own)
+fn find_or_build(bin_dir: &Path, workspace: &Path) -> Result<PathBuf> {
+    let path = bin_dir.join("heliograph");
+    if let Some(target) = target_directory(bin_dir)
         && workspace.is_file()
     {
-        build(own, target, workspace)?;
+        build(bin_dir, target, workspace)?;
     }
     ensure!(
         path.is_file(),
-        "there is no {}: name the build under test with --bin or {BINARY_VARIABLE}",
+        "there is no {}: name the build under test with --bin or {BINARY_ENV_VAR}",
         path.display()
     );
     Ok(path)
@@ -74,11 +74,11 @@ fn build(directory: &Path, target: &Path, workspace: &Path) -> Result<()> {
         _ => &[],
     };
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let mut build = Command::new(cargo);
-    for (name, _) in std::env::vars_os().filter(|(name, _)| is_of_this_crate(name)) {
-        build.env_remove(name);
+    let mut command = Command::new(cargo);
+    for (name, _) in std::env::vars_os().filter(|(name, _)| is_cargo_package_var(name)) {
+        command.env_remove(name);
     }
-    let status = build
+    let status = command
         .args(["build", "--quiet", "--package", "heliograph-node"])
         .args(profile)
         .arg("--manifest-path")
@@ -94,7 +94,7 @@ fn build(directory: &Path, target: &Path, workspace: &Path) -> Result<()> {
 /// Whether cargo tells a program by this variable which crate it is of. Build scripts look at some: with them `ring` would
 /// pass for changed, and be built anew with all that stands on it, here and again by the next command of whoever has
 /// run a test.
-fn is_of_this_crate(variable: &OsStr) -> bool {
+fn is_cargo_package_var(variable: &OsStr) -> bool {
     let name = variable.to_string_lossy();
     name == "OUT_DIR"
         || ["CARGO_BIN_EXE_", "CARGO_CRATE_", "CARGO_MANIFEST_", "CARGO_PKG_", "CARGO_PRIMARY_"]
@@ -109,9 +109,9 @@ fn target_directory(directory: &Path) -> Option<&Path> {
 }
 
 /// Where this executable is, or above its `deps`: in a build `target/debug` or `target/dist`.
-fn own_directory() -> Result<PathBuf> {
-    let own = std::env::current_exe().context("cannot find this program's own file")?;
-    let mut directory = own.parent().context("an executable is in a directory")?;
+fn executable_directory() -> Result<PathBuf> {
+    let current_exe = std::env::current_exe().context("cannot find this program's own file")?;
+    let mut directory = current_exe.parent().context("an executable is in a directory")?;
     if directory.ends_with("deps") || directory.ends_with("examples") {
         directory = directory.parent().context("deps is in a directory")?;
     }
@@ -123,27 +123,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cargo_builds_the_same_here_as_for_anybody() {
-        for own in ["CARGO_MANIFEST_DIR", "CARGO_PKG_VERSION_MAJOR", "CARGO_MANIFEST_LINKS"] {
-            assert!(is_of_this_crate(OsStr::new(own)), "{own}");
+    fn only_package_specific_cargo_vars_are_removed() {
+        for package_var in ["CARGO_MANIFEST_DIR", "CARGO_PKG_VERSION_MAJOR", "CARGO_MANIFEST_LINKS"]
+        {
+            assert!(is_cargo_package_var(OsStr::new(package_var)), "{package_var}");
         }
-        for common in ["CARGO_HOME", "CARGO_INCREMENTAL", "CARGO_TARGET_DIR", "PATH"] {
-            assert!(!is_of_this_crate(OsStr::new(common)), "{common}");
+        for global_var in ["CARGO_HOME", "CARGO_INCREMENTAL", "CARGO_TARGET_DIR", "PATH"] {
+            assert!(!is_cargo_package_var(OsStr::new(global_var)), "{global_var}");
         }
     }
 
     #[test]
-    fn a_build_is_told_from_a_program_that_was_brought_elsewhere() {
-        let directory = own_directory().unwrap();
+    fn binary_outside_target_directory_is_used_without_building() {
+        let directory = executable_directory().unwrap();
         assert!(directory.join("deps").is_dir(), "{}", directory.display());
         assert!(target_directory(&directory).is_some(), "{}", directory.display());
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(target_directory(dir.path()), None);
         // No source, no target directory: what lies beside is taken, or its lack is said.
-        let nowhere = dir.path().join("Cargo.toml");
-        let error = find(dir.path(), &nowhere).unwrap_err();
+        let missing_manifest = dir.path().join("Cargo.toml");
+        let error = find_or_build(dir.path(), &missing_manifest).unwrap_err();
         assert!(error.to_string().contains("--bin"), "{error}");
         std::fs::write(dir.path().join("heliograph"), "").unwrap();
-        assert_eq!(find(dir.path(), &nowhere).unwrap(), dir.path().join("heliograph"));
+        assert_eq!(
+            find_or_build(dir.path(), &missing_manifest).unwrap(),
+            dir.path().join("heliograph")
+        );
     }
 }

@@ -12,24 +12,24 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 
 use super::{
-    ClientPort, NodeInfo, Options, Wiring,
-    address::{FOUNDERS_MAX, NODES_MAX, address_of, proxy_of},
+    ClientProtocol, ClusterOptions, NodeInfo, PeerNetwork,
+    address::{MAX_INITIAL_NODES, MAX_NODES, node_ip, proxy_ip},
     ports::PortBlock,
 };
-use crate::wire::Security;
+use crate::wire::TlsMode;
 
 /// What clients, peers, operators and radios are served at, counted from the block's first port.
-const HTTP: u16 = 0;
-const PEER: u16 = 1;
-const ADMIN: u16 = 2;
-const MQTT: u16 = 3;
+const HTTP_PORT_OFFSET: u16 = 0;
+const PEER_PORT_OFFSET: u16 = 1;
+const ADMIN_PORT_OFFSET: u16 = 2;
+const MQTT_PORT_OFFSET: u16 = 3;
 /// How many ports a cluster takes.
-pub(super) const PORTS: u16 = 4;
+pub(super) const PORT_COUNT: u16 = 4;
 /// The token of the operators of clusters that live for minutes on loopback.
-const TOKEN: &str = "chaos-chaos-chaos-chaos-chaos-chaos";
-const TOKEN_FILE: &str = "admin-token";
+const ADMIN_TOKEN: &str = "chaos-chaos-chaos-chaos-chaos-chaos";
+const ADMIN_TOKEN_FILE: &str = "admin-token";
 /// Of `limits`, as TOML: all clients are new, and come from one address.
-pub(crate) const LIMITS: [(&str, &str); 5] = [
+pub(crate) const LIMIT_OVERRIDES: [(&str, &str); 5] = [
     ("sender-messages", "0"),
     ("sender-size", "\"0B\""),
     ("newcomers-room", "100"),
@@ -39,73 +39,82 @@ pub(crate) const LIMITS: [(&str, &str); 5] = [
 
 /// The directory of a cluster.
 #[derive(Debug)]
-pub(super) struct Layout {
+pub(super) struct ClusterLayout {
     dir: PathBuf,
     first_port: u16,
-    wiring: Wiring,
-    client: ClientPort,
-    radios: bool,
+    peer_network: PeerNetwork,
+    client_protocol: ClientProtocol,
+    mqtt_enabled: bool,
     zones: u16,
     members: Vec<u16>,
     cluster_id: String,
 }
 
-impl Layout {
+impl ClusterLayout {
     /// Makes certificates and configurations for nodes 1 to `nodes`.
     pub(super) fn create(
         dir: &Path,
         binary: &Path,
         ports: &PortBlock,
-        options: &Options,
+        options: &ClusterOptions,
     ) -> Result<Self> {
-        let Options { nodes, zones, wiring, client, radios, .. } = *options;
-        ensure!((1..=FOUNDERS_MAX).contains(&nodes), "a cluster has 1 to {FOUNDERS_MAX} nodes");
+        let ClusterOptions { nodes, zones, peer_network, client_protocol, mqtt_enabled, .. } =
+            *options;
+        ensure!(
+            (1..=MAX_INITIAL_NODES).contains(&nodes),
+            "a cluster has 1 to {MAX_INITIAL_NODES} nodes"
+        );
         fs::create_dir_all(dir)?;
-        let token = dir.join(TOKEN_FILE);
-        fs::write(&token, TOKEN)?;
-        let private = std::os::unix::fs::PermissionsExt::from_mode(0o600);
-        fs::set_permissions(&token, private)?;
+        let token_path = dir.join(ADMIN_TOKEN_FILE);
+        fs::write(&token_path, ADMIN_TOKEN)?;
+        let owner_only = std::os::unix::fs::PermissionsExt::from_mode(0o600);
+        fs::set_permissions(&token_path, owner_only)?;
         let mut layout = Self {
             dir: dir.to_owned(),
             first_port: ports.first,
-            wiring,
-            client,
-            radios,
+            peer_network,
+            client_protocol,
+            mqtt_enabled,
             zones,
             members: (1..=nodes).collect(),
             cluster_id: String::new(),
         };
-        layout.found(binary)?;
+        layout.init_cluster(binary)?;
         Ok(layout)
     }
 
     /// Makes certificates and configurations of a cluster of its own, in place of those that are there.
-    pub(super) fn found(&mut self, binary: &Path) -> Result<()> {
-        let tls = self.tls();
-        if tls.exists() {
-            fs::remove_dir_all(&tls)?;
+    pub(super) fn init_cluster(&mut self, binary: &Path) -> Result<()> {
+        let tls_dir = self.tls_dir();
+        if tls_dir.exists() {
+            fs::remove_dir_all(&tls_dir)?;
         }
         let mut command = Command::new(binary);
-        command.arg("init-tls").arg("--dir").arg(&tls);
+        command.arg("init-tls").arg("--dir").arg(&tls_dir);
         for id in &self.members {
-            command.arg("--node").arg(spec(*id));
+            command.arg("--node").arg(init_tls_node_arg(*id));
         }
-        carry_out(&mut command)?;
-        let roster: toml::Table = fs::read_to_string(tls.join("cluster.toml"))?.parse()?;
-        self.cluster_id = find_id(&roster).context("the roster has no cluster id")?;
-        self.members.iter().try_for_each(|id| self.configure(*id))
+        run_checked(&mut command)?;
+        let cluster_file: toml::Table =
+            fs::read_to_string(tls_dir.join("cluster.toml"))?.parse()?;
+        self.cluster_id = find_cluster_id(&cluster_file).context("the roster has no cluster id")?;
+        self.members.iter().try_for_each(|id| self.write_config(*id))
     }
 
     /// Signs and configures one node more, where that was not done before.
-    pub(super) fn enlist(&self, binary: &Path, id: u16) -> Result<()> {
-        ensure!((1..=NODES_MAX).contains(&id), "nodes are numbered up to {NODES_MAX}");
-        let tls = self.tls();
-        if !tls.join(format!("node-{id}.crt")).exists() {
+    pub(super) fn provision_node(&self, binary: &Path, id: u16) -> Result<()> {
+        ensure!((1..=MAX_NODES).contains(&id), "nodes are numbered up to {MAX_NODES}");
+        let tls_dir = self.tls_dir();
+        if !tls_dir.join(format!("node-{id}.crt")).exists() {
             let mut command = Command::new(binary);
-            command.args(["init-tls", "--dir"]).arg(&tls).arg("--add-node").arg(spec(id));
-            carry_out(&mut command)?;
+            command
+                .args(["init-tls", "--dir"])
+                .arg(&tls_dir)
+                .arg("--add-node")
+                .arg(init_tls_node_arg(id));
+            run_checked(&mut command)?;
         }
-        self.configure(id)
+        self.write_config(id)
     }
 
     /// What is known of a node before it runs.
@@ -114,9 +123,9 @@ impl Layout {
         NodeInfo {
             id,
             pid: 0,
-            http: self.at(id, HTTP),
-            mqtt: self.radios.then(|| self.at(id, MQTT)),
-            admin: Some(self.at(id, ADMIN)),
+            http: self.socket_addr(id, HTTP_PORT_OFFSET),
+            mqtt: self.mqtt_enabled.then(|| self.socket_addr(id, MQTT_PORT_OFFSET)),
+            admin: Some(self.socket_addr(id, ADMIN_PORT_OFFSET)),
             data_dir: dir.join("data"),
             config: dir.join("heliograph.toml"),
             log: dir.join("log"),
@@ -124,15 +133,17 @@ impl Layout {
     }
 
     /// What clients must speak, and whom they trust.
-    pub(super) fn security(&self) -> Result<Security> {
-        match self.client {
-            ClientPort::Plain => Ok(Security::Plain),
-            ClientPort::Tls => Security::trusting(&fs::read(self.dir.join("tls/client-ca.crt"))?),
+    pub(super) fn security(&self) -> Result<TlsMode> {
+        match self.client_protocol {
+            ClientProtocol::Plain => Ok(TlsMode::Plain),
+            ClientProtocol::Tls => {
+                TlsMode::from_ca_pem(&fs::read(self.dir.join("tls/client-ca.crt"))?)
+            }
         }
     }
 
     /// The id of a node that joins.
-    pub(super) fn newcomer(&self) -> u16 {
+    pub(super) fn spare_node_id(&self) -> u16 {
         self.members.len() as u16 + 1
     }
 
@@ -143,45 +154,47 @@ impl Layout {
 
     /// Where a node's peers reach it.
     pub(super) fn peer_address(&self, id: u16) -> SocketAddr {
-        let ip = match self.wiring {
-            Wiring::Direct => address_of(id),
-            Wiring::Proxied => proxy_of(id),
+        let ip = match self.peer_network {
+            PeerNetwork::Direct => node_ip(id),
+            PeerNetwork::Proxied => proxy_ip(id),
         };
-        SocketAddr::new(ip, self.first_port + PEER)
+        SocketAddr::new(ip, self.first_port + PEER_PORT_OFFSET)
     }
 
     /// Where a node stands; empty without zones.
     pub(super) fn zone(&self, id: u16) -> String {
-        (id - 1).checked_rem(self.zones).map_or_else(String::new, |at| format!("zone-{}", at + 1))
+        (id - 1)
+            .checked_rem(self.zones)
+            .map_or_else(String::new, |index| format!("zone-{}", index + 1))
     }
 
     /// The folder of `init-tls`.
-    pub(super) fn tls(&self) -> PathBuf {
+    pub(super) fn tls_dir(&self) -> PathBuf {
         self.dir.join("tls")
     }
 
     /// What the operators' requests carry.
-    pub(super) fn token() -> &'static str {
-        TOKEN
+    pub(super) fn admin_token() -> &'static str {
+        ADMIN_TOKEN
     }
 
     /// Where that lies for commands.
-    pub(super) fn token_file(&self) -> PathBuf {
-        self.dir.join(TOKEN_FILE)
+    pub(super) fn admin_token_file(&self) -> PathBuf {
+        self.dir.join(ADMIN_TOKEN_FILE)
     }
 
-    fn at(&self, id: u16, port: u16) -> SocketAddr {
-        SocketAddr::new(address_of(id), self.first_port + port)
+    fn socket_addr(&self, id: u16, port_offset: u16) -> SocketAddr {
+        SocketAddr::new(node_ip(id), self.first_port + port_offset)
     }
 
     fn node_dir(&self, id: u16) -> PathBuf {
         self.dir.join(format!("node-{id}"))
     }
 
-    fn configure(&self, id: u16) -> Result<()> {
+    fn write_config(&self, id: u16) -> Result<()> {
         let dir = self.node_dir(id);
         fs::create_dir_all(&dir)?;
-        let tls = self.tls();
+        let tls_dir = self.tls_dir();
         let members: Vec<String> = self
             .members
             .iter()
@@ -191,22 +204,22 @@ impl Layout {
             })
             .collect();
         let replicas = self.members.len().min(3);
-        let http = self.at(id, HTTP);
-        let client = match self.client {
-            ClientPort::Plain => {
+        let http = self.socket_addr(id, HTTP_PORT_OFFSET);
+        let client_section = match self.client_protocol {
+            ClientProtocol::Plain => {
                 format!("tls = \"off\"\nwebsocket-url = \"ws://{http}/ws\"\n")
             }
-            ClientPort::Tls => format!(
+            ClientProtocol::Tls => format!(
                 "websocket-url = \"wss://{http}/ws\"\ncertificate-file = {:?}\n\
                  private-key-file = {:?}\n",
-                tls.join(format!("node-{id}-https.crt")),
-                tls.join(format!("node-{id}-https.key")),
+                tls_dir.join(format!("node-{id}-https.crt")),
+                tls_dir.join(format!("node-{id}-https.key")),
             ),
         };
-        let radios = match self.radios {
+        let mesh_section = match self.mqtt_enabled {
             true => format!(
                 "[mesh]\nlisten = \"{}\"\ntrusted-networks = [\"127.0.0.0/8\"]\n\n",
-                self.at(id, MQTT)
+                self.socket_addr(id, MQTT_PORT_OFFSET)
             ),
             false => String::new(),
         };
@@ -216,44 +229,44 @@ impl Layout {
              replicas = {replicas}\nreplace-after = \"60s\"\n\n\
              [peer]\nlisten = \"{peer}\"\ncertificate-file = {certificate:?}\n\
              private-key-file = {key:?}\nca-file = {ca:?}\n\n\
-             {radios}[client]\nlisten = \"{http}\"\nregistration = \"open\"\n{client}\n\
+             {mesh_section}[client]\nlisten = \"{http}\"\nregistration = \"open\"\n{client_section}\n\
              [admin]\nlisten = \"{admin}\"\ntoken-file = {token:?}\n\n\
              [limits]\n{limits}shared-networks = [\"127.0.0.0/8\"]\n\n\
              [shutdown]\ndeadline = \"10s\"\n",
-            limits = LIMITS.map(|(key, value)| format!("{key} = {value}\n")).concat(),
+            limits = LIMIT_OVERRIDES.map(|(key, value)| format!("{key} = {value}\n")).concat(),
             data = dir.join("data"),
             cluster = self.cluster_id,
             members = members.join(", "),
             replicas = if replicas == 2 { 1 } else { replicas },
-            peer = self.at(id, PEER),
-            certificate = tls.join(format!("node-{id}.crt")),
-            key = tls.join(format!("node-{id}.key")),
-            ca = tls.join("cluster-ca.crt"),
-            admin = self.at(id, ADMIN),
-            token = self.token_file(),
+            peer = self.socket_addr(id, PEER_PORT_OFFSET),
+            certificate = tls_dir.join(format!("node-{id}.crt")),
+            key = tls_dir.join(format!("node-{id}.key")),
+            ca = tls_dir.join("cluster-ca.crt"),
+            admin = self.socket_addr(id, ADMIN_PORT_OFFSET),
+            token = self.admin_token_file(),
         );
         Ok(fs::write(dir.join("heliograph.toml"), text)?)
     }
 }
 
 /// A node as `init-tls` takes it.
-fn spec(id: u16) -> String {
-    format!("{id}={},{}", address_of(id), proxy_of(id))
+fn init_tls_node_arg(id: u16) -> String {
+    format!("{id}={},{}", node_ip(id), proxy_ip(id))
 }
 
 /// The cluster's id: 32 hexadecimal digits, wherever the roster has it.
-fn find_id(table: &toml::Table) -> Option<String> {
+fn find_cluster_id(table: &toml::Table) -> Option<String> {
     table.values().find_map(|value| match value {
         toml::Value::String(text) if text.len() == 32 => Some(text.clone()),
-        toml::Value::Table(table) => find_id(table),
+        toml::Value::Table(table) => find_cluster_id(table),
         _ => None,
     })
 }
 
 /// Runs a command, which must end with 0.
-pub(crate) fn carry_out(command: &mut Command) -> Result<()> {
+pub(crate) fn run_checked(command: &mut Command) -> Result<()> {
     let output = command.output().context("the binary cannot be run")?;
-    let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{command:?}: {errors}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{command:?}: {stderr}");
     Ok(())
 }

@@ -20,37 +20,38 @@ use tokio::{
 };
 
 use super::{
-    Grip, NodeInfo, Usage, heliograph_binary,
-    layout::{Layout, PORTS},
-    options::{Clocks, Disks, Options, Wiring},
+    NodeInfo, ProcessHandle, ProcessUsage, heliograph_binary,
+    layout::{ClusterLayout, PORT_COUNT},
+    options::{ClockMode, ClusterOptions, DiskMode, PeerNetwork},
     ports::PortBlock,
     process::Process,
     run_directory,
 };
 use crate::{
-    faults::{FaultyClock, FaultyDisk, Links, power, preload},
-    wire::{Door, Security},
+    faults::{FaultyClock, FaultyDisk, LinkProxies, power, preload},
+    wire::{ClientEndpoint, TlsMode},
 };
 
 /// How long processes may take to end: their own 10 s and 13 s, and a little.
-const STOP_DEADLINE: Duration = Duration::from_secs(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a killed process may take to be gone; the kernel frees its memory first.
-const KILL_DEADLINE: Duration = Duration::from_secs(20);
+const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often a condition is looked at that tells nobody of itself.
-const POLL: Duration = Duration::from_millis(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// How long one question to `/readyz` may take.
-const QUESTION: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Keeps the data of every run when set.
-const KEEP_VARIABLE: &str = "HELIOGRAPH_CHAOS_KEEP";
+const KEEP_DATA_ENV_VAR: &str = "HELIOGRAPH_CHAOS_KEEP";
 
 /// How many clusters a test process runs at a time. Half of their time they wait, for faults to last and for
 /// nodes to come back; more of them would measure each other on two cores.
-const CLUSTERS_MAX: usize = 2;
-static PLACES: LazyLock<Arc<Semaphore>> = LazyLock::new(|| Arc::new(Semaphore::new(CLUSTERS_MAX)));
+const MAX_CONCURRENT_CLUSTERS: usize = 2;
+static CLUSTER_PERMITS: LazyLock<Arc<Semaphore>> =
+    LazyLock::new(|| Arc::new(Semaphore::new(MAX_CONCURRENT_CLUSTERS)));
 
 /// What nodes with faulty disks are set to: files as small, and checkpoints and snapshots as often,
 /// that a short run has them all.
-const FAULTY_SETTINGS: [(&str, &str); 4] = [
+const FAULTY_DISK_SETTINGS: [(&str, &str); 4] = [
     ("HELIOGRAPH_STORAGE__LOG_SEGMENT_SIZE", "1MiB"),
     ("HELIOGRAPH_STORAGE__CHECKPOINT_AGE", "2s"),
     ("HELIOGRAPH_STORAGE__SNAPSHOT_AGE", "7s"),
@@ -60,24 +61,24 @@ const FAULTY_SETTINGS: [(&str, &str); 4] = [
 /// A cluster whose processes are gone when it is dropped, panics included.
 #[derive(Debug)]
 pub struct LocalCluster {
-    options: Options,
-    pub(super) layout: Layout,
-    security: Security,
+    options: ClusterOptions,
+    pub(super) layout: ClusterLayout,
+    security: TlsMode,
     nodes: Vec<NodeInfo>,
     /// Those that have left.
-    former: BTreeMap<u16, NodeInfo>,
+    removed_nodes: BTreeMap<u16, NodeInfo>,
     running: BTreeMap<u16, Process>,
     disks: BTreeMap<u16, FaultyDisk>,
     clocks: BTreeMap<u16, FaultyClock>,
-    links: Option<Links>,
+    links: Option<LinkProxies>,
     /// The files with the tokens of nodes that join or begin anew.
-    pub(super) tokens: BTreeMap<u16, PathBuf>,
+    pub(super) join_tokens: BTreeMap<u16, PathBuf>,
     /// What each node is started from.
     binaries: BTreeMap<u16, PathBuf>,
     dir: TempDir,
     keep_logs: bool,
     _ports: PortBlock,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl LocalCluster {
@@ -85,25 +86,25 @@ impl LocalCluster {
     ///
     /// # Errors
     /// When the binary cannot be built, or the cluster is not ready in time.
-    pub async fn start(options: Options) -> Result<Self> {
-        let place = PLACES.clone().acquire_owned().await?;
+    pub async fn start(options: ClusterOptions) -> Result<Self> {
+        let permit = CLUSTER_PERMITS.clone().acquire_owned().await?;
         let binary = match &options.binary {
             Some(binary) => binary.clone(),
             None => heliograph_binary()?,
         };
         let dir = tempfile::Builder::new().prefix(options.name).tempdir_in(run_directory()?)?;
-        let ports = PortBlock::take(PORTS)?;
-        let layout = Layout::create(&dir.path().join("data"), &binary, &ports, &options)?;
+        let ports = PortBlock::reserve(PORT_COUNT)?;
+        let layout = ClusterLayout::create(&dir.path().join("data"), &binary, &ports, &options)?;
         let security = layout.security()?;
         let nodes: Vec<NodeInfo> = layout.members().iter().map(|id| layout.node(*id)).collect();
-        let links = match options.wiring {
-            Wiring::Direct => None,
-            Wiring::Proxied => {
+        let links = match options.peer_network {
+            PeerNetwork::Direct => None,
+            PeerNetwork::Proxied => {
                 // With one for a node that joins later.
-                let ids = 1..=layout.newcomer();
+                let ids = 1..=layout.spare_node_id();
                 let links = ids.map(|id| (id, layout.peer_address(id))).collect();
-                let links = Links::start(links).await?;
-                links.set(options.links, 0);
+                let links = LinkProxies::start(links).await?;
+                links.set_impairment(options.impairment, 0);
                 Some(links)
             }
         };
@@ -111,24 +112,24 @@ impl LocalCluster {
             options,
             layout,
             security,
-            former: BTreeMap::new(),
+            removed_nodes: BTreeMap::new(),
             binaries: nodes.iter().map(|node| (node.id, binary.clone())).collect(),
             nodes,
             running: BTreeMap::new(),
             disks: BTreeMap::new(),
-            tokens: BTreeMap::new(),
+            join_tokens: BTreeMap::new(),
             clocks: BTreeMap::new(),
             links,
             dir,
             keep_logs: false,
             _ports: ports,
-            _place: place,
+            _permit: permit,
         };
         let ids = cluster.ids();
         for id in &ids {
-            cluster.make_faulty(*id)?;
+            cluster.set_up_fault_injection(*id)?;
         }
-        if let Err(error) = cluster.start_all(&ids).await {
+        if let Err(error) = cluster.start_nodes(&ids).await {
             cluster.keep_logs = true;
             return Err(error);
         }
@@ -136,53 +137,53 @@ impl LocalCluster {
     }
 
     /// Puts a node on a disk and a clock that can fail, where that is asked for.
-    fn make_faulty(&mut self, id: u16) -> Result<()> {
-        let data = self.node(id)?.data_dir.clone();
-        let beside = data.parent().context("a node has a directory")?;
-        if let Disks::Faulty { .. } = self.options.disks {
-            self.disks.insert(id, FaultyDisk::new(&data, beside)?);
+    fn set_up_fault_injection(&mut self, id: u16) -> Result<()> {
+        let data_dir = self.node(id)?.data_dir.clone();
+        let node_dir = data_dir.parent().context("a node has a directory")?;
+        if let DiskMode::Faulty { .. } = self.options.disks {
+            self.disks.insert(id, FaultyDisk::new(&data_dir, node_dir)?);
         }
-        if self.options.clocks == Clocks::Faulty {
-            self.clocks.insert(id, FaultyClock::new(beside)?);
+        if self.options.clocks == ClockMode::Faulty {
+            self.clocks.insert(id, FaultyClock::new(node_dir)?);
         }
         Ok(())
     }
 
     /// Makes all that a node needs that is to join; answers where its peers will reach it.
-    pub(super) fn enlist(&mut self, id: u16) -> Result<SocketAddr> {
-        let binary = self.first_build()?;
-        self.layout.enlist(&binary, id)?;
-        self.former.remove(&id);
+    pub(super) fn provision_node(&mut self, id: u16) -> Result<SocketAddr> {
+        let binary = self.initial_binary()?;
+        self.layout.provision_node(&binary, id)?;
+        self.removed_nodes.remove(&id);
         self.nodes.push(self.layout.node(id));
         self.nodes.sort_by_key(|node| node.id);
         self.binaries.entry(id).or_insert(binary);
-        self.make_faulty(id)?;
+        self.set_up_fault_injection(id)?;
         Ok(self.layout.peer_address(id))
     }
 
     /// Node `id` has left and does not run: its disk is for somebody else.
-    pub(super) fn discharge(&mut self, id: u16) -> Result<()> {
-        self.lose_disk(id)?;
-        let at = self.nodes.iter().position(|node| node.id == id);
-        let node = self.nodes.remove(at.with_context(|| format!("no node {id}"))?);
-        self.former.insert(id, node);
+    pub(super) fn decommission_node(&mut self, id: u16) -> Result<()> {
+        self.wipe_disk(id)?;
+        let index = self.nodes.iter().position(|node| node.id == id);
+        let node = self.nodes.remove(index.with_context(|| format!("no node {id}"))?);
+        self.removed_nodes.insert(id, node);
         Ok(())
     }
 
     /// Those that were there once, and those that are: all that have a log.
-    pub fn everybody(&self) -> Vec<NodeInfo> {
-        self.nodes.iter().chain(self.former.values()).cloned().collect()
+    pub fn all_known_nodes(&self) -> Vec<NodeInfo> {
+        self.nodes.iter().chain(self.removed_nodes.values()).cloned().collect()
     }
 
     /// The node that may join: it is none of the founders.
-    pub fn newcomer(&self) -> NodeInfo {
-        self.layout.node(self.layout.newcomer())
+    pub fn spare_node(&self) -> NodeInfo {
+        self.layout.node(self.layout.spare_node_id())
     }
 
-    pub(super) async fn start_all(&mut self, ids: &[u16]) -> Result<()> {
+    pub(super) async fn start_nodes(&mut self, ids: &[u16]) -> Result<()> {
         self.restart(ids)?;
         for id in ids {
-            self.ready(*id).await?;
+            self.wait_ready(*id).await?;
         }
         Ok(())
     }
@@ -197,7 +198,7 @@ impl LocalCluster {
     /// # Errors
     /// When it is one that cannot be made to fail.
     pub fn disk(&self, id: u16) -> Result<&FaultyDisk> {
-        self.disks.get(&id).with_context(|| match preload::library() {
+        self.disks.get(&id).with_context(|| match preload::preload_library() {
             Err(error) => format!("{error:#}"),
             Ok(_) => format!("node {id} has no disk that can fail"),
         })
@@ -215,7 +216,7 @@ impl LocalCluster {
     ///
     /// # Errors
     /// When they talk straight to each other.
-    pub fn links(&self) -> Result<&Links> {
+    pub fn links(&self) -> Result<&LinkProxies> {
         self.links.as_ref().context("the nodes talk straight to each other")
     }
 
@@ -223,29 +224,29 @@ impl LocalCluster {
     ///
     /// # Errors
     /// When it cannot be removed.
-    pub fn lose_disk(&mut self, id: u16) -> Result<()> {
-        power::clear(&self.node(id)?.data_dir)?;
-        self.disks.get(&id).map_or(Ok(()), |disk| power::clear(&disk.shadow))
+    pub fn wipe_disk(&mut self, id: u16) -> Result<()> {
+        power::clear_dir(&self.node(id)?.data_dir)?;
+        self.disks.get(&id).map_or(Ok(()), |disk| power::clear_dir(&disk.shadow_dir))
     }
 
     /// A hold on the process of node `id`.
     ///
     /// # Errors
     /// When it does not run.
-    pub fn grip(&self, id: u16) -> Result<Grip> {
-        self.running.get(&id).with_context(|| format!("node {id} does not run"))?.grip()
+    pub fn process_handle(&self, id: u16) -> Result<ProcessHandle> {
+        self.running.get(&id).with_context(|| format!("node {id} does not run"))?.handle()
     }
 
     /// The binary that the nodes were started with first.
     ///
     /// # Errors
     /// When it cannot be built.
-    pub fn first_build(&self) -> Result<PathBuf> {
+    pub fn initial_binary(&self) -> Result<PathBuf> {
         self.options.binary.clone().map_or_else(heliograph_binary, Ok)
     }
 
     /// From its next start on, node `id` is this binary.
-    pub fn build(&mut self, id: u16, binary: &Path) {
+    pub fn set_binary(&mut self, id: u16, binary: &Path) {
         self.binaries.insert(id, binary.to_owned());
     }
 
@@ -255,18 +256,18 @@ impl LocalCluster {
     }
 
     /// Where the nodes serve clients.
-    pub fn addresses(&self) -> Vec<SocketAddr> {
+    pub fn client_addresses(&self) -> Vec<SocketAddr> {
         self.nodes.iter().map(|node| node.http).collect()
     }
 
     /// The client ports of the nodes.
-    pub fn doors(&self) -> Vec<Door> {
-        self.nodes.iter().map(|node| self.door(node)).collect()
+    pub fn endpoints(&self) -> Vec<ClientEndpoint> {
+        self.nodes.iter().map(|node| self.endpoint(node)).collect()
     }
 
     /// The client port of a node.
-    pub(super) fn door(&self, node: &NodeInfo) -> Door {
-        Door { node: node.http, security: self.security.clone() }
+    pub(super) fn endpoint(&self, node: &NodeInfo) -> ClientEndpoint {
+        ClientEndpoint { addr: node.http, tls: self.security.clone() }
     }
 
     /// What is known of node `id`.
@@ -281,7 +282,7 @@ impl LocalCluster {
     ///
     /// # Errors
     /// When it does not run.
-    pub fn usage(&self, id: u16) -> Result<Usage> {
+    pub fn usage(&self, id: u16) -> Result<ProcessUsage> {
         self.running.get(&id).context("the node does not run")?.usage()
     }
 
@@ -299,7 +300,7 @@ impl LocalCluster {
             process.signal(Signal::KILL)?;
         }
         for process in &mut killed {
-            process.ended(KILL_DEADLINE).await?;
+            process.wait_for_exit(KILL_TIMEOUT).await?;
         }
         Ok(())
     }
@@ -318,14 +319,14 @@ impl LocalCluster {
             process.signal(Signal::TERM)?;
         }
         for process in &mut stopping {
-            process.ended(STOP_DEADLINE).await?;
+            process.wait_for_exit(STOP_TIMEOUT).await?;
         }
         Ok(())
     }
 
     /// Whether node `id` runs, in the process it was last started in.
     pub fn is_running(&mut self, id: u16) -> bool {
-        self.running.get_mut(&id).is_some_and(|process| !process.has_ended())
+        self.running.get_mut(&id).is_some_and(|process| !process.has_exited())
     }
 
     /// SIGTERM to node `id`; answers when it is gone.
@@ -336,7 +337,7 @@ impl LocalCluster {
         let process = self.running.remove(&id);
         let mut process = process.with_context(|| format!("node {id} does not run"))?;
         process.signal(Signal::TERM)?;
-        process.ended(STOP_DEADLINE).await?;
+        process.wait_for_exit(STOP_TIMEOUT).await?;
         let code = process.exit_code();
         ensure!(code == Some(0), "node {id} ended with {code:?} instead of 0");
         Ok(())
@@ -346,9 +347,9 @@ impl LocalCluster {
     pub(super) fn command(&self, id: u16) -> Result<Command> {
         let mut command = Command::new(self.binaries.get(&id).context("a node has a binary")?);
         let mut preload = Vec::new();
-        if let (Some(disk), Disks::Faulty { seed }) = (self.disks.get(&id), self.options.disks) {
-            preload.push(preload::library()?);
-            command.envs(disk.environment(seed ^ u64::from(id))).envs(FAULTY_SETTINGS);
+        if let (Some(disk), DiskMode::Faulty { seed }) = (self.disks.get(&id), self.options.disks) {
+            preload.push(preload::preload_library()?);
+            command.envs(disk.environment(seed ^ u64::from(id))).envs(FAULTY_DISK_SETTINGS);
         }
         if let Some(clock) = self.clocks.get(&id) {
             preload.push(clock.library.clone());
@@ -357,7 +358,7 @@ impl LocalCluster {
         if !preload.is_empty() {
             command.env("LD_PRELOAD", std::env::join_paths(preload)?);
         }
-        if let Some(token) = self.tokens.get(&id) {
+        if let Some(token) = self.join_tokens.get(&id) {
             command.env("HELIOGRAPH_NODE__JOIN_TOKEN_FILE", token);
         }
         command.envs(self.options.settings.iter().map(|(name, value)| (name, value)));
@@ -376,7 +377,7 @@ impl LocalCluster {
             let mut command = self.command(id)?;
             command.args(["serve", "--until-stdin-ends", "--config"]).arg(&node.config);
             command.stdout(log.try_clone()?).stderr(log);
-            let process = Process::start(&mut command)?;
+            let process = Process::spawn(&mut command)?;
             let pid = process.pid();
             self.running.insert(id, process);
             if let Some(node) = self.nodes.iter_mut().find(|node| node.id == id) {
@@ -390,7 +391,7 @@ impl LocalCluster {
     ///
     /// # Errors
     /// When it cannot be started.
-    pub fn revive(&mut self, id: u16) -> Result<()> {
+    pub fn restart_exited(&mut self, id: u16) -> Result<()> {
         self.running.remove(&id);
         self.restart(&[id])
     }
@@ -399,18 +400,18 @@ impl LocalCluster {
     ///
     /// # Errors
     /// When it ends or is not ready in time.
-    pub async fn ready(&mut self, id: u16) -> Result<()> {
-        let deadline = Instant::now() + self.options.ready_within;
-        let mut rest = self.door(self.node(id)?).rest(None);
+    pub async fn wait_ready(&mut self, id: u16) -> Result<()> {
+        let deadline = Instant::now() + self.options.ready_timeout;
+        let mut client = self.endpoint(self.node(id)?).rest_client(None);
         loop {
             let process = self.running.get_mut(&id).context("the node does not run")?;
-            ensure!(!process.has_ended(), "node {id} ended before it was ready");
-            let last = rest.get("/readyz", QUESTION).await;
-            if matches!(&last, Ok(reply) if reply.status == StatusCode::OK) {
+            ensure!(!process.has_exited(), "node {id} ended before it was ready");
+            let last_result = client.get("/readyz", REQUEST_TIMEOUT).await;
+            if matches!(&last_result, Ok(response) if response.status == StatusCode::OK) {
                 return Ok(());
             }
-            ensure!(Instant::now() < deadline, "node {id} was not ready in time: {last:?}");
-            sleep(POLL).await;
+            ensure!(Instant::now() < deadline, "node {id} was not ready in time: {last_result:?}");
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -418,10 +419,10 @@ impl LocalCluster {
     ///
     /// # Errors
     /// When a process does not stop, or the cluster does not come up.
-    pub async fn stop_and_start(&mut self) -> Result<()> {
+    pub async fn restart_all(&mut self) -> Result<()> {
         self.stop().await?;
         let ids = self.ids();
-        self.start_all(&ids).await
+        self.start_nodes(&ids).await
     }
 
     /// Stops everything cleanly.
@@ -447,15 +448,15 @@ impl LocalCluster {
     }
 
     /// Whether everything of this run is kept, whatever comes out.
-    pub fn is_kept(&self) -> bool {
-        std::env::var_os(KEEP_VARIABLE).is_some()
+    pub fn should_keep_data(&self) -> bool {
+        std::env::var_os(KEEP_DATA_ENV_VAR).is_some()
     }
 
     /// Where kept logs go; further evidence may be put there.
     ///
     /// # Errors
     /// When the directory cannot be made.
-    pub fn evidence(&self) -> Result<PathBuf> {
+    pub fn artifacts_dir(&self) -> Result<PathBuf> {
         let name = format!("{}-{}", self.options.name, std::process::id());
         let dir = run_directory()?.join("evidence").join(name);
         fs::create_dir_all(&dir)?;
@@ -463,21 +464,21 @@ impl LocalCluster {
     }
 
     /// Where everything of this cluster lies.
-    pub(super) fn data(&self) -> PathBuf {
+    pub(super) fn data_dir(&self) -> PathBuf {
         self.dir.path().join("data")
     }
 
     fn copy_logs(&self) -> Result<PathBuf> {
-        let evidence = self.evidence()?;
-        let copy = |from: &Path, to: String| fs::copy(from, evidence.join(to)).map(drop);
-        for entry in fs::read_dir(self.data())? {
+        let artifacts_dir = self.artifacts_dir()?;
+        let copy = |from: &Path, to: String| fs::copy(from, artifacts_dir.join(to)).map(drop);
+        for entry in fs::read_dir(self.data_dir())? {
             let log = entry?.path().join("log");
             if log.is_file() {
                 let node = log.parent().and_then(Path::file_name).unwrap_or_default();
                 copy(&log, format!("{}.log", node.to_string_lossy()))?;
             }
         }
-        Ok(evidence)
+        Ok(artifacts_dir)
     }
 }
 
@@ -486,11 +487,13 @@ impl Drop for LocalCluster {
         self.running.clear();
         if self.keep_logs || std::thread::panicking() {
             match self.copy_logs() {
-                Ok(evidence) => eprintln!("the nodes' logs are kept in {}", evidence.display()),
+                Ok(artifacts_dir) => {
+                    eprintln!("the nodes' logs are kept in {}", artifacts_dir.display())
+                }
                 Err(error) => eprintln!("the nodes' logs could not be kept: {error:#}"),
             }
         }
-        if self.is_kept() {
+        if self.should_keep_data() {
             self.dir.disable_cleanup(true);
             eprintln!("the cluster's directory is kept: {}", self.dir.path().display());
         }

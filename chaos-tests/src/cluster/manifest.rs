@@ -32,11 +32,11 @@ pub struct NodeInfo {
 #[derive(Deserialize)]
 struct Manifest {
     format: u32,
-    nodes: Vec<Entry>,
+    nodes: Vec<NodeEntry>,
 }
 
 #[derive(Deserialize)]
-struct Entry {
+struct NodeEntry {
     id: u16,
     pid: u32,
     http_url: String,
@@ -58,12 +58,12 @@ pub fn read(path: &Path) -> Result<Option<Vec<NodeInfo>>> {
     let manifest: Manifest = serde_json::from_slice(&bytes)
         .with_context(|| format!("{} is not as agreed", path.display()))?;
     ensure!(manifest.format == 1, "{} has format {}", path.display(), manifest.format);
-    let node = |entry: Entry| {
+    let node = |entry: NodeEntry| {
         let address = entry.http_url.strip_prefix("http://").context("a node without http://")?;
         let http = address.trim_end_matches('/').parse().context("a node without an address")?;
         let mqtt = entry.mqtt_url.as_ref().and_then(|url| url.strip_prefix("mqtt://"));
         let mqtt = mqtt.map(str::parse).transpose().context("radios have no address")?;
-        let Entry { id, pid, data_dir, config, log, .. } = entry;
+        let NodeEntry { id, pid, data_dir, config, log, .. } = entry;
         Ok(NodeInfo { id, pid, http, mqtt, admin: None, data_dir, config, log })
     };
     manifest.nodes.into_iter().map(node).collect::<Result<_>>().map(Some)
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_is_read() {
+    fn manifest_is_parsed_and_unknown_format_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("cluster.json");
         assert_eq!(read(&path).unwrap(), None);
@@ -86,7 +86,7 @@ mod tests {
         .unwrap();
         let nodes = read(&path).unwrap().unwrap();
         assert_eq!((nodes[0].pid, nodes[0].http.port()), (42, 8080));
-        assert_eq!(nodes[0].mqtt.map(|at| at.port()), Some(1883));
+        assert_eq!(nodes[0].mqtt.map(|addr| addr.port()), Some(1883));
         std::fs::write(&path, r#"{"format":2,"nodes":[]}"#).unwrap();
         assert!(read(&path).is_err());
     }

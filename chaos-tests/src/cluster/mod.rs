@@ -22,16 +22,16 @@ mod standing;
 mod upkeep;
 
 pub use self::{
-    address::{address_of, proxy_of},
+    address::{node_ip, proxy_ip},
     binary::{heliograph_binary, run_directory},
     exposition::metric_sum,
     local::LocalCluster,
     manifest::{NodeInfo, read as read_manifest},
-    options::{ClientPort, Clocks, Disks, Options, Wiring},
-    process::{Grip, Usage, usage_of},
-    replicas::Replica,
-    standing::Standing,
+    options::{ClientProtocol, ClockMode, ClusterOptions, DiskMode, PeerNetwork},
+    process::{ProcessHandle, ProcessUsage, process_usage},
+    replicas::ReplicaDigest,
+    standing::StatusSummary,
 };
-pub(crate) use layout::{LIMITS, carry_out};
-pub(crate) use options::READY_WITHIN;
-pub(crate) use standing::operator;
+pub(crate) use layout::{LIMIT_OVERRIDES, run_checked};
+pub(crate) use options::READY_TIMEOUT;
+pub(crate) use standing::admin_client;

@@ -17,7 +17,7 @@ use serde::Serialize;
 
 /// What a process uses, from `/proc`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Usage {
+pub struct ProcessUsage {
     /// User and system time since it started.
     pub cpu: Duration,
     /// Resident memory, in bytes.
@@ -27,18 +27,19 @@ pub struct Usage {
     /// Threads.
     pub threads: u64,
     /// Open file descriptors.
-    pub descriptors: u64,
+    #[serde(rename = "descriptors")]
+    pub open_fds: u64,
     /// Bytes that it had written to disks since it started, in whole pages.
     pub written_bytes: u64,
 }
 
 /// A hold on a process that somebody else owns: for signals alone.
 #[derive(Debug)]
-pub struct Grip {
+pub struct ProcessHandle {
     pidfd: OwnedFd,
 }
 
-impl Grip {
+impl ProcessHandle {
     /// Sends a signal.
     ///
     /// # Errors
@@ -59,11 +60,11 @@ pub(super) struct Process {
 
 impl Process {
     /// Starts a process with a piped stdin.
-    pub(super) fn start(command: &mut Command) -> Result<Self> {
+    pub(super) fn spawn(command: &mut Command) -> Result<Self> {
         let mut child = command.stdin(Stdio::piped()).spawn().context("cannot start a process")?;
         let stdin = child.stdin.take();
         // Not reaped yet, so the number is still its own.
-        let pidfd = open(child.id())?;
+        let pidfd = open_pidfd(child.id())?;
         Ok(Self { pid: child.id(), pidfd, child: Some((child, stdin)) })
     }
 
@@ -74,12 +75,12 @@ impl Process {
 
     /// The first process that it has started, if that runs.
     pub(super) fn first_child(&self) -> Option<u32> {
-        children(self.pid).first().copied()
+        child_pids(self.pid).first().copied()
     }
 
     /// A hold on it.
-    pub(super) fn grip(&self) -> Result<Grip> {
-        Ok(Grip { pidfd: self.pidfd.try_clone()? })
+    pub(super) fn handle(&self) -> Result<ProcessHandle> {
+        Ok(ProcessHandle { pidfd: self.pidfd.try_clone()? })
     }
 
     /// Sends a signal; a process that has ended takes none, and that is no error.
@@ -91,18 +92,18 @@ impl Process {
     }
 
     /// Whether it has ended.
-    pub(super) fn has_ended(&mut self) -> bool {
+    pub(super) fn has_exited(&mut self) -> bool {
         match &mut self.child {
             Some((child, _)) => !matches!(child.try_wait(), Ok(None)),
-            None => wait(&self.pidfd, Duration::ZERO).unwrap_or(true),
+            None => poll_exit(&self.pidfd, Duration::ZERO).unwrap_or(true),
         }
     }
 
     /// Waits until it has ended.
-    pub(super) async fn ended(&mut self, deadline: Duration) -> Result<()> {
+    pub(super) async fn wait_for_exit(&mut self, timeout: Duration) -> Result<()> {
         let pidfd = self.pidfd.try_clone()?;
-        let ended = tokio::task::spawn_blocking(move || wait(&pidfd, deadline)).await??;
-        ensure!(ended, "process {} has not ended after {deadline:?}", self.pid);
+        let exited = tokio::task::spawn_blocking(move || poll_exit(&pidfd, timeout)).await??;
+        ensure!(exited, "process {} has not ended after {timeout:?}", self.pid);
         if let Some((child, _)) = &mut self.child {
             child.wait().context("cannot reap a process")?;
         }
@@ -117,17 +118,17 @@ impl Process {
     }
 
     /// What it uses now.
-    pub(super) fn usage(&self) -> Result<Usage> {
-        usage_of(self.pid())
+    pub(super) fn usage(&self) -> Result<ProcessUsage> {
+        process_usage(self.pid())
     }
 
     /// Kills it and what it started, and reaps it if it is ours.
-    pub(super) fn destroy(&mut self) {
-        for pid in children(self.pid) {
+    pub(super) fn kill_tree(&mut self) {
+        for pid in child_pids(self.pid) {
             // A child that ended meanwhile stays a zombie of its living parent at worst, so the
             // number is not reused before the parent reaps it; the parent is asked to end next.
-            if let Ok(pidfd) = open(pid)
-                && children(self.pid).contains(&pid)
+            if let Ok(pidfd) = open_pidfd(pid)
+                && child_pids(self.pid).contains(&pid)
             {
                 // Nothing can be done about an error, and an ended process is what is wanted.
                 let _ = pidfd_send_signal(&pidfd, Signal::KILL);
@@ -142,28 +143,28 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        self.destroy();
+        self.kill_tree();
     }
 }
 
 /// Whether a process ends within `deadline`: then its pidfd becomes readable.
-fn wait(pidfd: &OwnedFd, deadline: Duration) -> Result<bool> {
-    let deadline = Timespec::try_from(deadline).context("a deadline of many years")?;
+fn poll_exit(pidfd: &OwnedFd, timeout: Duration) -> Result<bool> {
+    let timeout = Timespec::try_from(timeout).context("a deadline of many years")?;
     let mut fds = [PollFd::new(pidfd, PollFlags::IN)];
-    Ok(retry_on_intr(|| poll(&mut fds, Some(&deadline)))? > 0)
+    Ok(retry_on_intr(|| poll(&mut fds, Some(&timeout)))? > 0)
 }
 
-fn open(pid: u32) -> Result<OwnedFd> {
+fn open_pidfd(pid: u32) -> Result<OwnedFd> {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).context("no process id")?;
     pidfd_open(pid, PidfdFlags::NONBLOCK).context("no such process")
 }
 
 /// Signals a process that one of ours has started.
 pub(super) fn signal(pid: u32, signal: Signal) -> Result<()> {
-    pidfd_send_signal(&open(pid)?, signal).context("cannot signal a process")
+    pidfd_send_signal(&open_pidfd(pid)?, signal).context("cannot signal a process")
 }
 
-fn children(pid: u32) -> Vec<u32> {
+fn child_pids(pid: u32) -> Vec<u32> {
     let text = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
     text.split_whitespace().filter_map(|pid| pid.parse().ok()).collect()
 }
@@ -172,38 +173,38 @@ fn children(pid: u32) -> Vec<u32> {
 ///
 /// # Errors
 /// When there is no such process.
-pub fn usage_of(pid: u32) -> Result<Usage> {
+pub fn process_usage(pid: u32) -> Result<ProcessUsage> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).context("the process has ended")?;
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let mut usage = parse_usage(&stat, &status).context("/proc is not as expected")?;
     let io = fs::read_to_string(format!("/proc/{pid}/io"))?;
-    usage.written_bytes = written_bytes(&io).context("/proc is not as expected")?;
-    usage.descriptors = fs::read_dir(format!("/proc/{pid}/fd"))?.count() as u64;
+    usage.written_bytes = parse_written_bytes(&io).context("/proc is not as expected")?;
+    usage.open_fds = fs::read_dir(format!("/proc/{pid}/fd"))?.count() as u64;
     Ok(usage)
 }
 
-fn parse_usage(stat: &str, status: &str) -> Option<Usage> {
+fn parse_usage(stat: &str, status: &str) -> Option<ProcessUsage> {
     // proc(5): the name may contain anything, so count from its closing parenthesis; utime and
     // stime are fields 14 and 15, the state after the name is field 3.
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
     let ticks: u64 = fields.get(11)?.parse::<u64>().ok()? + fields.get(12)?.parse::<u64>().ok()?;
     let millis = ticks * 1000 / rustix::param::clock_ticks_per_second();
-    let number = |name| {
+    let status_field = |name| {
         let line = status.lines().find_map(|line| line.strip_prefix(name))?;
         line.split_whitespace().next()?.parse::<u64>().ok()
     };
-    Some(Usage {
+    Some(ProcessUsage {
         cpu: Duration::from_millis(millis),
-        resident_bytes: number("VmRSS:")? * 1024,
-        anonymous_bytes: number("RssAnon:")? * 1024,
-        threads: number("Threads:")?,
-        descriptors: 0,
+        resident_bytes: status_field("VmRSS:")? * 1024,
+        anonymous_bytes: status_field("RssAnon:")? * 1024,
+        threads: status_field("Threads:")?,
+        open_fds: 0,
         written_bytes: 0,
     })
 }
 
 /// What storage was caused to take: proc(5), `write_bytes`.
-fn written_bytes(io: &str) -> Option<u64> {
+fn parse_written_bytes(io: &str) -> Option<u64> {
     io.lines().find_map(|line| line.strip_prefix("write_bytes:"))?.trim().parse().ok()
 }
 
@@ -211,53 +212,59 @@ fn written_bytes(io: &str) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn sleeper() -> Process {
-        Process::start(Command::new("sleep").arg("1000")).unwrap()
+    fn spawn_sleep() -> Process {
+        Process::spawn(Command::new("sleep").arg("1000")).unwrap()
     }
 
-    fn first_line(process: &mut Process) -> String {
+    fn read_first_line(process: &mut Process) -> String {
         let mut line = String::new();
         let (child, _) = process.child.as_mut().unwrap();
-        let mut out = std::io::BufReader::new(child.stdout.take().unwrap());
-        std::io::BufRead::read_line(&mut out, &mut line).unwrap();
+        let mut stdout = std::io::BufReader::new(child.stdout.take().unwrap());
+        std::io::BufRead::read_line(&mut stdout, &mut line).unwrap();
         line
     }
 
     #[tokio::test]
-    async fn a_killed_process_is_seen_to_end() {
-        let mut process = sleeper();
-        assert!(!process.has_ended());
-        assert!(process.ended(Duration::from_millis(20)).await.is_err());
+    async fn exit_of_killed_process_is_detected() {
+        let mut process = spawn_sleep();
+        assert!(!process.has_exited());
+        assert!(process.wait_for_exit(Duration::from_millis(20)).await.is_err());
         process.signal(Signal::KILL).unwrap();
-        process.ended(Duration::from_secs(20)).await.unwrap();
-        assert!(process.has_ended());
+        process.wait_for_exit(Duration::from_secs(20)).await.unwrap();
+        assert!(process.has_exited());
         process.signal(Signal::KILL).unwrap();
     }
 
     #[tokio::test]
-    async fn dropping_a_process_kills_it_and_its_children() {
+    async fn drop_kills_process_and_children() {
         let mut command = Command::new("sh");
         command.args(["-c", "sleep 1000 & echo $!; wait"]).stdout(Stdio::piped());
-        let mut process = Process::start(&mut command).unwrap();
-        let line = first_line(&mut process);
-        let mut grandchild =
-            Process { pid: 0, pidfd: open(line.trim().parse().unwrap()).unwrap(), child: None };
+        let mut process = Process::spawn(&mut command).unwrap();
+        let line = read_first_line(&mut process);
+        let mut grandchild = Process {
+            pid: 0,
+            pidfd: open_pidfd(line.trim().parse().unwrap()).unwrap(),
+            child: None,
+        };
         drop(process);
-        grandchild.ended(Duration::from_secs(20)).await.unwrap();
+        grandchild.wait_for_exit(Duration::from_secs(20)).await.unwrap();
     }
 
     #[test]
-    fn usage_is_read() {
+    fn usage_is_parsed_from_procfs() {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194560 1 2 3 4 150 50 0 0 20 0 1 0 1 1 1";
         let status = "Name:\tx\nVmRSS:\t  2048 kB\nRssAnon:\t 1024 kB\nThreads:\t7\n";
         let usage = parse_usage(stat, status).unwrap();
         assert_eq!(usage.cpu.as_millis() as u64, 200_000 / rustix::param::clock_ticks_per_second());
         assert_eq!((usage.resident_bytes, usage.anonymous_bytes), (2 << 20, 1 << 20));
         assert_eq!(usage.threads, 7);
-        let own = usage_of(std::process::id()).unwrap();
-        assert!(own.resident_bytes > 0 && own.descriptors > 0);
+        let current = process_usage(std::process::id()).unwrap();
+        assert!(current.resident_bytes > 0 && current.open_fds > 0);
         assert_eq!(parse_usage("nonsense", status), None);
         let io = "rchar: 1\nwchar: 7\nwrite_bytes: 8192\ncancelled_write_bytes: 5\n";
-        assert_eq!((written_bytes(io), written_bytes("wchar: 7\n")), (Some(8192), None));
+        assert_eq!(
+            (parse_written_bytes(io), parse_written_bytes("wchar: 7\n")),
+            (Some(8192), None)
+        );
     }
 }

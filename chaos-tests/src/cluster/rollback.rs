@@ -16,7 +16,7 @@ use super::{LocalCluster, metric_sum};
 const RUN_TIME: Duration = Duration::from_secs(3);
 /// Maximum time to re-seed all replicas of a node under traffic.
 const RESEED_TIMEOUT: Duration = Duration::from_secs(150);
-const ROLLBACKS: &str = "heliograph_cluster_disk_rollbacks_total";
+const ROLLBACKS_METRIC: &str = "heliograph_cluster_disk_rollbacks_total";
 
 impl LocalCluster {
     /// Copies the data directory of the stopped node `id`, replacing any earlier copy.
@@ -38,7 +38,7 @@ impl LocalCluster {
     /// Fails if the node is running or has no copy.
     pub fn restore_disk(&mut self, id: u16) -> Result<()> {
         ensure!(!self.is_running(id), "node {id} is running");
-        self.lose_disk(id)?;
+        self.wipe_disk(id)?;
         copy_dir(&self.snapshot_dir(id), &self.node(id)?.data_dir)
     }
 
@@ -50,21 +50,21 @@ impl LocalCluster {
         self.kill(&[id]).await?;
         self.snapshot_disk(id)?;
         self.restart(&[id])?;
-        self.ready(id).await?;
+        self.wait_ready(id).await?;
         sleep(RUN_TIME).await;
         self.kill(&[id]).await?;
         self.restore_disk(id)?;
         self.restart(&[id])?;
-        self.ready(id).await?;
-        let mut rest = self.door(self.node(id)?).rest(None);
-        let metrics = rest.get("/metrics", RESEED_TIMEOUT).await?.body;
-        let noticed = metrics.as_str().and_then(|text| metric_sum(text, ROLLBACKS));
-        ensure!(noticed >= Some(1.0), "node {id} is ready without having noticed the rollback");
-        self.whole(RESEED_TIMEOUT).await
+        self.wait_ready(id).await?;
+        let mut client = self.endpoint(self.node(id)?).rest_client(None);
+        let metrics = client.get("/metrics", RESEED_TIMEOUT).await?.body;
+        let rollbacks = metrics.as_str().and_then(|text| metric_sum(text, ROLLBACKS_METRIC));
+        ensure!(rollbacks >= Some(1.0), "node {id} is ready without having noticed the rollback");
+        self.wait_healthy(RESEED_TIMEOUT).await
     }
 
     fn snapshot_dir(&self, id: u16) -> PathBuf {
-        self.data().join(format!("disk-snapshot-{id}"))
+        self.data_dir().join(format!("disk-snapshot-{id}"))
     }
 }
 

@@ -6,73 +6,73 @@ use anyhow::{Context as _, Result, ensure};
 use hyper::StatusCode;
 use serde_json::Value;
 
-use super::{LocalCluster, layout::Layout};
-use crate::{clock::unix_seconds, history::Hit, wire::Rest};
+use super::{LocalCluster, layout::ClusterLayout};
+use crate::{clock::unix_seconds, history::NodeRoles, wire::RestClient};
 
 /// How long one node may take to answer: it asks all others for two seconds.
-const QUESTION: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How far a clock may be from what it was set to, in seconds: it is read once a second, and answers
 /// take a while.
-const CLOCK_TOLERANCE: i64 = 5;
+const CLOCK_TOLERANCE_SECS: i64 = 5;
 
 /// An operator's view of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Standing {
+pub struct StatusSummary {
     /// Who answered.
-    pub answered_by: u16,
+    pub reported_by: u16,
     /// What each node leads and holds.
-    pub nodes: Vec<Hit>,
+    pub nodes: Vec<NodeRoles>,
     /// Group, node and term of each leader that acts.
     pub leaders: Vec<(u32, u16, u64)>,
     /// `healthy`, `degraded` or `unavailable`.
     pub health: String,
     /// How many groups move, or are to move.
-    pub moving: u32,
+    pub pending_moves: u32,
     /// The distinct sets of voters among all groups.
     pub voters: Vec<Vec<u16>>,
 }
 
 /// An operator's requests to the node whose admin port this is.
-pub(crate) fn operator(admin: SocketAddr) -> Rest {
-    Rest::new(admin, Some(Layout::token()))
+pub(crate) fn admin_client(admin: SocketAddr) -> RestClient {
+    RestClient::new(admin, Some(ClusterLayout::admin_token()))
 }
 
-impl Standing {
+impl StatusSummary {
     /// Asks the node whose admin port this is.
     ///
     /// # Errors
     /// When it does not answer as agreed.
-    pub async fn ask(admin: SocketAddr) -> Result<Self> {
-        let reply = operator(admin).get("/admin/v1/status", QUESTION).await?;
-        ensure!(reply.status == StatusCode::OK, "{} {}", reply.status, reply.body);
-        Self::read(&reply.body).context("a status that is not as agreed")
+    pub async fn fetch(admin: SocketAddr) -> Result<Self> {
+        let response = admin_client(admin).get("/admin/v1/status", REQUEST_TIMEOUT).await?;
+        ensure!(response.status == StatusCode::OK, "{} {}", response.status, response.body);
+        Self::from_json(&response.body).context("a status that is not as agreed")
     }
 
-    fn read(status: &Value) -> Option<Self> {
+    fn from_json(status: &Value) -> Option<Self> {
         let number = |value: &Value| value.as_u64().and_then(|number| u16::try_from(number).ok());
         let count = |value: &Value| value.as_u64().and_then(|count| u32::try_from(count).ok());
         let nodes = status["nodes"].as_array()?.iter().map(|node| {
-            let (leads, holds) = (count(&node["leads"])?, count(&node["holds"])?);
-            Some(Hit { node: number(&node["id"])?, leads, holds })
+            let (leader_count, replica_count) = (count(&node["leads"])?, count(&node["holds"])?);
+            Some(NodeRoles { node: number(&node["id"])?, leader_count, replica_count })
         });
         let leaders = status["groups"].as_array()?.iter().filter_map(|group| {
             let id = u32::try_from(group["id"].as_u64()?).ok()?;
             Some((id, number(&group["leader"])?, group["acting_term"].as_u64()?))
         });
         // Nobody decides on moves while the registry has no leader: then there may be some.
-        let to_do = count(&status["progress"]["to_do"]).unwrap_or(1);
-        let under_way = u32::try_from(status["moves"].as_array()?.len()).ok()?;
-        let mut nodes: Vec<Hit> = nodes.collect::<Option<_>>()?;
-        nodes.sort_by_key(|hit| hit.node);
+        let queued = count(&status["progress"]["to_do"]).unwrap_or(1);
+        let in_progress = u32::try_from(status["moves"].as_array()?.len()).ok()?;
+        let mut nodes: Vec<NodeRoles> = nodes.collect::<Option<_>>()?;
+        nodes.sort_by_key(|roles| roles.node);
         let voters = status["groups"].as_array()?.iter().filter_map(|group| {
-            let held = group["held"].as_array()?.iter();
-            held.map(|replica| number(&replica["node"])).collect::<Option<BTreeSet<u16>>>()
+            let replicas = group["held"].as_array()?.iter();
+            replicas.map(|replica| number(&replica["node"])).collect::<Option<BTreeSet<u16>>>()
         });
         let voters: BTreeSet<_> = voters.collect();
         Some(Self {
             voters: voters.into_iter().map(Vec::from_iter).collect(),
-            moving: under_way + to_do,
-            answered_by: number(&status["answered_by"])?,
+            pending_moves: in_progress + queued,
+            reported_by: number(&status["answered_by"])?,
             nodes,
             leaders: leaders.collect(),
             health: status["health"].as_str()?.to_owned(),
@@ -80,26 +80,26 @@ impl Standing {
     }
 
     /// How many replicas a node holds; none for a node that is not a member.
-    pub fn held_by(&self, id: u16) -> Option<u32> {
-        self.nodes.iter().find(|hit| hit.node == id).map(|hit| hit.holds)
+    pub fn replica_count(&self, id: u16) -> Option<u32> {
+        self.nodes.iter().find(|roles| roles.node == id).map(|roles| roles.replica_count)
     }
 
     /// Whether these are the members, each group has all its replicas where they should be, and
     /// nothing moves.
-    pub fn is_whole(&self, members: &[u16]) -> bool {
-        let ids: Vec<u16> = self.nodes.iter().map(|hit| hit.node).collect();
-        self.health == "healthy" && self.moving == 0 && ids == members
+    pub fn is_converged(&self, members: &[u16]) -> bool {
+        let ids: Vec<u16> = self.nodes.iter().map(|roles| roles.node).collect();
+        self.health == "healthy" && self.pending_moves == 0 && ids == members
     }
 
     /// Who leads the registry, if anybody does.
-    pub fn meta_leader(&self) -> Option<u16> {
+    pub fn metadata_leader(&self) -> Option<u16> {
         self.leaders.iter().find(|(group, ..)| *group == 0).map(|(_, node, _)| *node)
     }
 
     /// For which groups who answered acts itself.
-    pub fn own(&self) -> Vec<(u32, u64)> {
-        let own = self.leaders.iter().filter(|(_, node, _)| *node == self.answered_by);
-        own.map(|(group, _, term)| (*group, *term)).collect()
+    pub fn led_groups(&self) -> Vec<(u32, u64)> {
+        let led = self.leaders.iter().filter(|(_, node, _)| *node == self.reported_by);
+        led.map(|(group, _, term)| (*group, *term)).collect()
     }
 }
 
@@ -108,31 +108,31 @@ impl LocalCluster {
     ///
     /// # Errors
     /// When its answer has no time.
-    pub async fn is_off_by(&self, id: u16, seconds: i64) -> Result<bool> {
-        let mut rest = self.door(self.node(id)?).rest(None);
-        let Ok(reply) = rest.get("/livez", QUESTION).await else { return Ok(false) };
-        let date = reply.date.context("an answer without a date")?;
-        let off = i64::try_from(date)? - i64::try_from(unix_seconds())?;
-        Ok((off - seconds).abs() <= CLOCK_TOLERANCE)
+    pub async fn has_clock_offset(&self, id: u16, seconds: i64) -> Result<bool> {
+        let mut client = self.endpoint(self.node(id)?).rest_client(None);
+        let Ok(response) = client.get("/livez", REQUEST_TIMEOUT).await else { return Ok(false) };
+        let date = response.date.context("an answer without a date")?;
+        let offset = i64::try_from(date)? - i64::try_from(unix_seconds())?;
+        Ok((offset - seconds).abs() <= CLOCK_TOLERANCE_SECS)
     }
 
     /// What the first running node that answers says.
     ///
     /// # Errors
     /// When none does.
-    pub async fn standing(&mut self) -> Result<Standing> {
-        let mut last = None;
+    pub async fn status(&mut self) -> Result<StatusSummary> {
+        let mut last_error = None;
         for id in self.ids() {
             if !self.is_running(id) {
                 continue;
             }
             let admin = self.node(id)?.admin.context("our nodes have an admin port")?;
-            match Standing::ask(admin).await {
-                Ok(standing) => return Ok(standing),
-                Err(error) => last = Some(error),
+            match StatusSummary::fetch(admin).await {
+                Ok(status) => return Ok(status),
+                Err(error) => last_error = Some(error),
             }
         }
-        Err(last.context("no node runs")?)
+        Err(last_error.context("no node runs")?)
     }
 }
 
@@ -143,24 +143,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_status_is_read() {
+    fn summary_is_parsed_from_status_json() {
         let mut status = json!({"answered_by": 2, "health": "healthy", "moves": [],
             "progress": {"under_way": 0, "done": 0, "to_do": 0},
             "nodes": [{"id": 1, "leads": 0, "holds": 17}, {"id": 2, "leads": 2, "holds": 17}],
             "groups": [{"id": 0, "leader": 2, "acting_term": 3}, {"id": 1, "leader": null},
                 {"id": 2, "leader": 1, "acting_term": 4, "held": [{"node": 2}, {"node": 1}]}]});
-        let standing = Standing::read(&status).unwrap();
-        assert_eq!(standing.nodes[1], Hit { node: 2, leads: 2, holds: 17 });
-        assert_eq!((standing.meta_leader(), standing.own()), (Some(2), vec![(0, 3)]));
-        assert_eq!(standing.voters, [[1, 2]]);
-        assert_eq!(standing.leaders, [(0, 2, 3), (2, 1, 4)]);
-        assert_eq!((standing.held_by(1), standing.held_by(3)), (Some(17), None));
-        assert!(standing.is_whole(&[1, 2]) && !standing.is_whole(&[1, 2, 3]));
+        let summary = StatusSummary::from_json(&status).unwrap();
+        assert_eq!(summary.nodes[1], NodeRoles { node: 2, leader_count: 2, replica_count: 17 });
+        assert_eq!((summary.metadata_leader(), summary.led_groups()), (Some(2), vec![(0, 3)]));
+        assert_eq!(summary.voters, [[1, 2]]);
+        assert_eq!(summary.leaders, [(0, 2, 3), (2, 1, 4)]);
+        assert_eq!((summary.replica_count(1), summary.replica_count(3)), (Some(17), None));
+        assert!(summary.is_converged(&[1, 2]) && !summary.is_converged(&[1, 2, 3]));
         status["moves"] = json!([{"group": 3, "adding": [], "removing": []}]);
-        assert!(!Standing::read(&status).unwrap().is_whole(&[1, 2]));
+        assert!(!StatusSummary::from_json(&status).unwrap().is_converged(&[1, 2]));
         status["moves"] = json!([]);
         status["progress"] = Value::Null;
-        assert!(!Standing::read(&status).unwrap().is_whole(&[1, 2]), "nobody says that it rests");
-        assert_eq!(Standing::read(&json!({"answered_by": 2})), None);
+        assert!(
+            !StatusSummary::from_json(&status).unwrap().is_converged(&[1, 2]),
+            "nobody says that it rests"
+        );
+        assert_eq!(StatusSummary::from_json(&json!({"answered_by": 2})), None);
     }
 }

@@ -5,21 +5,22 @@ use std::{fs, process::Command, time::Duration};
 use anyhow::{Context as _, Result, ensure};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{LocalCluster, layout::Layout, metric_sum};
-use crate::wire::Rest;
+use super::{LocalCluster, layout::ClusterLayout, metric_sum};
+use crate::wire::RestClient;
 
 /// How long a command or a renewal may take: nodes look at their certificates each minute at the
 /// latest, once to read them and once to renew them.
-const PATIENCE: Duration = Duration::from_secs(150);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(150);
 /// Between two looks: admin ports answer twenty questions a second.
-const POLL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Of a certificate that is due: less than a third of 397, more than the month in which nodes warn.
-const DUE_DAYS: &str = "60";
+const RENEWAL_DUE_DAYS: &str = "60";
 /// A renewed certificate ends at most so many seconds before one that was new a while ago: its time
 /// is counted in whole days.
-const ROUNDING: f64 = 2.0 * 86_400.0;
+const EXPIRY_TOLERANCE_SECS: f64 = 2.0 * 86_400.0;
 /// When the certificate ends that a node shows its peers.
-const PEER_END: &str = r#"heliograph_node_certificate_expiry_time_seconds{certificate="peer"}"#;
+const PEER_CERT_EXPIRY_METRIC: &str =
+    r#"heliograph_node_certificate_expiry_time_seconds{certificate="peer"}"#;
 
 impl LocalCluster {
     /// Drains node `id`, restarts it, and waits until the cluster is whole. Answers how many groups it led.
@@ -27,15 +28,15 @@ impl LocalCluster {
     /// # Errors
     /// When it still leads after the drain, or does not come back.
     pub async fn drain(&mut self, id: u16) -> Result<u64> {
-        let led = self.leads(id).await?;
-        self.operate(&["drain", &id.to_string(), "--wait"]).await?;
-        let leads = self.leads(id).await?;
-        ensure!(leads == 0, "node {id} is drained and leads {leads} groups");
+        let led_before = self.leader_count(id).await?;
+        self.run_cluster_command(&["drain", &id.to_string(), "--wait"]).await?;
+        let led_after = self.leader_count(id).await?;
+        ensure!(led_after == 0, "node {id} is drained and leads {led_after} groups");
         self.stop_node(id).await?;
         self.restart(&[id])?;
-        self.ready(id).await?;
-        self.whole(PATIENCE).await?;
-        Ok(led)
+        self.wait_ready(id).await?;
+        self.wait_healthy(OPERATION_TIMEOUT).await?;
+        Ok(led_before)
     }
 
     /// Gives all nodes certificates that are due, as if a year had passed, and the cluster their
@@ -43,75 +44,83 @@ impl LocalCluster {
     ///
     /// # Errors
     /// When one does not in time.
-    pub async fn renew(&mut self) -> Result<usize> {
-        let mut ends = Vec::new();
+    pub async fn renew_certificates(&mut self) -> Result<usize> {
+        let mut expiries = Vec::new();
         for id in self.ids() {
-            ends.push((id, self.peer_end(id).await?));
+            expiries.push((id, self.peer_cert_expiry(id).await?));
         }
-        let tls = self.layout.tls();
-        let mut sign = Command::new(self.first_build()?);
-        sign.args(["init-tls", "--renew", "--days", DUE_DAYS, "--dir"]).arg(&tls);
-        finish(sign).await?;
-        let signed = self.nodes().iter().map(|node| node.data_dir.join("node.pem"));
-        signed.filter(|earlier| earlier.exists()).try_for_each(fs::remove_file)?;
+        let tls_dir = self.layout.tls_dir();
+        let mut sign = Command::new(self.initial_binary()?);
+        sign.args(["init-tls", "--renew", "--days", RENEWAL_DUE_DAYS, "--dir"]).arg(&tls_dir);
+        run_with_timeout(sign).await?;
+        let cert_files = self.nodes().iter().map(|node| node.data_dir.join("node.pem"));
+        cert_files.filter(|path| path.exists()).try_for_each(fs::remove_file)?;
         // Nodes look at once when the authority changes.
-        self.operate(&["certificates", "--forget"]).await?;
-        self.operate(&["certificates", "--keep", &tls.to_string_lossy()]).await?;
-        let until = Instant::now() + PATIENCE;
-        for &(id, before) in &ends {
-            while !is_renewed(before, self.peer_end(id).await?) {
-                ensure!(Instant::now() < until, "node {id} has not renewed its certificate");
-                sleep(POLL).await;
+        self.run_cluster_command(&["certificates", "--forget"]).await?;
+        self.run_cluster_command(&["certificates", "--keep", &tls_dir.to_string_lossy()]).await?;
+        let deadline = Instant::now() + OPERATION_TIMEOUT;
+        for &(id, old_expiry) in &expiries {
+            while !is_renewed(old_expiry, self.peer_cert_expiry(id).await?) {
+                ensure!(Instant::now() < deadline, "node {id} has not renewed its certificate");
+                sleep(POLL_INTERVAL).await;
             }
         }
-        Ok(ends.len())
+        Ok(expiries.len())
     }
 
     /// Runs `heliograph cluster` with these words.
     ///
     /// # Errors
     /// Fails with the command's error output if the command fails.
-    pub async fn operate(&self, words: &[&str]) -> Result<()> {
-        finish(self.cluster_command(words)?).await
+    pub async fn run_cluster_command(&self, args: &[&str]) -> Result<()> {
+        run_with_timeout(self.cluster_command(args)?).await
     }
 
     /// Returns the command `heliograph cluster` with these arguments, directed at this cluster.
     ///
     /// # Errors
     /// Fails if the binary cannot be found.
-    pub fn cluster_command(&self, words: &[&str]) -> Result<Command> {
+    pub fn cluster_command(&self, args: &[&str]) -> Result<Command> {
         let admins = self.nodes().iter().filter_map(|node| node.admin);
         let urls: Vec<String> = admins.map(|admin| format!("http://{admin}")).collect();
-        let mut command = Command::new(self.first_build()?);
-        command.arg("cluster").args(words).args(["--url", &urls.join(","), "--token-file"]);
-        command.arg(self.layout.token_file());
+        let mut command = Command::new(self.initial_binary()?);
+        command.arg("cluster").args(args).args(["--url", &urls.join(","), "--token-file"]);
+        command.arg(self.layout.admin_token_file());
         Ok(command)
     }
 
-    async fn leads(&self, id: u16) -> Result<u64> {
+    async fn leader_count(&self, id: u16) -> Result<u64> {
         let admin = self.node(id)?.admin.context("our nodes have an admin port")?;
-        let mut rest = Rest::new(admin, Some(Layout::token()));
-        let status = rest.get("/admin/v1/status", PATIENCE).await?.body;
-        let own = status["nodes"].as_array().into_iter().flatten().find(|node| node["id"] == id);
-        own.and_then(|node| node["leads"].as_u64()).context("status does not tell of the node")
+        let mut client = RestClient::new(admin, Some(ClusterLayout::admin_token()));
+        let status = client.get("/admin/v1/status", OPERATION_TIMEOUT).await?.body;
+        let node_status =
+            status["nodes"].as_array().into_iter().flatten().find(|node| node["id"] == id);
+        node_status
+            .and_then(|node| node["leads"].as_u64())
+            .context("status does not tell of the node")
     }
 
-    async fn peer_end(&self, id: u16) -> Result<f64> {
-        let metrics = self.door(self.node(id)?).rest(None).get("/metrics", PATIENCE).await?.body;
-        let end = metrics.as_str().and_then(|text| metric_sum(text, PEER_END));
-        end.with_context(|| format!("node {id} does not tell when its certificate ends"))
+    async fn peer_cert_expiry(&self, id: u16) -> Result<f64> {
+        let metrics = self
+            .endpoint(self.node(id)?)
+            .rest_client(None)
+            .get("/metrics", OPERATION_TIMEOUT)
+            .await?
+            .body;
+        let expiry = metrics.as_str().and_then(|text| metric_sum(text, PEER_CERT_EXPIRY_METRIC));
+        expiry.with_context(|| format!("node {id} does not tell when its certificate ends"))
     }
 }
 
 /// Whether a certificate that ends at `end` is neither the one of `before` nor one that is due.
-fn is_renewed(before: f64, end: f64) -> bool {
-    (end - before).abs() >= 1.0 && end > before - ROUNDING
+fn is_renewed(old_expiry: f64, expiry: f64) -> bool {
+    (expiry - old_expiry).abs() >= 1.0 && expiry > old_expiry - EXPIRY_TOLERANCE_SECS
 }
 
 /// Runs a command, which must end with 0 in time.
-async fn finish(command: Command) -> Result<()> {
+async fn run_with_timeout(command: Command) -> Result<()> {
     let mut command = tokio::process::Command::from(command);
-    let output = timeout(PATIENCE, command.kill_on_drop(true).output()).await;
+    let output = timeout(OPERATION_TIMEOUT, command.kill_on_drop(true).output()).await;
     let output = output.with_context(|| format!("{command:?} does not end"))??;
     ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
     Ok(())
@@ -122,8 +131,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neither_the_old_certificate_nor_the_due_one_counts_as_renewed() {
+    fn old_and_due_certificates_do_not_count_as_renewed() {
         let (old, due) = (397.0 * 86_400.0, 60.0 * 86_400.0);
-        assert_eq!([old, due, old + 30.0].map(|end| is_renewed(old, end)), [false, false, true]);
+        assert_eq!(
+            [old, due, old + 30.0].map(|expiry| is_renewed(old, expiry)),
+            [false, false, true]
+        );
     }
 }

@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Result, ensure};
 use tokio::time::{Instant, sleep};
 
-use super::Inflicted;
+use super::InjectionResult;
 use crate::cluster::LocalCluster;
 
 /// Timeout for a node to notice and repair. It needs about 5 s on an idle machine.
@@ -20,31 +20,38 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// all other nodes still have.
 ///
 /// Files that another node lacks are not awaited: their blob was released, or was never accepted.
-pub(super) async fn lose(cluster: &mut LocalCluster, node: u16) -> Result<Inflicted> {
-    let dir_of = |id| anyhow::Ok(cluster.node(id)?.data_dir.join("blobs"));
-    let dir = dir_of(node)?;
+pub(super) async fn delete_and_await_repair(
+    cluster: &mut LocalCluster,
+    node: u16,
+) -> Result<InjectionResult> {
+    let blob_dir = |id| anyhow::Ok(cluster.node(id)?.data_dir.join("blobs"));
+    let dir = blob_dir(node)?;
     let others = cluster.ids().into_iter().filter(|id| *id != node);
-    let others: Vec<PathBuf> = others.map(dir_of).collect::<Result<_>>()?;
-    let mut deleted = files(&dir)?;
+    let others: Vec<PathBuf> = others.map(blob_dir).collect::<Result<_>>()?;
+    let mut deleted = list_chunks(&dir)?;
     // The node removes the files of released blobs at the same time.
     deleted.retain(|file| fs::remove_file(dir.join(file)).is_ok());
-    let is_awaited = |file: &&PathBuf| {
+    let needs_repair = |file: &&PathBuf| {
         !dir.join(file).exists() && others.iter().all(|other| other.join(file).exists())
     };
-    if !deleted.iter().any(|file| is_awaited(&file)) {
-        return Ok(Inflicted::Skipped("the node stored no blob that all nodes have".to_owned()));
+    if !deleted.iter().any(|file| needs_repair(&file)) {
+        return Ok(InjectionResult::Skipped(
+            "the node stored no blob that all nodes have".to_owned(),
+        ));
     }
     let started = Instant::now();
-    while let missing @ 1.. = deleted.iter().filter(is_awaited).count() {
+    while let missing @ 1.. = deleted.iter().filter(needs_repair).count() {
         ensure!(started.elapsed() < REPAIR_TIMEOUT, "node {node} did not repair {missing} files");
         sleep(POLL_INTERVAL).await;
     }
-    let (count, took) = (deleted.len(), started.elapsed());
-    Ok(Inflicted::Installed(Some(format!("{count} files deleted, repaired after {took:.1?}"))))
+    let (count, elapsed) = (deleted.len(), started.elapsed());
+    Ok(InjectionResult::Installed(Some(format!(
+        "{count} files deleted, repaired after {elapsed:.1?}"
+    ))))
 }
 
 /// Lists the stored pieces, relative to the blob directory.
-fn files(dir: &Path) -> Result<Vec<PathBuf>> {
+fn list_chunks(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for group in fs::read_dir(dir)? {
         let group = group?;
@@ -52,8 +59,8 @@ fn files(dir: &Path) -> Result<Vec<PathBuf>> {
         if group.file_name() == "new" {
             continue;
         }
-        for piece in fs::read_dir(group.path())? {
-            files.push(Path::new(&group.file_name()).join(piece?.file_name()));
+        for chunk in fs::read_dir(group.path())? {
+            files.push(Path::new(&group.file_name()).join(chunk?.file_name()));
         }
     }
     Ok(files)

@@ -15,12 +15,12 @@ use serde::{Deserialize, Serialize};
 const CHUNK_BYTES: usize = 4096;
 /// Directories of a node's data whose files are damaged: log, state database, snapshots, pieces of blobs. Its
 /// keys and its identity are not among them: without those a node says so and does not start.
-const DIRECTORIES: [&str; 4] = ["log", "state", "snapshots", "blobs"];
+const TARGET_DIRS: [&str; 4] = ["log", "state", "snapshots", "blobs"];
 
 /// How a file is damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Damage {
+pub enum CorruptionKind {
     /// One bit of what was written is wrong.
     FlippedBit,
     /// The end of what was written is missing.
@@ -31,28 +31,28 @@ pub enum Damage {
 
 /// What is kept of a directory, to put a part of it back later.
 #[derive(Debug)]
-pub struct Stash {
+pub struct FileSnapshot {
     files: Vec<(PathBuf, Vec<u8>)>,
 }
 
 /// What was done.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damaged {
+pub struct CorruptionSite {
     /// In which file, below the node's data.
     pub file: PathBuf,
     /// From which byte on.
     pub offset: u64,
 }
 
-impl Stash {
+impl FileSnapshot {
     /// Copies the files of a node, which may be running.
     ///
     /// # Errors
     /// When the directory cannot be read.
-    pub fn take(data: &Path) -> Result<Self> {
+    pub fn capture(data_dir: &Path) -> Result<Self> {
         // A file that goes while we look is none that could be put back.
         let read = |path: PathBuf| fs::read(&path).ok().map(|bytes| (path, bytes));
-        Ok(Self { files: files(data)?.into_iter().filter_map(read).collect() })
+        Ok(Self { files: list_files(data_dir)?.into_iter().filter_map(read).collect() })
     }
 }
 
@@ -61,28 +61,29 @@ impl Stash {
 ///
 /// # Errors
 /// When files cannot be read or written.
-pub fn damage(
-    data: &Path,
-    how: Damage,
-    stash: &Stash,
+pub fn corrupt_file(
+    data_dir: &Path,
+    kind: CorruptionKind,
+    snapshot: &FileSnapshot,
     rng: &mut SmallRng,
-) -> Result<Option<Damaged>> {
-    let damaged = match how {
-        Damage::FlippedBit => flip(written(data, rng)?, rng)?,
-        Damage::Truncated => truncate(written(data, rng)?, rng)?,
-        Damage::StaleChunk => put_back(stash, rng)?,
+) -> Result<Option<CorruptionSite>> {
+    let site = match kind {
+        CorruptionKind::FlippedBit => flip_bit(pick_written_file(data_dir, rng)?, rng)?,
+        CorruptionKind::Truncated => truncate(pick_written_file(data_dir, rng)?, rng)?,
+        CorruptionKind::StaleChunk => restore_stale_chunk(snapshot, rng)?,
     };
-    let Some((path, offset)) = damaged else { return Ok(None) };
-    let file = path.strip_prefix(data).unwrap_or(&path).to_owned();
-    Ok(Some(Damaged { file, offset }))
+    let Some((path, offset)) = site else { return Ok(None) };
+    let file = path.strip_prefix(data_dir).unwrap_or(&path).to_owned();
+    Ok(Some(CorruptionSite { file, offset }))
 }
 
 /// All files that may be damaged, in a fixed order.
-fn files(data: &Path) -> Result<Vec<PathBuf>> {
+fn list_files(data_dir: &Path) -> Result<Vec<PathBuf>> {
     let mut files = Vec::new();
-    let mut directories: Vec<PathBuf> = DIRECTORIES.iter().map(|name| data.join(name)).collect();
+    let mut directories: Vec<PathBuf> =
+        TARGET_DIRS.iter().map(|name| data_dir.join(name)).collect();
     directories.retain(|directory| directory.is_dir());
-    ensure!(!directories.is_empty(), "{} has none of {DIRECTORIES:?}", data.display());
+    ensure!(!directories.is_empty(), "{} has none of {TARGET_DIRS:?}", data_dir.display());
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory)? {
             let entry = entry?;
@@ -98,20 +99,20 @@ fn files(data: &Path) -> Result<Vec<PathBuf>> {
 
 /// A file that has something in it, and how long its written part is: the rest is reserved space. Each directory is
 /// as likely, however many files it has.
-fn written(data: &Path, rng: &mut SmallRng) -> Result<Option<(PathBuf, u64)>> {
-    let mut written: BTreeMap<PathBuf, Vec<(PathBuf, u64)>> = BTreeMap::new();
-    for path in files(data)? {
+fn pick_written_file(data_dir: &Path, rng: &mut SmallRng) -> Result<Option<(PathBuf, u64)>> {
+    let mut files_by_dir: BTreeMap<PathBuf, Vec<(PathBuf, u64)>> = BTreeMap::new();
+    for path in list_files(data_dir)? {
         let bytes = fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
         if let Some(last) = bytes.iter().rposition(|byte| *byte != 0) {
-            let directory = path.strip_prefix(data)?.iter().take(1).collect();
-            written.entry(directory).or_default().push((path, last as u64 + 1));
+            let directory = path.strip_prefix(data_dir)?.iter().take(1).collect();
+            files_by_dir.entry(directory).or_default().push((path, last as u64 + 1));
         }
     }
-    let directories: Vec<_> = written.into_values().collect();
+    let directories: Vec<_> = files_by_dir.into_values().collect();
     Ok(directories.choose(rng).and_then(|files| files.choose(rng)).cloned())
 }
 
-fn flip(file: Option<(PathBuf, u64)>, rng: &mut SmallRng) -> Result<Option<(PathBuf, u64)>> {
+fn flip_bit(file: Option<(PathBuf, u64)>, rng: &mut SmallRng) -> Result<Option<(PathBuf, u64)>> {
     let Some((path, length)) = file else { return Ok(None) };
     let offset = rng.random_range(0..length);
     let file = fs::File::options().read(true).write(true).open(&path)?;
@@ -132,13 +133,16 @@ fn truncate(file: Option<(PathBuf, u64)>, rng: &mut SmallRng) -> Result<Option<(
     Ok(Some((path, offset)))
 }
 
-fn put_back(stash: &Stash, rng: &mut SmallRng) -> Result<Option<(PathBuf, u64)>> {
+fn restore_stale_chunk(
+    snapshot: &FileSnapshot,
+    rng: &mut SmallRng,
+) -> Result<Option<(PathBuf, u64)>> {
     let mut stale = Vec::new();
-    for (path, old) in &stash.files {
-        let Ok(now) = fs::read(path) else { continue };
-        let chunks = old.chunks_exact(CHUNK_BYTES).zip(now.chunks_exact(CHUNK_BYTES));
-        let changed = chunks.enumerate().filter(|(_, (old, now))| old != now);
-        stale.extend(changed.map(|(at, (old, _))| (path, (at * CHUNK_BYTES) as u64, old)));
+    for (path, old) in &snapshot.files {
+        let Ok(current) = fs::read(path) else { continue };
+        let chunks = old.chunks_exact(CHUNK_BYTES).zip(current.chunks_exact(CHUNK_BYTES));
+        let changed = chunks.enumerate().filter(|(_, (old, current))| old != current);
+        stale.extend(changed.map(|(index, (old, _))| (path, (index * CHUNK_BYTES) as u64, old)));
     }
     let Some((path, offset, old)) = stale.choose(rng) else { return Ok(None) };
     let file = fs::File::options().write(true).open(path)?;
@@ -153,7 +157,7 @@ mod tests {
 
     use super::*;
 
-    fn data() -> (tempfile::TempDir, PathBuf) {
+    fn create_data_dir() -> (tempfile::TempDir, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("log/1.log");
         fs::create_dir(dir.path().join("log")).unwrap();
@@ -164,50 +168,56 @@ mod tests {
     }
 
     #[test]
-    fn each_damage_changes_what_was_written_and_nothing_else() {
+    fn each_corruption_kind_changes_only_written_bytes() {
         for seed in 0..50 {
             let mut rng = SmallRng::seed_from_u64(seed);
-            let (dir, file) = data();
+            let (dir, file) = create_data_dir();
             let before = fs::read(&file).unwrap();
-            let stash = Stash::take(dir.path()).unwrap();
-            let flipped =
-                damage(dir.path(), Damage::FlippedBit, &stash, &mut rng).unwrap().unwrap();
+            let snapshot = FileSnapshot::capture(dir.path()).unwrap();
+            let flipped = corrupt_file(dir.path(), CorruptionKind::FlippedBit, &snapshot, &mut rng)
+                .unwrap()
+                .unwrap();
             assert!(flipped.offset < 3 * CHUNK_BYTES as u64);
             let after = fs::read(&file).unwrap();
-            let differ = before.iter().zip(&after).filter(|(a, b)| a != b).count();
-            assert_eq!((differ, after.len()), (1, before.len()));
+            let changed_bytes = before.iter().zip(&after).filter(|(a, b)| a != b).count();
+            assert_eq!((changed_bytes, after.len()), (1, before.len()));
             // What it was a while ago comes back.
-            let stale = damage(dir.path(), Damage::StaleChunk, &stash, &mut rng).unwrap();
+            let stale =
+                corrupt_file(dir.path(), CorruptionKind::StaleChunk, &snapshot, &mut rng).unwrap();
             assert!(stale.is_some());
             assert_eq!(fs::read(&file).unwrap(), before);
-            let none = damage(dir.path(), Damage::StaleChunk, &stash, &mut rng).unwrap();
+            let none =
+                corrupt_file(dir.path(), CorruptionKind::StaleChunk, &snapshot, &mut rng).unwrap();
             assert_eq!(none, None, "nothing is stale");
-            let cut = damage(dir.path(), Damage::Truncated, &stash, &mut rng).unwrap().unwrap();
-            assert_eq!(cut.file, Path::new("log/1.log"));
-            assert_eq!(fs::metadata(&file).unwrap().len(), cut.offset);
-            assert!(cut.offset < 3 * CHUNK_BYTES as u64);
+            let truncated =
+                corrupt_file(dir.path(), CorruptionKind::Truncated, &snapshot, &mut rng)
+                    .unwrap()
+                    .unwrap();
+            assert_eq!(truncated.file, Path::new("log/1.log"));
+            assert_eq!(fs::metadata(&file).unwrap().len(), truncated.offset);
+            assert!(truncated.offset < 3 * CHUNK_BYTES as u64);
         }
     }
 
     #[test]
-    fn pieces_of_blobs_are_damaged_as_often_as_the_log() {
-        let (dir, _) = data();
+    fn blob_chunks_are_picked_as_often_as_log() {
+        let (dir, _) = create_data_dir();
         fs::create_dir_all(dir.path().join("blobs/7")).unwrap();
-        for piece in 0..50 {
-            fs::write(dir.path().join(format!("blobs/7/{piece}-0")), [7; 64]).unwrap();
+        for chunk in 0..50 {
+            fs::write(dir.path().join(format!("blobs/7/{chunk}-0")), [7; 64]).unwrap();
         }
         let mut rng = SmallRng::seed_from_u64(1);
-        let mut is_of_log = || {
-            let (path, _) = written(dir.path(), &mut rng).unwrap().unwrap();
+        let mut picks_log_file = || {
+            let (path, _) = pick_written_file(dir.path(), &mut rng).unwrap().unwrap();
             path.starts_with(dir.path().join("log"))
         };
-        let of_log = (0..100).filter(|_| is_of_log()).count();
-        assert!((30..70).contains(&of_log), "{of_log}");
+        let log_picks = (0..100).filter(|_| picks_log_file()).count();
+        assert!((30..70).contains(&log_picks), "{log_picks}");
     }
 
     #[test]
-    fn a_directory_that_is_no_nodes_is_refused() {
+    fn directory_without_node_data_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(Stash::take(dir.path()).is_err());
+        assert!(FileSnapshot::capture(dir.path()).is_err());
     }
 }

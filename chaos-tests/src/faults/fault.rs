@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fmt};
 
 use serde::{Deserialize, Serialize};
 
-use super::Unsynced;
+use super::UnsyncedWrites;
 
 /// What is done to a cluster. Some last until their remedy, which is a fault of this list, too.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,7 +60,8 @@ pub enum Fault {
         links: super::Impairment,
     },
     /// The links are well again.
-    Calm,
+    #[serde(rename = "calm")]
+    ResetLinks,
     /// The wall clock of these nodes is off by so much.
     Clock {
         /// Their ids.
@@ -76,7 +77,8 @@ pub enum Fault {
         seconds: i64,
     },
     /// The wall clocks are right again.
-    ClocksRight {
+    #[serde(rename = "clocks-right")]
+    ResetClocks {
         /// Whose.
         nodes: Vec<u16>,
     },
@@ -85,7 +87,7 @@ pub enum Fault {
         /// Their ids.
         nodes: Vec<u16>,
         /// What it leaves of what was not synced.
-        unsynced: Unsynced,
+        unsynced: UnsyncedWrites,
         /// Decides the rest.
         seed: u64,
     },
@@ -97,7 +99,8 @@ pub enum Fault {
         rules: String,
     },
     /// The disks of these nodes are well again; complete when the nodes are ready.
-    Repair {
+    #[serde(rename = "repair")]
+    RepairDisk {
         /// Their ids.
         nodes: Vec<u16>,
     },
@@ -106,7 +109,7 @@ pub enum Fault {
         /// The node.
         node: u16,
         /// How.
-        how: super::Damage,
+        how: super::CorruptionKind,
         /// Decides which file, and where in it.
         seed: u64,
     },
@@ -168,9 +171,11 @@ pub enum Fault {
         senders: u32,
     },
     /// The additional senders stop.
-    LoadEnds,
+    #[serde(rename = "load-ends")]
+    StopLoad,
     /// Everything that still goes on is ended; complete when the cluster is whole.
-    Settle,
+    #[serde(rename = "settle")]
+    HealAll,
     /// So many clients connect at once; each connects anew when its node closes on it.
     Storm {
         /// How many.
@@ -190,15 +195,15 @@ pub enum Build {
 
 /// What a fault means for who can be counted on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Effect {
+pub enum QuorumEffect {
     /// These nodes are of no use to a majority.
-    Away(Vec<u16>),
+    Down(Vec<u16>),
     /// These are again.
-    Back(Vec<u16>),
+    Up(Vec<u16>),
     /// Everybody who is there can be reached again.
-    Reached,
+    Reconnected,
     /// Everybody stays.
-    Disturbed,
+    Unchanged,
 }
 
 impl Fault {
@@ -214,13 +219,13 @@ impl Fault {
             Self::Partition { .. } => "partition",
             Self::Heal => "heal",
             Self::Links { .. } => "links",
-            Self::Calm => "calm",
+            Self::ResetLinks => "calm",
             Self::Clock { .. } => "clock",
             Self::Strobe { .. } => "strobe",
-            Self::ClocksRight { .. } => "clocks-right",
+            Self::ResetClocks { .. } => "clocks-right",
             Self::PowerCut { .. } => "power-cut",
             Self::Disk { .. } => "disk",
-            Self::Repair { .. } => "repair",
+            Self::RepairDisk { .. } => "repair",
             Self::Damage { .. } => "damage",
             Self::LoseBlobs { .. } => "lose-blobs",
             Self::LoseDisk { .. } => "lose-disk",
@@ -234,31 +239,31 @@ impl Fault {
             Self::Backup => "backup",
             Self::Restore { .. } => "restore",
             Self::Overload { .. } => "overload",
-            Self::LoadEnds => "load-ends",
+            Self::StopLoad => "load-ends",
             Self::Storm { .. } => "storm",
-            Self::Settle => "settle",
+            Self::HealAll => "settle",
         }
     }
 
     /// Whether it ends another fault and is none by itself.
-    pub fn is_remedy(&self) -> bool {
+    pub fn is_recovery(&self) -> bool {
         matches!(
             self,
             Self::Restart { .. }
                 | Self::Resume { .. }
                 | Self::Heal
-                | Self::Calm
-                | Self::ClocksRight { .. }
-                | Self::Repair { .. }
+                | Self::ResetLinks
+                | Self::ResetClocks { .. }
+                | Self::RepairDisk { .. }
                 | Self::Replace { .. }
-                | Self::LoadEnds
-                | Self::Settle
+                | Self::StopLoad
+                | Self::HealAll
         )
     }
 
     /// Whether a cluster must bring it to its end: what is indeterminate then is a broken promise.
     pub fn must_succeed(&self) -> bool {
-        let is_change = matches!(
+        let is_operation = matches!(
             self,
             Self::Stop { .. }
                 | Self::Upgrade { .. }
@@ -271,7 +276,7 @@ impl Fault {
                 | Self::Backup
                 | Self::Restore { .. }
         );
-        is_change || self.is_remedy()
+        is_operation || self.is_recovery()
     }
 
     /// The nodes it is done to.
@@ -284,10 +289,10 @@ impl Fault {
             | Self::Resume { nodes }
             | Self::Clock { nodes, .. }
             | Self::Strobe { nodes, .. }
-            | Self::ClocksRight { nodes }
+            | Self::ResetClocks { nodes }
             | Self::PowerCut { nodes, .. }
             | Self::Disk { nodes, .. }
-            | Self::Repair { nodes }
+            | Self::RepairDisk { nodes }
             | Self::Restore { nodes } => nodes.clone(),
             Self::Stop { node }
             | Self::Damage { node, .. }
@@ -300,40 +305,40 @@ impl Fault {
             | Self::Rollback { node }
             | Self::Upgrade { node, .. } => vec![*node],
             Self::Partition { cuts, clients, .. } => {
-                let ends = cuts.iter().flat_map(|(from, to)| [*from, *to]);
-                let all: BTreeSet<u16> = ends.chain(clients.iter().copied()).collect();
+                let linked_nodes = cuts.iter().flat_map(|(from, to)| [*from, *to]);
+                let all: BTreeSet<u16> = linked_nodes.chain(clients.iter().copied()).collect();
                 all.into_iter().collect()
             }
             Self::Heal
             | Self::Links { .. }
-            | Self::Calm
+            | Self::ResetLinks
             | Self::Renew
             | Self::Backup
             | Self::Overload { .. }
-            | Self::LoadEnds
-            | Self::Settle
+            | Self::StopLoad
+            | Self::HealAll
             | Self::Storm { .. } => Vec::new(),
         }
     }
 
     /// What it means for a cluster of nodes 1 to `nodes`.
-    pub fn effect(&self, nodes: usize) -> Effect {
+    pub fn quorum_effect(&self, nodes: usize) -> QuorumEffect {
         match self {
             Self::Kill { nodes }
             | Self::PowerCut { nodes, .. }
             | Self::Pause { nodes }
             // A node whose disk fails is of no use to a majority.
             | Self::Disk { nodes, .. }
-            | Self::Restore { nodes } => Effect::Away(nodes.clone()),
+            | Self::Restore { nodes } => QuorumEffect::Down(nodes.clone()),
             Self::Stop { node } | Self::LoseDisk { node } | Self::Damage { node, .. } => {
-                Effect::Away(vec![*node])
+                QuorumEffect::Down(vec![*node])
             }
-            Self::Restart { nodes } | Self::Repair { nodes } | Self::Resume { nodes } => {
-                Effect::Back(nodes.clone())
+            Self::Restart { nodes } | Self::RepairDisk { nodes } | Self::Resume { nodes } => {
+                QuorumEffect::Up(nodes.clone())
             }
-            Self::Replace { node } => Effect::Back(vec![*node]),
-            Self::Partition { cuts, .. } => Effect::Away(cut_off(nodes, cuts)),
-            Self::Heal | Self::Settle => Effect::Reached,
+            Self::Replace { node } => QuorumEffect::Up(vec![*node]),
+            Self::Partition { cuts, .. } => QuorumEffect::Down(isolated_nodes(nodes, cuts)),
+            Self::Heal | Self::HealAll => QuorumEffect::Reconnected,
             // One node is away at a time, and comes back before the fault is complete.
             Self::Upgrade { .. }
             | Self::Drain { .. }
@@ -344,32 +349,33 @@ impl Fault {
             | Self::Slow { .. }
             | Self::LoseBlobs { .. }
             | Self::Links { .. }
-            | Self::Calm
+            | Self::ResetLinks
             | Self::Renew
             | Self::Backup
             | Self::Clock { .. }
             | Self::Strobe { .. }
-            | Self::ClocksRight { .. }
+            | Self::ResetClocks { .. }
             | Self::Overload { .. }
-            | Self::LoadEnds
-            | Self::Storm { .. } => Effect::Disturbed,
+            | Self::StopLoad
+            | Self::Storm { .. } => QuorumEffect::Unchanged,
         }
     }
 }
 
 /// Whom `cuts` leave outside of the largest set of nodes that all reach each other both ways; the
 /// lowest ids win where several are as large. Clusters are small: all sets are tried.
-fn cut_off(nodes: usize, cuts: &[(u16, u16)]) -> Vec<u16> {
-    let count = u16::try_from(nodes.min(16)).expect("sixteen at most");
-    let is_whole = |set: u32| {
+fn isolated_nodes(node_count: usize, cuts: &[(u16, u16)]) -> Vec<u16> {
+    let count = u16::try_from(node_count.min(16)).expect("sixteen at most");
+    let is_fully_connected = |set: u32| {
         !cuts.iter().any(|(from, to)| {
-            let has = |node: u16| (1..=count).contains(&node) && set & (1 << (node - 1)) != 0;
-            has(*from) && has(*to)
+            let contains = |node: u16| (1..=count).contains(&node) && set & (1 << (node - 1)) != 0;
+            contains(*from) && contains(*to)
         })
     };
-    let whole = (0..1u32 << count).filter(|set| is_whole(*set));
-    let best = whole.max_by_key(|set| (set.count_ones(), std::cmp::Reverse(*set))).unwrap_or(0);
-    (1..=count).filter(|node| best & (1 << (node - 1)) == 0).collect()
+    let cliques = (0..1u32 << count).filter(|set| is_fully_connected(*set));
+    let largest =
+        cliques.max_by_key(|set| (set.count_ones(), std::cmp::Reverse(*set))).unwrap_or(0);
+    (1..=count).filter(|node| largest & (1 << (node - 1)) == 0).collect()
 }
 
 impl fmt::Display for Fault {
@@ -402,22 +408,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_cut_off_is_whoever_the_largest_whole_does_not_have() {
-        let both = |a, b| [(a, b), (b, a)];
-        assert_eq!(cut_off(3, &[]), Vec::<u16>::new());
-        assert_eq!(cut_off(3, &[both(1, 2), both(1, 3)].concat()), [1]);
+    fn nodes_outside_largest_clique_are_isolated() {
+        let bidirectional = |a, b| [(a, b), (b, a)];
+        assert_eq!(isolated_nodes(3, &[]), Vec::<u16>::new());
+        assert_eq!(isolated_nodes(3, &[bidirectional(1, 2), bidirectional(1, 3)].concat()), [1]);
         // A bridge: 3 hears both, they do not hear each other; one way is enough.
-        assert_eq!(cut_off(3, &[(1, 2)]), [2]);
+        assert_eq!(isolated_nodes(3, &[(1, 2)]), [2]);
         let halves: Vec<_> =
-            [1, 2].iter().flat_map(|a| [3, 4, 5].map(|b| both(*a, b)).concat()).collect();
-        assert_eq!(cut_off(5, &halves), [1, 2]);
+            [1, 2].iter().flat_map(|a| [3, 4, 5].map(|b| bidirectional(*a, b)).concat()).collect();
+        assert_eq!(isolated_nodes(5, &halves), [1, 2]);
         // Everybody alone: no majority.
-        let alone = [both(1, 2), both(1, 3), both(2, 3)].concat();
-        assert_eq!(cut_off(3, &alone).len(), 2);
+        let all_isolated = [bidirectional(1, 2), bidirectional(1, 3), bidirectional(2, 3)].concat();
+        assert_eq!(isolated_nodes(3, &all_isolated).len(), 2);
     }
 
     #[test]
-    fn a_fault_is_one_flat_object_of_a_history() {
+    fn fault_serializes_as_flat_json_object() {
         let fault = Fault::Partition {
             shape: "one-way".to_owned(),
             cuts: vec![(1, 2)],

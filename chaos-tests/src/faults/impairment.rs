@@ -6,7 +6,7 @@ use rand::{Rng as _, rngs::SmallRng};
 use serde::{Deserialize, Serialize};
 
 /// The most copies that one datagram becomes.
-const COPIES_MAX: usize = 2;
+const MAX_COPIES: usize = 2;
 
 /// How a link is impaired. All zero is a sound one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,34 +30,34 @@ pub struct Impairment {
 
 /// What becomes of one datagram.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Fate {
+pub struct DatagramPlan {
     /// When each copy leaves, from now; none when it is lost.
-    pub copies: Vec<Duration>,
+    pub delays: Vec<Duration>,
     /// Which bit is wrong.
     pub flipped_bit: Option<usize>,
 }
 
 impl Impairment {
     /// Decides what becomes of a datagram of `bytes` bytes; the rate is the proxy's business.
-    pub fn decide(&self, bytes: usize, rng: &mut SmallRng) -> Fate {
-        let mut happens = |per_mille: u16| per_mille > 0 && rng.random_range(0..1000) < per_mille;
-        if happens(self.loss_per_mille) {
-            return Fate::default();
+    pub fn plan(&self, len: usize, rng: &mut SmallRng) -> DatagramPlan {
+        let mut roll = |per_mille: u16| per_mille > 0 && rng.random_range(0..1000) < per_mille;
+        if roll(self.loss_per_mille) {
+            return DatagramPlan::default();
         }
-        let (overtakes, doubled) =
-            (happens(self.reorder_per_mille), happens(self.duplicate_per_mille));
-        let corrupted = happens(self.corrupt_per_mille);
-        let copies = if doubled { COPIES_MAX } else { 1 };
-        let delay = |rng: &mut SmallRng| match overtakes {
+        let (is_reordered, is_duplicated) =
+            (roll(self.reorder_per_mille), roll(self.duplicate_per_mille));
+        let is_corrupted = roll(self.corrupt_per_mille);
+        let copies = if is_duplicated { MAX_COPIES } else { 1 };
+        let delay = |rng: &mut SmallRng| match is_reordered {
             true => Duration::ZERO,
             false => {
                 let jitter = rng.random_range(0..=u64::from(self.jitter_ms) * 1000);
                 Duration::from_micros(u64::from(self.delay_ms) * 1000 + jitter)
             }
         };
-        let copies = (0..copies).map(|_| delay(rng)).collect();
-        let flipped_bit = (corrupted && bytes > 0).then(|| rng.random_range(0..bytes * 8));
-        Fate { copies, flipped_bit }
+        let delays = (0..copies).map(|_| delay(rng)).collect();
+        let flipped_bit = (is_corrupted && len > 0).then(|| rng.random_range(0..len * 8));
+        DatagramPlan { delays, flipped_bit }
     }
 
     /// Whether it does nothing.
@@ -68,8 +68,8 @@ impl Impairment {
 
 impl fmt::Display for Impairment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let per_mille = |value: u16, word: &str| (value > 0).then(|| format!("{value} ‰ {word}"));
-        let words = [
+        let per_mille = |value: u16, label: &str| (value > 0).then(|| format!("{value} ‰ {label}"));
+        let parts = [
             per_mille(self.loss_per_mille, "lost"),
             (self.delay_ms > 0).then(|| format!("{} ms", self.delay_ms)),
             (self.jitter_ms > 0).then(|| format!("jitter {} ms", self.jitter_ms)),
@@ -78,8 +78,8 @@ impl fmt::Display for Impairment {
             per_mille(self.corrupt_per_mille, "corrupted"),
             (self.rate_bytes > 0).then(|| format!("{} KB/s", self.rate_bytes / 1000)),
         ];
-        let words: Vec<String> = words.into_iter().flatten().collect();
-        write!(f, "{}", words.join(", "))
+        let parts: Vec<String> = parts.into_iter().flatten().collect();
+        write!(f, "{}", parts.join(", "))
     }
 }
 
@@ -89,19 +89,19 @@ mod tests {
 
     use super::*;
 
-    fn fates(impairment: Impairment, seed: u64) -> Vec<Fate> {
+    fn plans(impairment: Impairment, seed: u64) -> Vec<DatagramPlan> {
         let mut rng = SmallRng::seed_from_u64(seed);
-        (0..10_000).map(|_| impairment.decide(1200, &mut rng)).collect()
+        (0..10_000).map(|_| impairment.plan(1200, &mut rng)).collect()
     }
 
     #[test]
-    fn a_sound_link_changes_nothing() {
-        let sound = Fate { copies: vec![Duration::ZERO], flipped_bit: None };
-        assert!(fates(Impairment::default(), 1).iter().all(|fate| *fate == sound));
+    fn default_impairment_leaves_datagrams_unchanged() {
+        let unchanged = DatagramPlan { delays: vec![Duration::ZERO], flipped_bit: None };
+        assert!(plans(Impairment::default(), 1).iter().all(|plan| *plan == unchanged));
     }
 
     #[test]
-    fn each_impairment_happens_as_often_as_it_is_asked_for() {
+    fn each_impairment_occurs_at_configured_rate() {
         let impairment = Impairment {
             loss_per_mille: 100,
             delay_ms: 10,
@@ -111,18 +111,20 @@ mod tests {
             corrupt_per_mille: 20,
             rate_bytes: 0,
         };
-        let fates = fates(impairment, 7);
-        let count = |is: &dyn Fn(&Fate) -> bool| fates.iter().filter(|fate| is(fate)).count();
-        assert!((800..1200).contains(&count(&|fate| fate.copies.is_empty())));
-        assert!((300..600).contains(&count(&|fate| fate.copies.len() == 2)));
-        assert!((100..300).contains(&count(&|fate| fate.flipped_bit.is_some())));
-        let at_once = |fate: &Fate| fate.copies.first() == Some(&Duration::ZERO);
-        assert!((1500..2100).contains(&count(&at_once)));
-        let late = fates.iter().flat_map(|fate| &fate.copies).filter(|delay| !delay.is_zero());
-        for delay in late {
+        let samples = plans(impairment, 7);
+        let count = |predicate: &dyn Fn(&DatagramPlan) -> bool| {
+            samples.iter().filter(|plan| predicate(plan)).count()
+        };
+        assert!((800..1200).contains(&count(&|plan| plan.delays.is_empty())));
+        assert!((300..600).contains(&count(&|plan| plan.delays.len() == 2)));
+        assert!((100..300).contains(&count(&|plan| plan.flipped_bit.is_some())));
+        let is_immediate = |plan: &DatagramPlan| plan.delays.first() == Some(&Duration::ZERO);
+        assert!((1500..2100).contains(&count(&is_immediate)));
+        let delays = samples.iter().flat_map(|plan| &plan.delays).filter(|delay| !delay.is_zero());
+        for delay in delays {
             assert!((10_000..=15_000).contains(&delay.as_micros()), "{delay:?}");
         }
-        assert_eq!(fates, super::tests::fates(impairment, 7), "a seed decides everything");
-        assert_ne!(fates, super::tests::fates(impairment, 8));
+        assert_eq!(samples, super::tests::plans(impairment, 7), "a seed decides everything");
+        assert_ne!(samples, super::tests::plans(impairment, 8));
     }
 }

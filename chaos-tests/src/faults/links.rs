@@ -24,63 +24,63 @@ use tokio::{
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{Fate, Impairment};
-use crate::cluster::{address_of, proxy_of};
+use super::{DatagramPlan, Impairment};
+use crate::cluster::{node_ip, proxy_ip};
 
 /// The largest datagram.
-const DATAGRAM_BYTES_MAX: usize = 65_535;
+const MAX_DATAGRAM_BYTES: usize = 65_535;
 /// How many datagrams may be on their way at a time; more are lost, as in a full queue.
-const IN_FLIGHT_MAX: usize = 4096;
+const MAX_IN_FLIGHT: usize = 4096;
 /// How long a datagram may wait for its turn where the rate is bounded; what would wait longer is
 /// lost.
-const BACKLOG_MAX: Duration = Duration::from_millis(500);
+const MAX_QUEUE_DELAY: Duration = Duration::from_millis(500);
 
 /// What happened on all links.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LinkCounts {
+pub struct LinkStats {
     /// Datagrams that came.
-    pub came: u64,
+    pub received: u64,
     /// Datagrams that were lost, delayed, doubled or changed.
     pub impaired: u64,
 }
 
 /// The links of a cluster.
 #[derive(Debug)]
-pub struct Links {
-    state: Arc<State>,
+pub struct LinkProxies {
+    state: Arc<Shared>,
     _stop: DropGuard,
 }
 
 #[derive(Debug)]
-struct State {
-    links: Mutex<(Impairment, SmallRng)>,
-    came: AtomicU64,
+struct Shared {
+    impairment: Mutex<(Impairment, SmallRng)>,
+    received: AtomicU64,
     impaired: AtomicU64,
     in_flight: Arc<Semaphore>,
     stop: CancellationToken,
 }
 
-impl Links {
+impl LinkProxies {
     /// Sound links to nodes whose peers know them by these addresses.
     ///
     /// # Errors
     /// When an address is taken.
     pub async fn start(peers: Vec<(u16, SocketAddr)>) -> Result<Self> {
         let stop = CancellationToken::new();
-        let state = Arc::new(State {
-            links: Mutex::new((Impairment::default(), SmallRng::seed_from_u64(0))),
-            came: AtomicU64::new(0),
+        let state = Arc::new(Shared {
+            impairment: Mutex::new((Impairment::default(), SmallRng::seed_from_u64(0))),
+            received: AtomicU64::new(0),
             impaired: AtomicU64::new(0),
-            in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
+            in_flight: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
             stop: stop.clone(),
         });
         for (id, address) in peers {
-            let node = SocketAddr::new(address_of(id), address.port());
+            let node = SocketAddr::new(node_ip(id), address.port());
             let udp = UdpSocket::bind(address).await.context("a proxy's UDP port")?;
             let tcp = TcpListener::bind(address).await.context("a proxy's TCP port")?;
-            let way = Way { state: state.clone(), from: Arc::new(udp), node, id };
-            tokio::spawn(stop.clone().run_until_cancelled_owned(way.datagrams()));
-            tokio::spawn(stop.clone().run_until_cancelled_owned(wires(
+            let proxy = UdpProxy { state: state.clone(), listener: Arc::new(udp), node, id };
+            tokio::spawn(stop.clone().run_until_cancelled_owned(proxy.run()));
+            tokio::spawn(stop.clone().run_until_cancelled_owned(proxy_tripwires(
                 state.clone(),
                 tcp,
                 id,
@@ -91,49 +91,56 @@ impl Links {
     }
 
     /// From now on all links are so.
-    pub fn set(&self, impairment: Impairment, seed: u64) {
-        let mut links = self.state.links.lock().unwrap_or_else(PoisonError::into_inner);
-        *links = (impairment, SmallRng::seed_from_u64(seed));
+    pub fn set_impairment(&self, impairment: Impairment, seed: u64) {
+        let mut guard = self.state.impairment.lock().unwrap_or_else(PoisonError::into_inner);
+        *guard = (impairment, SmallRng::seed_from_u64(seed));
     }
 
     /// What has happened so far.
-    pub fn counts(&self) -> LinkCounts {
-        LinkCounts {
-            came: self.state.came.load(Ordering::Relaxed),
+    pub fn stats(&self) -> LinkStats {
+        LinkStats {
+            received: self.state.received.load(Ordering::Relaxed),
             impaired: self.state.impaired.load(Ordering::Relaxed),
         }
     }
 }
 
-impl State {
+impl Shared {
     /// What becomes of a datagram, and whether that is anything.
-    fn decide(&self, bytes: usize, turn: &mut Instant) -> Fate {
-        self.came.fetch_add(1, Ordering::Relaxed);
-        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
-        let (impairment, rng) = &mut *links;
-        let mut fate = impairment.decide(bytes, rng);
+    fn plan(&self, len: usize, next_send_at: &mut Instant) -> DatagramPlan {
+        self.received.fetch_add(1, Ordering::Relaxed);
+        let mut guard = self.impairment.lock().unwrap_or_else(PoisonError::into_inner);
+        let (impairment, rng) = &mut *guard;
+        let mut plan = impairment.plan(len, rng);
         if impairment.rate_bytes > 0 {
             let now = Instant::now();
-            let waits = turn.saturating_duration_since(now);
-            if waits > BACKLOG_MAX {
-                fate.copies.clear();
+            let queue_delay = next_send_at.saturating_duration_since(now);
+            if queue_delay > MAX_QUEUE_DELAY {
+                plan.delays.clear();
             } else {
-                let takes = Duration::from_secs_f64(bytes as f64 / impairment.rate_bytes as f64);
-                *turn = now.max(*turn) + takes;
-                fate.copies.iter_mut().for_each(|delay| *delay += waits);
+                let transmit_time =
+                    Duration::from_secs_f64(len as f64 / impairment.rate_bytes as f64);
+                *next_send_at = now.max(*next_send_at) + transmit_time;
+                plan.delays.iter_mut().for_each(|delay| *delay += queue_delay);
             }
         }
-        let is_sound = fate.copies == [Duration::ZERO] && fate.flipped_bit.is_none();
-        self.impaired.fetch_add(u64::from(!is_sound), Ordering::Relaxed);
-        fate
+        let is_unchanged = plan.delays == [Duration::ZERO] && plan.flipped_bit.is_none();
+        self.impaired.fetch_add(u64::from(!is_unchanged), Ordering::Relaxed);
+        plan
     }
 
     /// Sends a datagram, now or later.
-    async fn pass(&self, mut bytes: Vec<u8>, fate: Fate, socket: &Arc<UdpSocket>, to: SocketAddr) {
-        if let Some(bit) = fate.flipped_bit {
+    async fn forward(
+        &self,
+        mut bytes: Vec<u8>,
+        plan: DatagramPlan,
+        socket: &Arc<UdpSocket>,
+        to: SocketAddr,
+    ) {
+        if let Some(bit) = plan.flipped_bit {
             bytes[bit / 8] ^= 1 << (bit % 8);
         }
-        for delay in fate.copies {
+        for delay in plan.delays {
             if delay.is_zero() {
                 // An error is that of an earlier datagram, to a node that is gone.
                 let _ = socket.send_to(&bytes, to).await;
@@ -141,82 +148,83 @@ impl State {
             }
             let Ok(permit) = self.in_flight.clone().try_acquire_owned() else { continue };
             let (bytes, socket) = (bytes.clone(), socket.clone());
-            let at = Instant::now() + delay;
-            let later = async move {
-                sleep_until(at).await;
+            let send_at = Instant::now() + delay;
+            let delayed_send = async move {
+                sleep_until(send_at).await;
                 let _ = socket.send_to(&bytes, to).await;
                 drop(permit);
             };
-            tokio::spawn(self.stop.clone().run_until_cancelled_owned(later));
+            tokio::spawn(self.stop.clone().run_until_cancelled_owned(delayed_send));
         }
     }
 }
 
 /// The way to one node.
-struct Way {
-    state: Arc<State>,
-    from: Arc<UdpSocket>,
+struct UdpProxy {
+    state: Arc<Shared>,
+    listener: Arc<UdpSocket>,
     node: SocketAddr,
     id: u16,
 }
 
-impl Way {
-    async fn datagrams(self) {
+impl UdpProxy {
+    async fn run(self) {
         let mut sessions: HashMap<SocketAddr, Arc<UdpSocket>> = HashMap::new();
-        let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
-        let mut turn = Instant::now();
+        let mut buffer = vec![0; MAX_DATAGRAM_BYTES];
+        let mut next_send_at = Instant::now();
         loop {
             // An error is that of an earlier answer, to a node that is gone.
-            let Ok((length, peer)) = self.from.recv_from(&mut buffer).await else { continue };
+            let Ok((length, peer)) = self.listener.recv_from(&mut buffer).await else { continue };
             let session = match sessions.get(&peer) {
                 Some(session) => session.clone(),
                 None => {
-                    let Ok(session) = self.session(peer).await else { continue };
+                    let Ok(session) = self.open_session(peer).await else { continue };
                     sessions.insert(peer, session.clone());
                     session
                 }
             };
-            let fate = self.state.decide(length, &mut turn);
-            self.state.pass(buffer[..length].to_vec(), fate, &session, self.node).await;
+            let plan = self.state.plan(length, &mut next_send_at);
+            self.state.forward(buffer[..length].to_vec(), plan, &session, self.node).await;
         }
     }
 
     /// A socket for who talks from `peer`, and the way back. There are as many as nodes have sockets:
     /// one each, and a new one a restart at most.
-    async fn session(&self, peer: SocketAddr) -> Result<Arc<UdpSocket>> {
-        let session = Arc::new(UdpSocket::bind(SocketAddr::new(proxy_of(self.id), 0)).await?);
-        let (socket, state, from) = (session.clone(), self.state.clone(), self.from.clone());
-        let back = async move {
-            let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
-            let mut turn = Instant::now();
+    async fn open_session(&self, peer: SocketAddr) -> Result<Arc<UdpSocket>> {
+        let session = Arc::new(UdpSocket::bind(SocketAddr::new(proxy_ip(self.id), 0)).await?);
+        let (socket, state, listener) =
+            (session.clone(), self.state.clone(), self.listener.clone());
+        let return_path = async move {
+            let mut buffer = vec![0; MAX_DATAGRAM_BYTES];
+            let mut next_send_at = Instant::now();
             loop {
                 let Ok((length, _)) = socket.recv_from(&mut buffer).await else { continue };
-                let fate = state.decide(length, &mut turn);
-                state.pass(buffer[..length].to_vec(), fate, &from, peer).await;
+                let plan = state.plan(length, &mut next_send_at);
+                state.forward(buffer[..length].to_vec(), plan, &listener, peer).await;
             }
         };
-        tokio::spawn(self.state.stop.clone().run_until_cancelled_owned(back));
+        tokio::spawn(self.state.stop.clone().run_until_cancelled_owned(return_path));
         Ok(session)
     }
 }
 
 /// Tripwires to one node: what ends at one end ends at the other.
-async fn wires(state: Arc<State>, listener: TcpListener, id: u16, node: SocketAddr) {
+async fn proxy_tripwires(state: Arc<Shared>, listener: TcpListener, id: u16, node: SocketAddr) {
     loop {
-        let Ok((mut wire, _)) = listener.accept().await else { continue };
-        let wire = async move {
-            if let Ok(mut onward) = dial(id, node).await {
+        let Ok((mut inbound, _)) = listener.accept().await else { continue };
+        let inbound = async move {
+            if let Ok(mut outbound) = dial(id, node).await {
                 // Either end's end is what is passed on.
-                let _ = copy_bidirectional(&mut wire, &mut onward).await;
+                let _ = copy_bidirectional(&mut inbound, &mut outbound).await;
             }
         };
-        tokio::spawn(state.stop.clone().run_until_cancelled_owned(wire));
+        tokio::spawn(state.stop.clone().run_until_cancelled_owned(inbound));
     }
 }
 
 async fn dial(id: u16, node: SocketAddr) -> std::io::Result<TcpStream> {
     let socket = TcpSocket::new_v4()?;
-    socket.bind(SocketAddr::new(proxy_of(id), 0))?;
+    socket.bind(SocketAddr::new(proxy_ip(id), 0))?;
     socket.connect(node).await
 }
 
@@ -225,13 +233,13 @@ mod tests {
     use super::*;
 
     /// Node 4 of no cluster, the links to it, and somebody who talks.
-    async fn world() -> (UdpSocket, Links, UdpSocket, SocketAddr) {
-        let node = UdpSocket::bind(SocketAddr::new(address_of(4), 0)).await.unwrap();
+    async fn setup() -> (UdpSocket, LinkProxies, UdpSocket, SocketAddr) {
+        let node = UdpSocket::bind(SocketAddr::new(node_ip(4), 0)).await.unwrap();
         let port = node.local_addr().unwrap().port();
-        let address = SocketAddr::new(proxy_of(4), port);
-        let links = Links::start(vec![(4, address)]).await.unwrap();
+        let address = SocketAddr::new(proxy_ip(4), port);
+        let proxies = LinkProxies::start(vec![(4, address)]).await.unwrap();
         let peer = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        (node, links, peer, address)
+        (node, proxies, peer, address)
     }
 
     async fn receive(socket: &UdpSocket) -> (Vec<u8>, SocketAddr) {
@@ -242,39 +250,39 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_datagram_and_its_answer_find_their_way() {
-        let (node, links, peer, address) = world().await;
+    async fn proxy_forwards_datagrams_in_both_directions() {
+        let (node, proxies, peer, address) = setup().await;
         peer.send_to(b"question", address).await.unwrap();
-        let (question, from) = receive(&node).await;
-        assert_eq!(question, b"question");
-        assert_eq!(from.ip(), proxy_of(4));
+        let (request, from) = receive(&node).await;
+        assert_eq!(request, b"question");
+        assert_eq!(from.ip(), proxy_ip(4));
         node.send_to(b"answer", from).await.unwrap();
         assert_eq!(receive(&peer).await, (b"answer".to_vec(), address));
-        assert_eq!(links.counts(), LinkCounts { came: 2, impaired: 0 });
+        assert_eq!(proxies.stats(), LinkStats { received: 2, impaired: 0 });
     }
 
     #[tokio::test]
-    async fn what_is_asked_for_is_done_to_datagrams() {
-        let (node, links, peer, address) = world().await;
-        let doubled = Impairment {
+    async fn proxy_applies_configured_impairments() {
+        let (node, proxies, peer, address) = setup().await;
+        let impairment = Impairment {
             duplicate_per_mille: 1000,
             corrupt_per_mille: 1000,
             delay_ms: 1,
             ..Impairment::default()
         };
-        links.set(doubled, 1);
+        proxies.set_impairment(impairment, 1);
         peer.send_to(b"text", address).await.unwrap();
         let (first, _) = receive(&node).await;
         assert_eq!((receive(&node).await.0, first.len()), (first.clone(), 4));
         assert_ne!(first, b"text");
-        links.set(Impairment { loss_per_mille: 1000, ..Impairment::default() }, 1);
+        proxies.set_impairment(Impairment { loss_per_mille: 1000, ..Impairment::default() }, 1);
         peer.send_to(b"lost", address).await.unwrap();
-        while links.counts().came < 2 {
+        while proxies.stats().received < 2 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        links.set(Impairment::default(), 1);
+        proxies.set_impairment(Impairment::default(), 1);
         peer.send_to(b"whole", address).await.unwrap();
         assert_eq!(receive(&node).await.0, b"whole");
-        assert_eq!(links.counts(), LinkCounts { came: 3, impaired: 2 });
+        assert_eq!(proxies.stats(), LinkStats { received: 3, impaired: 2 });
     }
 }

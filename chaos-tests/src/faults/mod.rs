@@ -3,7 +3,7 @@
 //! * [`Fault`] is the list of all that can be done; [`Nemesis`] does it, and says what came of it.
 //! * [`preload`] builds the library that makes disks fail, and sets it for one node.
 //! * [`power`] cuts the power; [`damage`] changes files of a node that does not run.
-//! * [`netfilter`] drops packets in an own network namespace; [`Links`] are proxies that lose, delay
+//! * [`netfilter`] drops packets in an own network namespace; [`LinkProxies`] are proxies that lose, delay
 //!   and change them.
 //! * [`clock`] makes wall clocks jump.
 
@@ -22,11 +22,11 @@ mod storm;
 
 pub use self::{
     clock::FaultyClock,
-    damage::Damage,
-    fault::{Build, Effect, Fault},
-    impairment::{Fate, Impairment},
-    links::{LinkCounts, Links},
-    nemesis::{Inflicted, Nemesis},
-    power::{CutReport, Unsynced},
+    damage::CorruptionKind,
+    fault::{Build, Fault, QuorumEffect},
+    impairment::{DatagramPlan, Impairment},
+    links::{LinkProxies, LinkStats},
+    nemesis::{InjectionResult, Nemesis},
+    power::{PowerCutReport, UnsyncedWrites},
     preload::FaultyDisk,
 };

@@ -12,33 +12,33 @@ use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    Build, Damage, Fault, Impairment,
-    beat::{Beat, clock_beat, slow_beat},
-    damage::{self, Stash},
-    netfilter::{self, Cuts},
+    Build, CorruptionKind, Fault, Impairment,
+    beat::{PeriodicFault, strobe_clock, throttle_process},
+    damage::{self, FileSnapshot},
+    netfilter::{self, DropRules},
     power,
-    storm::Storm,
+    storm::ConnectionStorm,
 };
 use crate::{
     cluster::LocalCluster,
     descriptors,
-    history::{Hit, OPERATOR, Operation, Phase, Recorder},
+    history::{NEMESIS_PROCESS, NodeRoles, Operation, Phase, Recorder},
     namespace,
     workload::Workload,
 };
 
 /// How long the effect of a fault may take to show: longer than nodes are silent to each other.
-const EVIDENCE: Duration = Duration::from_secs(10);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a cluster may take to be whole after the last fault.
-const WHOLE: Duration = Duration::from_secs(120);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a clock takes at most to read where it should stand, twice over.
-const CLOCK_READ: Duration = Duration::from_secs(2);
+const CLOCK_RELOAD_DELAY: Duration = Duration::from_secs(2);
 /// Between two looks for it.
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// What came of a fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Inflicted {
+pub enum InjectionResult {
     /// It happened; what showed it, if that is not plain.
     Installed(Option<String>),
     /// It cannot be done here.
@@ -52,71 +52,72 @@ pub enum Inflicted {
 pub struct Nemesis {
     recorder: Recorder,
     /// Of each node what is done to it again and again.
-    beats: BTreeMap<u16, Beat>,
-    stashes: BTreeMap<u16, Stash>,
-    storm: Option<Storm>,
+    periodic_faults: BTreeMap<u16, PeriodicFault>,
+    file_snapshots: BTreeMap<u16, FileSnapshot>,
+    storm: Option<ConnectionStorm>,
     is_partitioned: bool,
     /// The other build of an upgrade.
-    second: Option<PathBuf>,
+    upgrade_binary: Option<PathBuf>,
 }
 
 impl Nemesis {
     /// One that has done nothing yet; `second` is the other build of an upgrade.
-    pub fn new(recorder: &Recorder, second: Option<PathBuf>) -> Self {
+    pub fn new(recorder: &Recorder, upgrade_binary: Option<PathBuf>) -> Self {
         Self {
             recorder: recorder.clone(),
-            beats: BTreeMap::new(),
-            stashes: BTreeMap::new(),
+            periodic_faults: BTreeMap::new(),
+            file_snapshots: BTreeMap::new(),
             storm: None,
             is_partitioned: false,
-            second,
+            upgrade_binary,
         }
     }
 
     /// Inflicts a fault and writes it down. A remedy is complete when the nodes are ready.
-    pub async fn inflict(
+    pub async fn inject(
         &mut self,
         cluster: &mut LocalCluster,
         workload: &mut Workload,
         fault: Fault,
-    ) -> Inflicted {
-        let hit = whom(cluster, &fault).await;
-        let begun = Operation::Fault { fault: fault.clone(), hit: hit.clone(), why: None };
-        self.recorder.record(OPERATOR, Phase::Invoke, begun);
-        let inflicted = match self.act(cluster, workload, &fault).await {
-            Ok(inflicted) => inflicted,
-            Err(error) => Inflicted::Indeterminate(format!("{error:#}")),
+    ) -> InjectionResult {
+        let targets = target_roles(cluster, &fault).await;
+        let invocation =
+            Operation::Fault { fault: fault.clone(), targets: targets.clone(), reason: None };
+        self.recorder.record(NEMESIS_PROCESS, Phase::Invoke, invocation);
+        let result = match self.apply(cluster, workload, &fault).await {
+            Ok(result) => result,
+            Err(error) => InjectionResult::Indeterminate(format!("{error:#}")),
         };
-        let (phase, why) = match inflicted.clone() {
-            Inflicted::Installed(why) => (Phase::Ok, why),
-            Inflicted::Skipped(why) => (Phase::Fail, Some(why)),
-            Inflicted::Indeterminate(why) => (Phase::Unknown, Some(why)),
+        let (phase, reason) = match result.clone() {
+            InjectionResult::Installed(reason) => (Phase::Ok, reason),
+            InjectionResult::Skipped(reason) => (Phase::Fail, Some(reason)),
+            InjectionResult::Indeterminate(reason) => (Phase::Unknown, Some(reason)),
         };
-        self.recorder.record(OPERATOR, phase, Operation::Fault { fault, hit, why });
-        inflicted
+        self.recorder.record(NEMESIS_PROCESS, phase, Operation::Fault { fault, targets, reason });
+        result
     }
 
     /// Takes a look at the files of a node, so that a part of them can be put back later.
     ///
     /// # Errors
     /// When they cannot be read.
-    pub fn take_down(&mut self, cluster: &LocalCluster, node: u16) -> Result<()> {
-        self.stashes.insert(node, Stash::take(&cluster.node(node)?.data_dir)?);
+    pub fn snapshot_files(&mut self, cluster: &LocalCluster, node: u16) -> Result<()> {
+        self.file_snapshots.insert(node, FileSnapshot::capture(&cluster.node(node)?.data_dir)?);
         Ok(())
     }
 
-    async fn act(
+    async fn apply(
         &mut self,
         cluster: &mut LocalCluster,
         workload: &mut Workload,
         fault: &Fault,
-    ) -> Result<Inflicted> {
+    ) -> Result<InjectionResult> {
         match fault {
             Fault::Kill { nodes } => cluster.kill(nodes).await?,
             Fault::Stop { node } => cluster.stop_node(*node).await?,
             Fault::Restart { nodes } => {
                 cluster.restart(nodes)?;
-                ready(cluster, nodes).await?;
+                wait_all_ready(cluster, nodes).await?;
             }
             Fault::Pause { nodes } => {
                 for node in nodes {
@@ -125,15 +126,15 @@ impl Nemesis {
             }
             Fault::Resume { nodes } => {
                 for node in nodes {
-                    self.end_beat(*node).await;
+                    self.stop_periodic_fault(*node).await;
                     cluster.signal(*node, Signal::CONT)?;
                 }
-                ready(cluster, nodes).await?;
+                wait_all_ready(cluster, nodes).await?;
             }
             Fault::Slow { nodes, stopped_percent } => {
                 for node in nodes {
-                    let process = cluster.grip(*node)?;
-                    self.beats.insert(*node, slow_beat(process, *stopped_percent));
+                    let process = cluster.process_handle(*node)?;
+                    self.periodic_faults.insert(*node, throttle_process(process, *stopped_percent));
                 }
             }
             Fault::Partition { cuts, clients, .. } => {
@@ -145,67 +146,73 @@ impl Nemesis {
                     self.is_partitioned = false;
                 }
             }
-            Fault::Links { links } => return impair(cluster, *links).await,
-            Fault::Calm => cluster.links()?.set(Impairment::default(), 0),
-            Fault::Clock { .. } | Fault::Strobe { .. } | Fault::ClocksRight { .. } => {
-                return self.clocks(cluster, fault).await;
+            Fault::Links { links } => return impair_links(cluster, *links).await,
+            Fault::ResetLinks => cluster.links()?.set_impairment(Impairment::default(), 0),
+            Fault::Clock { .. } | Fault::Strobe { .. } | Fault::ResetClocks { .. } => {
+                return self.apply_clock_fault(cluster, fault).await;
             }
             Fault::PowerCut { .. }
             | Fault::Disk { .. }
-            | Fault::Repair { .. }
+            | Fault::RepairDisk { .. }
             | Fault::Damage { .. }
-            | Fault::LoseDisk { .. } => return self.disks(cluster, fault).await,
-            Fault::LoseBlobs { node } => return super::blobs::lose(cluster, *node).await,
+            | Fault::LoseDisk { .. } => return self.apply_disk_fault(cluster, fault).await,
+            Fault::LoseBlobs { node } => {
+                return super::blobs::delete_and_await_repair(cluster, *node).await;
+            }
             Fault::Drain { node } => {
-                let why = format!("it led {} groups, then none", cluster.drain(*node).await?);
-                return Ok(Inflicted::Installed(Some(why)));
+                let reason = format!("it led {} groups, then none", cluster.drain(*node).await?);
+                return Ok(InjectionResult::Installed(Some(reason)));
             }
             Fault::Renew => {
-                let why = format!("{} nodes serve with new certificates", cluster.renew().await?);
-                return Ok(Inflicted::Installed(Some(why)));
+                let reason = format!(
+                    "{} nodes serve with new certificates",
+                    cluster.renew_certificates().await?
+                );
+                return Ok(InjectionResult::Installed(Some(reason)));
             }
             Fault::Rollback { node } => cluster.roll_back(*node).await?,
             Fault::Backup => cluster.back_up().await?,
             Fault::Restore { .. } => cluster.restore().await?,
-            Fault::Settle => self.settle(cluster, workload).await?,
+            Fault::HealAll => self.heal_all(cluster, workload).await?,
             Fault::Upgrade { node, build } => return self.upgrade(cluster, *node, *build).await,
-            Fault::Overload { .. } | Fault::Storm { .. } | Fault::LoadEnds => {
-                return self.load(cluster, workload, fault).await;
+            Fault::Overload { .. } | Fault::Storm { .. } | Fault::StopLoad => {
+                return self.apply_load_fault(cluster, workload, fault).await;
             }
             Fault::Join { .. } | Fault::Leave { .. } | Fault::Replace { .. } => {
-                return members(cluster, fault).await;
+                return apply_membership_fault(cluster, fault).await;
             }
         }
-        Ok(Inflicted::Installed(None))
+        Ok(InjectionResult::Installed(None))
     }
 
-    async fn load(
+    async fn apply_load_fault(
         &mut self,
         cluster: &LocalCluster,
         workload: &mut Workload,
         fault: &Fault,
-    ) -> Result<Inflicted> {
+    ) -> Result<InjectionResult> {
         match fault {
-            Fault::Overload { senders } => workload.surge(*senders).await?,
+            Fault::Overload { senders } => workload.overload(*senders).await?,
             Fault::Storm { clients } => {
-                if let Err(error) = descriptors::suffice(*clients) {
-                    return Ok(Inflicted::Skipped(format!("{error:#}")));
+                if let Err(error) = descriptors::check_capacity(*clients) {
+                    return Ok(InjectionResult::Skipped(format!("{error:#}")));
                 }
-                let began = Instant::now();
-                let storm = Storm::begin(&cluster.addresses(), *clients).await?;
-                let (alive, took) = (storm.alive(), began.elapsed());
+                let started_at = Instant::now();
+                let storm = ConnectionStorm::start(&cluster.client_addresses(), *clients).await?;
+                let (connected, elapsed) = (storm.connected(), started_at.elapsed());
                 self.storm = Some(storm);
-                let why = format!("{alive} clients registered and connected in {took:.1?}");
-                return Ok(Inflicted::Installed(Some(why)));
+                let reason =
+                    format!("{connected} clients registered and connected in {elapsed:.1?}");
+                return Ok(InjectionResult::Installed(Some(reason)));
             }
             _ => {
-                workload.ebb().await?;
+                workload.end_overload().await?;
                 if let Some(storm) = self.storm.take() {
-                    return calm(storm).await;
+                    return stop_storm(storm).await;
                 }
             }
         }
-        Ok(Inflicted::Installed(None))
+        Ok(InjectionResult::Installed(None))
     }
 
     async fn partition(
@@ -213,66 +220,76 @@ impl Nemesis {
         cluster: &LocalCluster,
         cuts: &[(u16, u16)],
         clients: &[u16],
-    ) -> Result<Inflicted> {
+    ) -> Result<InjectionResult> {
         if !namespace::is_inside() {
-            let why = "partitions need an own network namespace";
-            return Ok(Inflicted::Skipped(why.to_owned()));
+            let reason = "partitions need an own network namespace";
+            return Ok(InjectionResult::Skipped(reason.to_owned()));
         }
         let port = |node: &u16| anyhow::Ok((*node, cluster.node(*node)?.http.port()));
         let clients = clients.iter().map(port).collect::<Result<_>>()?;
-        if let Err(error) = netfilter::install(&Cuts { between: cuts.to_vec(), clients }) {
-            return Ok(Inflicted::Skipped(format!("{error:#}")));
+        if let Err(error) = netfilter::install(&DropRules { links: cuts.to_vec(), clients }) {
+            return Ok(InjectionResult::Skipped(format!("{error:#}")));
         }
         self.is_partitioned = true;
-        evidence(netfilter::dropped, "packets were dropped").await
+        confirm_installed(netfilter::dropped_packets, "packets were dropped").await
     }
 
-    async fn clocks(&mut self, cluster: &mut LocalCluster, fault: &Fault) -> Result<Inflicted> {
+    async fn apply_clock_fault(
+        &mut self,
+        cluster: &mut LocalCluster,
+        fault: &Fault,
+    ) -> Result<InjectionResult> {
         let nodes = fault.nodes();
         for node in &nodes {
-            self.end_beat(*node).await;
+            self.stop_periodic_fault(*node).await;
             let clock = match cluster.clock(*node) {
                 Ok(clock) => clock.clone(),
-                Err(error) => return Ok(Inflicted::Skipped(format!("{error:#}"))),
+                Err(error) => return Ok(InjectionResult::Skipped(format!("{error:#}"))),
             };
             match fault {
                 Fault::Strobe { seconds, .. } => {
-                    self.beats.insert(*node, clock_beat(clock, *seconds));
+                    self.periodic_faults.insert(*node, strobe_clock(clock, *seconds));
                 }
-                Fault::Clock { seconds, .. } => clock.set(*seconds)?,
-                _ => clock.set(0)?,
+                Fault::Clock { seconds, .. } => clock.set_offset(*seconds)?,
+                _ => clock.set_offset(0)?,
             }
         }
-        let ahead = match fault {
+        let offset = match fault {
             Fault::Clock { seconds, .. } | Fault::Strobe { seconds, .. } if *seconds > 0 => {
                 *seconds
             }
             // Servers keep the date of their answers until the clock is past it: of a clock that
             // goes back nothing shows. The library reads what it is told every second.
             _ => {
-                sleep(CLOCK_READ).await;
-                return Ok(Inflicted::Installed(Some("the clocks have read it".to_owned())));
+                sleep(CLOCK_RELOAD_DELAY).await;
+                return Ok(InjectionResult::Installed(Some("the clocks have read it".to_owned())));
             }
         };
-        let until = Instant::now() + EVIDENCE;
+        let deadline = Instant::now() + CONFIRM_TIMEOUT;
         for node in nodes {
             // Every answer names its sender's time.
-            while !cluster.is_off_by(node, ahead).await? {
-                if Instant::now() > until {
-                    bail!("node {node} does not say that its clock is off by {ahead} s");
+            while !cluster.has_clock_offset(node, offset).await? {
+                if Instant::now() > deadline {
+                    bail!("node {node} does not say that its clock is off by {offset} s");
                 }
-                sleep(POLL).await;
+                sleep(POLL_INTERVAL).await;
             }
         }
-        Ok(Inflicted::Installed(Some(format!("the nodes say so in their answers ({ahead:+} s)"))))
+        Ok(InjectionResult::Installed(Some(format!(
+            "the nodes say so in their answers ({offset:+} s)"
+        ))))
     }
 
-    async fn disks(&mut self, cluster: &mut LocalCluster, fault: &Fault) -> Result<Inflicted> {
+    async fn apply_disk_fault(
+        &mut self,
+        cluster: &mut LocalCluster,
+        fault: &Fault,
+    ) -> Result<InjectionResult> {
         if let Fault::PowerCut { nodes, .. } | Fault::Disk { nodes, .. } = fault
             && let Some(Err(error)) =
                 nodes.iter().map(|node| cluster.disk(*node)).find(Result::is_err)
         {
-            return Ok(Inflicted::Skipped(format!("{error:#}")));
+            return Ok(InjectionResult::Skipped(format!("{error:#}")));
         }
         match fault {
             Fault::PowerCut { nodes, unsynced, seed } => {
@@ -281,64 +298,66 @@ impl Nemesis {
                 for node in nodes {
                     // Each node's own, so that the nodes lose different things.
                     let mut rng = SmallRng::seed_from_u64(seed ^ u64::from(*node));
-                    let report = power::cut(cluster.disk(*node)?, *unsynced, &mut rng)
+                    let report = power::simulate(cluster.disk(*node)?, *unsynced, &mut rng)
                         .with_context(|| format!("the power cut of node {node}"))?;
                     reports.push(format!(
                         "node {node}: {} of {} unsynced bytes kept",
-                        report.kept_bytes, report.unsynced_bytes
+                        report.surviving_bytes, report.unsynced_bytes
                     ));
                 }
-                return Ok(Inflicted::Installed(Some(reports.join(", "))));
+                return Ok(InjectionResult::Installed(Some(reports.join(", "))));
             }
             Fault::Disk { nodes, rules } => {
                 for node in nodes {
-                    cluster.disk(*node)?.fail(rules)?;
+                    cluster.disk(*node)?.set_rules(rules)?;
                 }
                 for node in nodes {
-                    cluster.disk(*node)?.met(EVIDENCE).await?;
+                    cluster.disk(*node)?.wait_triggered(CONFIRM_TIMEOUT).await?;
                 }
             }
-            Fault::Repair { nodes } => {
+            Fault::RepairDisk { nodes } => {
                 for node in nodes {
-                    cluster.disk(*node)?.fail("")?;
+                    cluster.disk(*node)?.set_rules("")?;
                 }
-                ready(cluster, nodes).await?;
+                wait_all_ready(cluster, nodes).await?;
             }
             Fault::Damage { node, how, seed } => {
-                let data = cluster.node(*node)?.data_dir.clone();
+                let data_dir = cluster.node(*node)?.data_dir.clone();
                 ensure!(!cluster.is_running(*node), "node {node} runs: its files are not touched");
-                return self.damage(&data, *node, *how, *seed);
+                return self.corrupt_file(&data_dir, *node, *how, *seed);
             }
             Fault::LoseDisk { node } => {
                 if cluster.is_running(*node) {
                     cluster.kill(&[*node]).await?;
                 }
-                cluster.lose_disk(*node)?;
+                cluster.wipe_disk(*node)?;
             }
             _ => unreachable!("these are the faults of disks"),
         }
-        Ok(Inflicted::Installed(None))
+        Ok(InjectionResult::Installed(None))
     }
 
-    fn damage(
+    fn corrupt_file(
         &mut self,
-        data: &std::path::Path,
+        data_dir: &std::path::Path,
         node: u16,
-        how: Damage,
+        kind: CorruptionKind,
         seed: u64,
-    ) -> Result<Inflicted> {
-        let stash = match self.stashes.remove(&node) {
-            Some(stash) => stash,
-            None => Stash::take(data)?,
+    ) -> Result<InjectionResult> {
+        let snapshot = match self.file_snapshots.remove(&node) {
+            Some(snapshot) => snapshot,
+            None => FileSnapshot::capture(data_dir)?,
         };
         let mut rng = SmallRng::seed_from_u64(seed);
-        Ok(match damage::damage(data, how, &stash, &mut rng)? {
-            Some(damaged) => Inflicted::Installed(Some(format!(
+        Ok(match damage::corrupt_file(data_dir, kind, &snapshot, &mut rng)? {
+            Some(site) => InjectionResult::Installed(Some(format!(
                 "{} at byte {}",
-                damaged.file.display(),
-                damaged.offset
+                site.file.display(),
+                site.offset
             ))),
-            None => Inflicted::Skipped("there is nothing to damage in this manner".to_owned()),
+            None => {
+                InjectionResult::Skipped("there is nothing to damage in this manner".to_owned())
+            }
         })
     }
 
@@ -347,120 +366,135 @@ impl Nemesis {
         cluster: &mut LocalCluster,
         node: u16,
         build: Build,
-    ) -> Result<Inflicted> {
-        let binary = match (build, &self.second) {
-            (Build::First, _) => cluster.first_build()?,
-            (Build::Second, Some(second)) => second.clone(),
+    ) -> Result<InjectionResult> {
+        let binary = match (build, &self.upgrade_binary) {
+            (Build::First, _) => cluster.initial_binary()?,
+            (Build::Second, Some(upgrade_binary)) => upgrade_binary.clone(),
             (Build::Second, None) => {
-                let why = "there is no second build: name it with --upgrade-to";
-                return Ok(Inflicted::Skipped(why.to_owned()));
+                let reason = "there is no second build: name it with --upgrade-to";
+                return Ok(InjectionResult::Skipped(reason.to_owned()));
             }
         };
         cluster.stop_node(node).await?;
-        cluster.build(node, &binary);
+        cluster.set_binary(node, &binary);
         cluster.restart(&[node])?;
-        ready(cluster, &[node]).await?;
-        Ok(Inflicted::Installed(None))
+        wait_all_ready(cluster, &[node]).await?;
+        Ok(InjectionResult::Installed(None))
     }
 
     /// Ends everything that goes on by itself, starts who does not run, and waits until the cluster
     /// is whole.
-    async fn settle(&mut self, cluster: &mut LocalCluster, workload: &mut Workload) -> Result<()> {
-        for (_, beat) in std::mem::take(&mut self.beats) {
-            beat.end().await;
+    async fn heal_all(
+        &mut self,
+        cluster: &mut LocalCluster,
+        workload: &mut Workload,
+    ) -> Result<()> {
+        for (_, periodic) in std::mem::take(&mut self.periodic_faults) {
+            periodic.stop().await;
         }
         if std::mem::take(&mut self.is_partitioned) {
             netfilter::remove()?;
         }
         if let Some(storm) = self.storm.take() {
-            storm.end().await;
+            storm.stop().await;
         }
-        workload.ebb().await?;
+        workload.end_overload().await?;
         for node in cluster.ids() {
             match cluster.is_running(node) {
                 true => cluster.signal(node, Signal::CONT)?,
-                false => cluster.revive(node)?,
+                false => cluster.restart_exited(node)?,
             }
         }
-        cluster.whole(WHOLE).await
+        cluster.wait_healthy(RECOVERY_TIMEOUT).await
     }
 
-    async fn end_beat(&mut self, node: u16) {
-        if let Some(beat) = self.beats.remove(&node) {
-            beat.end().await;
+    async fn stop_periodic_fault(&mut self, node: u16) {
+        if let Some(periodic) = self.periodic_faults.remove(&node) {
+            periodic.stop().await;
         }
     }
 }
 
 /// Whom a fault hits, and what they are now; nothing where nobody can be asked.
-async fn whom(cluster: &mut LocalCluster, fault: &Fault) -> Vec<Hit> {
+async fn target_roles(cluster: &mut LocalCluster, fault: &Fault) -> Vec<NodeRoles> {
     let nodes = fault.nodes();
-    if fault.is_remedy() || nodes.is_empty() {
+    if fault.is_recovery() || nodes.is_empty() {
         return Vec::new();
     }
-    let Ok(standing) = cluster.standing().await else { return Vec::new() };
-    standing.nodes.into_iter().filter(|hit| nodes.contains(&hit.node)).collect()
+    let Ok(status) = cluster.status().await else { return Vec::new() };
+    status.nodes.into_iter().filter(|roles| nodes.contains(&roles.node)).collect()
 }
 
 /// Ends a storm once all its clients have found a node again.
-async fn calm(storm: Storm) -> Result<Inflicted> {
-    storm.all_in().await?;
-    let (alive, returns) = (storm.alive(), storm.returns());
-    storm.end().await;
-    let why = format!("{alive} clients are connected, {returns} times one had come anew");
-    Ok(Inflicted::Installed(Some(why)))
+async fn stop_storm(storm: ConnectionStorm) -> Result<InjectionResult> {
+    storm.wait_all_connected().await?;
+    let (connected, reconnects) = (storm.connected(), storm.reconnects());
+    storm.stop().await;
+    let reason = format!("{connected} clients are connected, {reconnects} times one had come anew");
+    Ok(InjectionResult::Installed(Some(reason)))
 }
 
 /// Changes who is a member, and brings back who lost its disk.
-async fn members(cluster: &mut LocalCluster, fault: &Fault) -> Result<Inflicted> {
-    let why = match fault {
+async fn apply_membership_fault(
+    cluster: &mut LocalCluster,
+    fault: &Fault,
+) -> Result<InjectionResult> {
+    let reason = match fault {
         Fault::Join { node } => {
-            let standing = cluster.join(*node).await?;
-            let held = standing.held_by(*node).unwrap_or_default();
-            Some(format!("{held} replicas are there, {} groups move", standing.moving))
+            let status = cluster.join(*node).await?;
+            let replica_count = status.replica_count(*node).unwrap_or_default();
+            Some(format!(
+                "{replica_count} replicas are there, {} groups move",
+                status.pending_moves
+            ))
         }
         Fault::Leave { node } => {
             Some(format!("{} replicas moved away", cluster.leave(*node).await?))
         }
         Fault::Replace { node } => {
-            cluster.replace(*node).await?;
+            cluster.replace_node(*node).await?;
             cluster.restart(&[*node])?;
-            ready(cluster, &[*node]).await?;
+            wait_all_ready(cluster, &[*node]).await?;
             None
         }
         _ => unreachable!("these are the changes of membership"),
     };
-    Ok(Inflicted::Installed(why))
+    Ok(InjectionResult::Installed(reason))
 }
 
-async fn ready(cluster: &mut LocalCluster, nodes: &[u16]) -> Result<()> {
+async fn wait_all_ready(cluster: &mut LocalCluster, nodes: &[u16]) -> Result<()> {
     for node in nodes {
-        cluster.ready(*node).await?;
+        cluster.wait_ready(*node).await?;
     }
     Ok(())
 }
 
-async fn impair(cluster: &LocalCluster, links: Impairment) -> Result<Inflicted> {
+async fn impair_links(cluster: &LocalCluster, impairment: Impairment) -> Result<InjectionResult> {
     let proxies = match cluster.links() {
         Ok(proxies) => proxies,
-        Err(error) => return Ok(Inflicted::Skipped(format!("{error:#}"))),
+        Err(error) => return Ok(InjectionResult::Skipped(format!("{error:#}"))),
     };
-    let before = proxies.counts().impaired;
-    proxies.set(links, before);
-    evidence(|| Ok(proxies.counts().impaired - before), "datagrams were impaired").await
+    let before = proxies.stats().impaired;
+    proxies.set_impairment(impairment, before);
+    confirm_installed(|| Ok(proxies.stats().impaired - before), "datagrams were impaired").await
 }
 
 /// Waits until a count is not zero any more.
-async fn evidence(mut count: impl FnMut() -> Result<u64>, what: &str) -> Result<Inflicted> {
-    let until = Instant::now() + EVIDENCE;
+async fn confirm_installed(
+    mut read_count: impl FnMut() -> Result<u64>,
+    description: &str,
+) -> Result<InjectionResult> {
+    let deadline = Instant::now() + CONFIRM_TIMEOUT;
     loop {
-        let counted = count()?;
-        if counted > 0 {
-            return Ok(Inflicted::Installed(Some(format!("{counted} {what}"))));
+        let count = read_count()?;
+        if count > 0 {
+            return Ok(InjectionResult::Installed(Some(format!("{count} {description}"))));
         }
-        if Instant::now() > until {
-            return Ok(Inflicted::Indeterminate(format!("no {what} within {EVIDENCE:?}")));
+        if Instant::now() > deadline {
+            return Ok(InjectionResult::Indeterminate(format!(
+                "no {description} within {CONFIRM_TIMEOUT:?}"
+            )));
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -9,16 +9,16 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::cluster::{address_of, proxy_of};
+use crate::cluster::{node_ip, proxy_ip};
 
 /// The table that is ours.
 const TABLE: &str = "inet heliograph_chaos";
 
 /// What is to be dropped.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Cuts {
+pub struct DropRules {
     /// From the first node to the second nothing comes through.
-    pub between: Vec<(u16, u16)>,
+    pub links: Vec<(u16, u16)>,
     /// To these nodes' ports for clients nothing comes through; with the port.
     pub clients: Vec<(u16, u16)>,
 }
@@ -27,8 +27,8 @@ pub struct Cuts {
 ///
 /// # Errors
 /// When nftables refuses.
-pub fn install(cuts: &Cuts) -> Result<()> {
-    nft(&["-f", "-"], &ruleset(cuts)).map(drop)
+pub fn install(drop_rules: &DropRules) -> Result<()> {
+    nft(&["-f", "-"], &ruleset(drop_rules)).map(drop)
 }
 
 /// Lets everything through again.
@@ -43,12 +43,12 @@ pub fn remove() -> Result<()> {
 ///
 /// # Errors
 /// When nftables does not answer, or there are no cuts.
-pub fn dropped() -> Result<u64> {
+pub fn dropped_packets() -> Result<u64> {
     let table: Vec<&str> = ["list", "table"].into_iter().chain(TABLE.split(' ')).collect();
-    Ok(packets(&nft(&table, "")?))
+    Ok(sum_packet_counters(&nft(&table, "")?))
 }
 
-fn packets(listing: &str) -> u64 {
+fn sum_packet_counters(listing: &str) -> u64 {
     let mut words = listing.split_whitespace();
     let mut sum = 0;
     while words.by_ref().any(|word| word == "packets") {
@@ -58,18 +58,18 @@ fn packets(listing: &str) -> u64 {
 }
 
 /// The rules: as one transaction, so that there is no moment without any.
-fn ruleset(cuts: &Cuts) -> String {
-    let drop =
+fn ruleset(drop_rules: &DropRules) -> String {
+    let drop_rule =
         |from: IpAddr, to: IpAddr| format!("    ip saddr {from} ip daddr {to} counter drop\n");
     let mut rules = String::new();
-    for &(from, to) in &cuts.between {
-        rules += &drop(address_of(from), address_of(to));
+    for &(from, to) in &drop_rules.links {
+        rules += &drop_rule(node_ip(from), node_ip(to));
         // With proxies: to the one in front of the other; from one's own, what is answered.
-        rules += &drop(address_of(from), proxy_of(to));
-        rules += &drop(proxy_of(from), address_of(to));
+        rules += &drop_rule(node_ip(from), proxy_ip(to));
+        rules += &drop_rule(proxy_ip(from), node_ip(to));
     }
-    for &(node, port) in &cuts.clients {
-        rules += &format!("    ip daddr {} tcp dport {port} counter drop\n", address_of(node));
+    for &(node, port) in &drop_rules.clients {
+        rules += &format!("    ip daddr {} tcp dport {port} counter drop\n", node_ip(node));
     }
     format!(
         "add table {TABLE}\ndelete table {TABLE}\ntable {TABLE} {{\n  chain input {{\n    \
@@ -77,9 +77,9 @@ fn ruleset(cuts: &Cuts) -> String {
     )
 }
 
-fn nft(arguments: &[&str], input: &str) -> Result<String> {
+fn nft(args: &[&str], input: &str) -> Result<String> {
     let mut child = Command::new("nft")
-        .args(arguments)
+        .args(args)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -89,8 +89,8 @@ fn nft(arguments: &[&str], input: &str) -> Result<String> {
     stdin.write_all(input.as_bytes())?;
     drop(stdin);
     let output = child.wait_with_output()?;
-    let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "nft: {errors}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "nft: {stderr}");
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
@@ -99,12 +99,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_way_is_a_rule_of_its_own_and_counts() {
-        let rules = ruleset(&Cuts { between: vec![(1, 2)], clients: vec![(3, 12_000)] });
+    fn drop_rules_are_directional_and_counters_are_summed() {
+        let rules = ruleset(&DropRules { links: vec![(1, 2)], clients: vec![(3, 12_000)] });
         assert!(rules.contains("ip saddr 127.20.0.1 ip daddr 127.20.0.2 counter drop"), "{rules}");
         assert!(!rules.contains("ip saddr 127.20.0.2"), "{rules}");
         assert!(rules.contains("ip daddr 127.20.0.3 tcp dport 12000 counter drop"), "{rules}");
         let listing = "counter packets 3 bytes 180 drop\n  counter packets 4 bytes 1 drop";
-        assert_eq!(packets(listing), 7);
+        assert_eq!(sum_packet_counters(listing), 7);
     }
 }

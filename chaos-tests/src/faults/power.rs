@@ -24,7 +24,7 @@ const RECORD_BYTES: usize = 32;
 /// What a power cut leaves of what was not synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Unsynced {
+pub enum UnsyncedWrites {
     /// Nothing.
     Lost,
     /// A prefix of the very last write, nothing else.
@@ -35,45 +35,49 @@ pub enum Unsynced {
     Kept,
 }
 
-impl Unsynced {
+impl UnsyncedWrites {
     /// All of them, in turn.
     pub const ALL: [Self; 4] = [Self::Lost, Self::Torn, Self::SomePages, Self::Kept];
 }
 
 /// What a cut did.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CutReport {
+pub struct PowerCutReport {
     /// Bytes that had been written and not synced.
     pub unsynced_bytes: u64,
     /// How many of them are there after the cut.
-    pub kept_bytes: u64,
+    pub surviving_bytes: u64,
 }
 
 /// Cuts the power of a disk. Its process must be gone.
 ///
 /// # Errors
 /// When the files are not as agreed, or cannot be written.
-pub fn cut(disk: &FaultyDisk, unsynced: Unsynced, rng: &mut SmallRng) -> Result<CutReport> {
-    let journal = Journal::read(&disk.shadow.join("journal"))?;
-    let mut cut = Cut {
+pub fn simulate(
+    disk: &FaultyDisk,
+    unsynced: UnsyncedWrites,
+    rng: &mut SmallRng,
+) -> Result<PowerCutReport> {
+    let journal = Journal::read(&disk.shadow_dir.join("journal"))?;
+    let mut power_cut = PowerCut {
         disk,
         unsynced,
         rng,
-        written: written(&disk.data, &journal)?,
+        current_paths: current_paths(&disk.data_dir, &journal)?,
         journal,
-        report: CutReport::default(),
+        report: PowerCutReport::default(),
     };
-    let after = disk.shadow.join("after");
-    fs::create_dir(&after)?;
-    cut.directory(None, &disk.data, &after)?;
-    let report = cut.report;
+    let staging_dir = disk.shadow_dir.join("after");
+    fs::create_dir(&staging_dir)?;
+    power_cut.rebuild_dir(None, &disk.data_dir, &staging_dir)?;
+    let report = power_cut.report;
     // The directory itself stays: it has its owner and its mode.
-    clear(&disk.data)?;
-    for entry in fs::read_dir(&after)? {
+    clear_dir(&disk.data_dir)?;
+    for entry in fs::read_dir(&staging_dir)? {
         let entry = entry?;
-        fs::rename(entry.path(), disk.data.join(entry.file_name()))?;
+        fs::rename(entry.path(), disk.data_dir.join(entry.file_name()))?;
     }
-    clear(&disk.shadow)?;
+    clear_dir(&disk.shadow_dir)?;
     Ok(report)
 }
 
@@ -81,7 +85,7 @@ pub fn cut(disk: &FaultyDisk, unsynced: Unsynced, rng: &mut SmallRng) -> Result<
 ///
 /// # Errors
 /// When something in it cannot be removed.
-pub fn clear(dir: &Path) -> Result<()> {
+pub fn clear_dir(dir: &Path) -> Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         match entry.file_type()?.is_dir() {
@@ -96,11 +100,11 @@ pub fn clear(dir: &Path) -> Result<()> {
 #[derive(Debug, Default)]
 struct Journal {
     /// The living file of each inode.
-    numbers: BTreeMap<u64, u64>,
+    file_ids: BTreeMap<u64, u64>,
     /// What of each file was written since its last sync.
     dirty: BTreeMap<u64, Vec<(u64, u64)>>,
     /// The file of the last write.
-    last: Option<u64>,
+    last_written: Option<u64>,
 }
 
 impl Journal {
@@ -109,26 +113,27 @@ impl Journal {
         let mut journal = Self::default();
         let mut inodes = BTreeMap::new();
         for record in bytes.chunks_exact(RECORD_BYTES) {
-            let field = |at: usize| {
-                let bytes = record[8 * at..8 * at + 8].try_into().expect("eight bytes are eight");
+            let field = |index: usize| {
+                let bytes =
+                    record[8 * index..8 * index + 8].try_into().expect("eight bytes are eight");
                 u64::from_ne_bytes(bytes)
             };
-            let (event, number, start, end) = (field(0), field(1), field(2), field(3));
-            match event {
+            let (kind, file_id, start, end) = (field(0), field(1), field(2), field(3));
+            match kind {
                 1 => {
-                    inodes.insert(number, start);
-                    journal.numbers.insert(start, number);
+                    inodes.insert(file_id, start);
+                    journal.file_ids.insert(start, file_id);
                 }
                 2 => {
-                    let inode = inodes.get(&number).context("a file that was never born")?;
-                    journal.numbers.remove(inode);
+                    let inode = inodes.get(&file_id).context("a file that was never born")?;
+                    journal.file_ids.remove(inode);
                 }
                 3 => {
-                    journal.dirty.entry(number).or_default().push((start, end));
-                    journal.last = Some(number);
+                    journal.dirty.entry(file_id).or_default().push((start, end));
+                    journal.last_written = Some(file_id);
                 }
-                4 => drop(journal.dirty.remove(&number)),
-                _ => bail!("the journal has a record of kind {event}"),
+                4 => drop(journal.dirty.remove(&file_id)),
+                _ => bail!("the journal has a record of kind {kind}"),
             }
         }
         Ok(journal)
@@ -136,153 +141,164 @@ impl Journal {
 }
 
 /// Where the files are now, by number.
-fn written(data: &Path, journal: &Journal) -> Result<BTreeMap<u64, PathBuf>> {
-    let mut written = BTreeMap::new();
-    let mut dirs = vec![data.to_owned()];
+fn current_paths(data_dir: &Path, journal: &Journal) -> Result<BTreeMap<u64, PathBuf>> {
+    let mut paths = BTreeMap::new();
+    let mut dirs = vec![data_dir.to_owned()];
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(&dir)? {
             let path = entry?.path();
             let metadata = fs::symlink_metadata(&path)?;
-            if let Some(number) = journal.numbers.get(&metadata.ino()) {
-                written.insert(*number, path.clone());
+            if let Some(file_id) = journal.file_ids.get(&metadata.ino()) {
+                paths.insert(*file_id, path.clone());
             }
             if metadata.is_dir() {
                 dirs.push(path);
             }
         }
     }
-    Ok(written)
+    Ok(paths)
 }
 
 /// A name in a directory.
-struct Name {
-    number: u64,
+struct ShadowEntry {
+    file_id: u64,
     is_dir: bool,
     name: String,
 }
 
-struct Cut<'a> {
+struct PowerCut<'a> {
     disk: &'a FaultyDisk,
-    unsynced: Unsynced,
+    unsynced: UnsyncedWrites,
     rng: &'a mut SmallRng,
-    written: BTreeMap<u64, PathBuf>,
+    current_paths: BTreeMap<u64, PathBuf>,
     journal: Journal,
-    report: CutReport,
+    report: PowerCutReport,
 }
 
-impl Cut<'_> {
-    fn directory(&mut self, number: Option<u64>, now: &Path, after: &Path) -> Result<()> {
-        let as_synced = match self.unsynced {
-            Unsynced::Lost | Unsynced::Torn => true,
-            Unsynced::SomePages => self.rng.random_bool(0.5),
-            Unsynced::Kept => false,
+impl PowerCut<'_> {
+    fn rebuild_dir(
+        &mut self,
+        file_id: Option<u64>,
+        current_dir: &Path,
+        staging_dir: &Path,
+    ) -> Result<()> {
+        let use_synced = match self.unsynced {
+            UnsyncedWrites::Lost | UnsyncedWrites::Torn => true,
+            UnsyncedWrites::SomePages => self.rng.random_bool(0.5),
+            UnsyncedWrites::Kept => false,
         };
-        let names = if as_synced { self.synced_names(number)? } else { self.names(now)? };
-        for Name { number, is_dir, name } in names {
-            let target = after.join(&name);
+        let entries = if use_synced {
+            self.synced_entries(file_id)?
+        } else {
+            self.current_entries(current_dir)?
+        };
+        for ShadowEntry { file_id, is_dir, name } in entries {
+            let target = staging_dir.join(&name);
             if is_dir {
                 fs::create_dir(&target)?;
-                self.directory(Some(number), &now.join(&name), &target)?;
+                self.rebuild_dir(Some(file_id), &current_dir.join(&name), &target)?;
             } else {
-                self.file(number, &target)?;
+                self.rebuild_file(file_id, &target)?;
             }
         }
         Ok(())
     }
 
     /// The names as of the directory's last sync.
-    fn synced_names(&self, directory: Option<u64>) -> Result<Vec<Name>> {
-        let file = match directory {
+    fn synced_entries(&self, dir_id: Option<u64>) -> Result<Vec<ShadowEntry>> {
+        let file_name = match dir_id {
             None => "names".to_owned(),
-            Some(number) => format!("names.{number}"),
+            Some(file_id) => format!("names.{file_id}"),
         };
         // A directory that was never synced has no names.
-        let text = fs::read_to_string(self.disk.shadow.join(file)).unwrap_or_default();
+        let text = fs::read_to_string(self.disk.shadow_dir.join(file_name)).unwrap_or_default();
         let name = |line: &str| {
-            let (number, name) = line.split_once(' ').context("a number and a name")?;
-            let digits = number.trim_start_matches('d');
-            let is_dir = digits.len() < number.len();
-            Ok(Name { number: digits.parse()?, is_dir, name: name.to_owned() })
+            let (file_id, name) = line.split_once(' ').context("a number and a name")?;
+            let digits = file_id.trim_start_matches('d');
+            let is_dir = digits.len() < file_id.len();
+            Ok(ShadowEntry { file_id: digits.parse()?, is_dir, name: name.to_owned() })
         };
         text.lines().map(name).collect()
     }
 
     /// The names as the process left them.
-    fn names(&self, dir: &Path) -> Result<Vec<Name>> {
-        let mut names = Vec::new();
+    fn current_entries(&self, dir: &Path) -> Result<Vec<ShadowEntry>> {
+        let mut result = Vec::new();
         // A directory that is not there any more has none.
-        let Ok(entries) = fs::read_dir(dir) else { return Ok(names) };
+        let Ok(entries) = fs::read_dir(dir) else { return Ok(result) };
         for entry in entries {
             let entry = entry?;
             let metadata = entry.metadata()?;
             let name = entry.file_name().to_string_lossy().into_owned();
             // What the library never met was not written to.
-            let number = self.journal.numbers.get(&metadata.ino()).copied().unwrap_or(u64::MAX);
-            names.push(Name { number, is_dir: metadata.is_dir(), name });
+            let file_id = self.journal.file_ids.get(&metadata.ino()).copied().unwrap_or(u64::MAX);
+            result.push(ShadowEntry { file_id, is_dir: metadata.is_dir(), name });
         }
-        Ok(names)
+        Ok(result)
     }
 
     /// What is left of a file.
-    fn file(&mut self, number: u64, target: &Path) -> Result<()> {
-        let synced = self.disk.shadow.join(number.to_string());
+    fn rebuild_file(&mut self, file_id: u64, target: &Path) -> Result<()> {
+        let synced = self.disk.shadow_dir.join(file_id.to_string());
         // Two names of one file would each need it; nothing here has two.
         if synced.exists() {
             fs::rename(&synced, target)?;
         } else {
             fs::File::create(target)?;
         }
-        let written = self.written.get(&number).map(fs::File::open).transpose()?;
-        let size = written.as_ref().map_or(Ok(0), |file| file.metadata().map(|data| data.len()))?;
+        let current_file = self.current_paths.get(&file_id).map(fs::File::open).transpose()?;
+        let size = current_file
+            .as_ref()
+            .map_or(Ok(0), |file| file.metadata().map(|metadata| metadata.len()))?;
         // What was cut off is noted as well.
-        let mut dirty = self.journal.dirty.remove(&number).unwrap_or_default();
+        let mut dirty = self.journal.dirty.remove(&file_id).unwrap_or_default();
         dirty.iter_mut().for_each(|(_, end)| *end = size.min(*end));
         dirty.retain(|(start, end)| start < end);
-        let kept = self.kept(number, &dirty);
+        let surviving = self.surviving_ranges(file_id, &dirty);
         let bytes = |ranges: &[(u64, u64)]| ranges.iter().map(|(a, b)| b - a).sum::<u64>();
         self.report.unsynced_bytes += bytes(&dirty);
-        self.report.kept_bytes += bytes(&kept);
-        let Some(from) = written else { return Ok(()) };
-        let to = fs::File::options().write(true).open(target)?;
-        for (start, end) in kept {
+        self.report.surviving_bytes += bytes(&surviving);
+        let Some(source) = current_file else { return Ok(()) };
+        let dest = fs::File::options().write(true).open(target)?;
+        for (start, end) in surviving {
             let mut bytes = vec![0; usize::try_from(end - start)?];
-            from.read_exact_at(&mut bytes, start)?;
-            to.write_all_at(&bytes, start)?;
+            source.read_exact_at(&mut bytes, start)?;
+            dest.write_all_at(&bytes, start)?;
         }
-        if self.unsynced == Unsynced::Kept {
-            to.set_len(size)?;
+        if self.unsynced == UnsyncedWrites::Kept {
+            dest.set_len(size)?;
         }
         Ok(())
     }
 
     /// Which unsynced ranges reached the disk.
-    fn kept(&mut self, number: u64, dirty: &[(u64, u64)]) -> Vec<(u64, u64)> {
+    fn surviving_ranges(&mut self, file_id: u64, dirty: &[(u64, u64)]) -> Vec<(u64, u64)> {
         match self.unsynced {
-            Unsynced::Lost => Vec::new(),
-            Unsynced::Kept => dirty.to_vec(),
-            Unsynced::Torn => {
+            UnsyncedWrites::Lost => Vec::new(),
+            UnsyncedWrites::Kept => dirty.to_vec(),
+            UnsyncedWrites::Torn => {
                 let Some(&(start, end)) =
-                    dirty.last().filter(|_| self.journal.last == Some(number))
+                    dirty.last().filter(|_| self.journal.last_written == Some(file_id))
                 else {
                     return Vec::new();
                 };
-                let cut = self.rng.random_range(start..end);
-                let cut = cut - cut % SECTOR_BYTES;
-                if cut > start { vec![(start, cut)] } else { Vec::new() }
+                let torn_at = self.rng.random_range(start..end);
+                let torn_at = torn_at - torn_at % SECTOR_BYTES;
+                if torn_at > start { vec![(start, torn_at)] } else { Vec::new() }
             }
-            Unsynced::SomePages => {
-                let mut kept = Vec::new();
+            UnsyncedWrites::SomePages => {
+                let mut surviving = Vec::new();
                 for &(start, end) in dirty {
-                    let mut at = start;
-                    while at < end {
-                        let next = end.min(at - at % PAGE_BYTES + PAGE_BYTES);
+                    let mut offset = start;
+                    while offset < end {
+                        let next = end.min(offset - offset % PAGE_BYTES + PAGE_BYTES);
                         if self.rng.random_bool(0.5) {
-                            kept.push((at, next));
+                            surviving.push((offset, next));
                         }
-                        at = next;
+                        offset = next;
                     }
                 }
-                kept
+                surviving
             }
         }
     }

@@ -9,62 +9,62 @@ use tokio::sync::Semaphore;
 
 /// Messages that may wait for one sender; more mean that the load generator, or the relay's
 /// back-pressure, cannot keep the rate.
-const MESSAGES_MAX: usize = 100_000;
+const MAX_QUEUED_MESSAGES: usize = 100_000;
 
 /// A message that is due.
 #[derive(Debug)]
-pub(super) struct Due {
+pub(super) struct ScheduledMessage {
     pub(super) id: String,
     pub(super) text: String,
 }
 
 /// A queue that one thread fills and any number of connections empty.
 #[derive(Debug)]
-pub(super) struct Backlog {
-    queue: Mutex<VecDeque<Due>>,
+pub(super) struct SendQueue {
+    queue: Mutex<VecDeque<ScheduledMessage>>,
     /// A permit for each message; after the last one, for each connection.
-    waiting: Semaphore,
+    available: Semaphore,
 }
 
-impl Default for Backlog {
+impl Default for SendQueue {
     fn default() -> Self {
-        Self { queue: Mutex::default(), waiting: Semaphore::new(0) }
+        Self { queue: Mutex::default(), available: Semaphore::new(0) }
     }
 }
 
-impl Backlog {
+impl SendQueue {
     /// Adds one; `false` when it is full.
-    pub(super) fn push(&self, due: Due) -> bool {
+    pub(super) fn push(&self, message: ScheduledMessage) -> bool {
         let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
-        if queue.len() >= MESSAGES_MAX {
+        if queue.len() >= MAX_QUEUED_MESSAGES {
             return false;
         }
-        queue.push_back(due);
-        self.waiting.add_permits(1);
+        queue.push_back(message);
+        self.available.add_permits(1);
         true
     }
 
     /// Nothing comes any more: so many connections are told when the queue is empty.
     pub(super) fn close(&self, connections: usize) {
-        self.waiting.add_permits(connections);
+        self.available.add_permits(connections);
     }
 
     /// The next message, when there is one; `None` at the end.
-    pub(super) async fn next(&self) -> Option<Due> {
-        self.waiting.acquire().await.ok()?.forget();
+    pub(super) async fn recv(&self) -> Option<ScheduledMessage> {
+        self.available.acquire().await.ok()?.forget();
         self.pop()
     }
 
     /// The next message, if there is one now.
-    pub(super) fn try_next(&self) -> Option<Due> {
+    pub(super) fn try_recv(&self) -> Option<ScheduledMessage> {
         let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
-        let permit = self.waiting.try_acquire().ok()?;
-        let due = queue.pop_front()?;
+        let permit = self.available.try_acquire().ok()?;
+        let message = queue.pop_front()?;
         permit.forget();
-        Some(due)
+        Some(message)
     }
 
-    fn pop(&self) -> Option<Due> {
+    fn pop(&self) -> Option<ScheduledMessage> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
     }
 }
@@ -73,30 +73,30 @@ impl Backlog {
 mod tests {
     use super::*;
 
-    fn due(id: usize) -> Due {
-        Due { id: id.to_string(), text: String::new() }
+    fn scheduled(id: usize) -> ScheduledMessage {
+        ScheduledMessage { id: id.to_string(), text: String::new() }
     }
 
     #[tokio::test]
-    async fn everything_comes_out_once_and_in_order_and_then_everybody_is_told() {
-        let backlog = Backlog::default();
+    async fn queue_yields_messages_in_order_then_ends_every_consumer() {
+        let queue = SendQueue::default();
         for id in 0..3 {
-            assert!(backlog.push(due(id)));
+            assert!(queue.push(scheduled(id)));
         }
-        assert_eq!(backlog.next().await.unwrap().id, "0");
-        assert_eq!(backlog.try_next().unwrap().id, "1");
-        backlog.close(2);
-        assert_eq!(backlog.next().await.unwrap().id, "2");
+        assert_eq!(queue.recv().await.unwrap().id, "0");
+        assert_eq!(queue.try_recv().unwrap().id, "1");
+        queue.close(2);
+        assert_eq!(queue.recv().await.unwrap().id, "2");
         // Whoever only looks takes nobody's end away.
-        assert!(backlog.try_next().is_none());
-        assert!(backlog.next().await.is_none());
-        assert!(backlog.next().await.is_none());
+        assert!(queue.try_recv().is_none());
+        assert!(queue.recv().await.is_none());
+        assert!(queue.recv().await.is_none());
     }
 
     #[test]
-    fn a_full_one_takes_no_more() {
-        let backlog = Backlog::default();
-        assert!((0..MESSAGES_MAX).all(|id| backlog.push(due(id))));
-        assert!(!backlog.push(due(MESSAGES_MAX)));
+    fn full_queue_rejects_push() {
+        let queue = SendQueue::default();
+        assert!((0..MAX_QUEUED_MESSAGES).all(|id| queue.push(scheduled(id))));
+        assert!(!queue.push(scheduled(MAX_QUEUED_MESSAGES)));
     }
 }

@@ -5,26 +5,26 @@ use serde::Serialize;
 
 use super::{
     closed,
-    crowd::{At, Crowd},
-    fleet::devices,
+    crowd::{Distribution, IdleClients},
+    fleet::register_devices,
     report::{LoadReport, median},
-    target::Target,
+    target::TargetCluster,
 };
 
 /// What to measure.
 #[derive(Clone, Copy, Debug)]
-pub struct Plan {
+pub struct Params {
     /// Idle connections, over all nodes.
     pub connections: u32,
     /// Pairs of loads.
     pub runs: u32,
     /// The load.
-    pub load: closed::Plan,
+    pub load: closed::Params,
 }
 
 /// What came of it.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct BesideReport {
+pub struct IdleOverheadReport {
     /// Idle connections.
     pub connections: u32,
     /// Messages accepted a second without them: the median.
@@ -41,19 +41,27 @@ pub struct BesideReport {
 ///
 /// # Errors
 /// When a device cannot be registered or connected, a connection is lost, or a load fails.
-pub async fn run(target: &Target, plan: Plan) -> Result<BesideReport> {
-    let doors = target.doors();
-    let idle = devices(doors, "beside", plan.connections).await?;
+pub async fn run(target: &TargetCluster, params: Params) -> Result<IdleOverheadReport> {
+    let endpoints = target.endpoints();
+    let idle_devices = register_devices(endpoints, "beside", params.connections).await?;
     let mut loads = Vec::new();
-    for run in 1..=plan.runs {
-        eprintln!("round {run} of {}", plan.runs);
-        loads.push(closed::run(target, plan.load).await?);
-        let crowd = Crowd::gather(doors, At::All, idle.clone()).await?;
-        loads.push(closed::run(target, plan.load).await?);
-        let alive = crowd.alive();
-        ensure!(alive == plan.connections, "{alive} idle connections are left");
+    for run in 1..=params.runs {
+        eprintln!("round {run} of {}", params.runs);
+        loads.push(closed::run(target, params.load).await?);
+        let idle_clients =
+            IdleClients::connect_devices(endpoints, Distribution::All, idle_devices.clone())
+                .await?;
+        loads.push(closed::run(target, params.load).await?);
+        let alive = idle_clients.alive();
+        ensure!(alive == params.connections, "{alive} idle connections are left");
     }
     let rates = |first| loads.iter().skip(first).step_by(2).map(|load| load.accepted_per_second);
     let (without, with) = (median(rates(0)), median(rates(1)));
-    Ok(BesideReport { connections: plan.connections, without, with, ratio: with / without, loads })
+    Ok(IdleOverheadReport {
+        connections: params.connections,
+        without,
+        with,
+        ratio: with / without,
+        loads,
+    })
 }

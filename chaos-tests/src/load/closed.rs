@@ -8,81 +8,88 @@ use hyper::StatusCode;
 use tokio::{task::JoinSet, time::sleep};
 
 use super::{
-    counts::{Counts, glance, id, message},
-    fleet::{DEADLINE, Fleet, Line},
-    pacing::{POLL, Parked, pause},
-    report::{LoadReport, Mode, Shape},
-    target::Target,
-    traffic::Traffic,
+    counts::{Counters, message_frame, message_id, parse_summary},
+    fleet::{Fleet, REQUEST_TIMEOUT, SenderConnection},
+    pacing::{BackoffSlots, POLL_INTERVAL, back_off},
+    report::{LoadModel, LoadProfile, LoadReport},
+    target::TargetCluster,
+    traffic::TrafficConfig,
 };
-use crate::wire::{Rest, Socket};
+use crate::wire::{RestClient, WsClient};
 
 /// Sending devices where nothing else is said: four at each of three nodes. More would measure the
 /// machine's sockets, fewer would run into the relay's limit of messages in flight a connection.
-pub const SENDERS: u32 = 12;
+pub const DEFAULT_SENDERS: u32 = 12;
 
 /// What to measure.
 #[derive(Clone, Copy, Debug)]
-pub struct Plan {
+pub struct Params {
     /// Messages kept in flight.
     pub in_flight: u32,
     /// Sending devices that share them; never more than there are messages.
     pub senders: u32,
     /// What is sent.
-    pub traffic: Traffic,
+    pub traffic: TrafficConfig,
 }
 
 /// Runs the load.
 ///
 /// # Errors
 /// When a connection fails, or a message is not delivered at all.
-pub async fn run(target: &Target, plan: Plan) -> Result<LoadReport> {
-    ensure!(plan.in_flight > 0 && plan.senders > 0, "nothing is in flight");
-    let senders = plan.senders.min(plan.in_flight);
-    let lanes = plan.in_flight.div_ceil(senders);
-    let mut fleet = Fleet::muster(target.doors(), senders, lanes, &plan.traffic).await?;
-    let counts = fleet.counts.clone();
+pub async fn run(target: &TargetCluster, params: Params) -> Result<LoadReport> {
+    ensure!(params.in_flight > 0 && params.senders > 0, "nothing is in flight");
+    let senders = params.senders.min(params.in_flight);
+    let connections = params.in_flight.div_ceil(senders);
+    let mut fleet =
+        Fleet::connect(target.endpoints(), senders, connections, &params.traffic).await?;
+    let counters = fleet.counters.clone();
     let mut tasks = JoinSet::new();
-    for (number, line) in (0..).zip(std::mem::take(&mut fleet.lines)) {
+    for (number, connection) in (0..).zip(std::mem::take(&mut fleet.connections)) {
         // The remainder goes to the first ones.
-        let window = plan.in_flight / senders + u32::from(number < plan.in_flight % senders);
-        match line {
-            Line::Ws(socket) => {
-                let letters = Letters::new(&fleet, number, senders);
-                tasks.spawn(over_socket(*socket, window, letters));
+        let window = params.in_flight / senders + u32::from(number < params.in_flight % senders);
+        match connection {
+            SenderConnection::Ws(socket) => {
+                let source = MessageSource::new(&fleet, number, senders);
+                tasks.spawn(run_ws_sender(*socket, window, source));
             }
-            Line::Rest(lanes) => {
-                for (lane, rest) in (0..window).zip(lanes) {
-                    let letters = Letters::new(&fleet, lane * senders + number, plan.in_flight);
-                    tasks.spawn(over_rest(rest, letters));
+            SenderConnection::Rest(connections) => {
+                for (index, rest) in (0..window).zip(connections) {
+                    let source =
+                        MessageSource::new(&fleet, index * senders + number, params.in_flight);
+                    tasks.spawn(run_rest_sender(rest, source));
                 }
             }
         }
     }
-    let window = target.window(&counts).await?;
-    while let Some(ended) = tasks.join_next().await {
-        ended.context("a sender failed")??;
+    let window = target.measure_window(&counters).await?;
+    while let Some(result) = tasks.join_next().await {
+        result.context("a sender failed")??;
     }
-    let drained = fleet.drain().await?;
-    let shape = Shape { mode: Mode::Closed, load: plan.in_flight, senders, traffic: plan.traffic };
-    Ok(LoadReport::of(&shape, &counts, window, drained))
+    let drain_time = fleet.drain().await?;
+    let profile = LoadProfile {
+        mode: LoadModel::Closed,
+        load: params.in_flight,
+        senders,
+        traffic: params.traffic,
+    };
+    Ok(LoadReport::new(&profile, &counters, window, drain_time))
 }
 
 /// The messages of one of several senders, that write to all mailboxes in turn between them.
-struct Letters {
+struct MessageSource {
     next: u64,
     step: u64,
-    counts: Arc<Counts>,
+    counters: Arc<Counters>,
     mailboxes: Arc<Vec<String>>,
     content: Arc<str>,
 }
 
-impl Letters {
+impl MessageSource {
     fn new(fleet: &Fleet, first: u32, step: u32) -> Self {
         Self {
             next: u64::from(first),
             step: u64::from(step),
-            counts: fleet.counts.clone(),
+            counters: fleet.counters.clone(),
             mailboxes: fleet.mailboxes.clone(),
             content: fleet.content.clone(),
         }
@@ -90,91 +97,91 @@ impl Letters {
 
     /// A fresh message to the next mailbox, sent now, and its id. After an error too: whether the
     /// one before was stored does not matter here, errors are reported.
-    fn write(&mut self) -> (String, String) {
+    fn next_message(&mut self) -> (String, String) {
         let number = self.next;
         self.next += self.step;
         let mailbox = &self.mailboxes[number as usize % self.mailboxes.len()];
-        let id = id(self.counts.run, self.counts.started.elapsed(), number);
-        (message(mailbox, &id, &self.content), id)
+        let id = message_id(self.counters.run_id, self.counters.started.elapsed(), number);
+        (message_frame(mailbox, &id, &self.content), id)
     }
 }
 
 /// Keeps `window` messages in flight on one connection. All answers that have come are taken before
 /// the next messages are written, together.
-async fn over_socket(mut socket: Socket, window: u32, mut letters: Letters) -> Result<()> {
-    let counts = letters.counts.clone();
-    let mut parked = Parked::default();
+async fn run_ws_sender(mut socket: WsClient, window: u32, mut source: MessageSource) -> Result<()> {
+    let counters = source.counters.clone();
+    let mut backoff = BackoffSlots::default();
     let (mut free, mut in_flight) = (window, 0);
     loop {
-        free += parked.take_due(&counts);
-        if counts.is_over() {
-            (free, parked) = (0, Parked::default());
+        free += backoff.release_ready(&counters);
+        if counters.is_finished() {
+            (free, backoff) = (0, BackoffSlots::default());
             if in_flight == 0 {
                 return Ok(());
             }
         }
         if free > 0 {
             for _ in 0..free {
-                socket.feed_text(letters.write().0).await?;
+                socket.feed_text(source.next_message().0).await?;
             }
             socket.flush().await?;
             in_flight += free;
             free = 0;
         }
-        let mut answer = tokio::select! {
+        let mut response = tokio::select! {
             // What has come goes first; at least one of both is under way.
             biased;
-            answer = socket.next_text(), if in_flight > 0 => Some(answer),
-            () = sleep(POLL), if !parked.is_empty() => None,
+            response = socket.next_text(), if in_flight > 0 => Some(response),
+            () = sleep(POLL_INTERVAL), if !backoff.is_empty() => None,
         };
-        while let Some(text) = answer {
+        while let Some(text) = response {
             in_flight -= 1;
-            free += take(&text?, &counts, &mut parked)?;
-            answer = if in_flight > 0 { socket.next_text().now_or_never() } else { None };
+            free += record_response(&text?, &counters, &mut backoff)?;
+            response = if in_flight > 0 { socket.next_text().now_or_never() } else { None };
         }
     }
 }
 
 /// Takes an answer down; tells how many places in the window it frees at once.
-fn take(text: &str, counts: &Counts, parked: &mut Parked) -> Result<u32> {
-    let frame = glance(text)?;
+fn record_response(text: &str, counters: &Counters, backoff: &mut BackoffSlots) -> Result<u32> {
+    let frame = parse_summary(text)?;
     if let ("accepted", Some(id)) = (&*frame.kind, &frame.message_id) {
-        counts.note_accepted(id);
+        counters.record_accepted(id);
         return Ok(1);
     }
     let code = frame.code.with_context(|| format!("a sender was answered {text}"))?;
-    counts.note_refused(&code);
-    parked.park(&code, counts);
+    counters.record_rejected(&code);
+    backoff.park(&code, counters);
     Ok(0)
 }
 
 /// Keeps one message in flight.
-async fn over_rest(mut rest: Rest, mut letters: Letters) -> Result<()> {
-    let counts = letters.counts.clone();
-    while !counts.is_over() {
-        let (body, id) = letters.write();
-        if let Some(code) = post(&mut rest, body, &id, &counts).await? {
-            pause(&code, &counts).await;
+async fn run_rest_sender(mut rest: RestClient, mut source: MessageSource) -> Result<()> {
+    let counters = source.counters.clone();
+    while !counters.is_finished() {
+        let (body, id) = source.next_message();
+        if let Some(code) = post_message(&mut rest, body, &id, &counters).await? {
+            back_off(&code, &counters).await;
         }
     }
     Ok(())
 }
 
 /// Sends one message and takes the answer down; answers the code of a refusal.
-pub(super) async fn post(
-    rest: &mut Rest,
+pub(super) async fn post_message(
+    rest: &mut RestClient,
     body: String,
     id: &str,
-    counts: &Counts,
+    counters: &Counters,
 ) -> Result<Option<String>> {
-    let answer = rest.post_text("/api/v1/messages/send", body, DEADLINE).await?;
-    if answer.status == StatusCode::ACCEPTED {
-        counts.note_accepted(id);
+    let response = rest.post_raw("/api/v1/messages/send", body, REQUEST_TIMEOUT).await?;
+    if response.status == StatusCode::ACCEPTED {
+        counters.record_accepted(id);
         return Ok(None);
     }
-    let reply = answer.read()?;
+    let reply = response.parse()?;
     let code = reply.code().to_owned();
     ensure!(!code.is_empty(), "a sender was answered {} {}", reply.status, reply.body);
-    counts.note_refused(&code);
+    counters.record_rejected(&code);
     Ok(Some(code))
 }

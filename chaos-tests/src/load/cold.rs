@@ -8,17 +8,17 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::{
-    fill::Fill,
-    target::{Fresh, SETTLE},
+    fill::Prefill,
+    target::{ClusterSpec, SETTLE_DELAY},
 };
 use crate::cluster::LocalCluster;
 
 /// The node that is started again and again.
-const NODE: u16 = 3;
+const RESTARTED_NODE: u16 = 3;
 
 /// What to measure.
 #[derive(Clone, Copy, Debug)]
-pub struct Plan {
+pub struct Params {
     /// Bytes of content that wait in mailboxes.
     pub stored_bytes: u64,
     /// Content of each message, in bytes before Base64.
@@ -29,16 +29,16 @@ pub struct Plan {
     pub starts: u32,
 }
 
-impl Plan {
+impl Params {
     /// What the bars are measured with: 1 GiB.
-    pub const USUAL: Self =
+    pub const DEFAULT: Self =
         Self { stored_bytes: 1 << 30, content_bytes: 1_024, mailboxes: 1_000, starts: 3 };
 }
 
 /// How a node ended before a start, and what of its files was in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum After {
+pub enum RestartMode {
     /// SIGTERM, files in the page cache.
     Stop,
     /// SIGTERM, and nothing in the page cache.
@@ -49,13 +49,13 @@ pub enum After {
     KillUncached,
 }
 
-impl After {
+impl RestartMode {
     const ALL: [Self; 4] = [Self::Stop, Self::StopUncached, Self::Kill, Self::KillUncached];
 }
 
 /// What came of it.
 #[derive(Clone, Debug, Serialize)]
-pub struct ColdReport {
+pub struct ColdStartReport {
     /// Messages that wait.
     pub messages: u64,
     /// Content of each.
@@ -65,58 +65,61 @@ pub struct ColdReport {
     /// Bytes of the node's files before the first start, by directory.
     pub file_bytes: BTreeMap<String, u64>,
     /// Seconds until ready, of each start.
-    pub starts: Vec<(After, Vec<f64>)>,
+    pub starts: Vec<(RestartMode, Vec<f64>)>,
 }
 
 /// Fills a fresh cluster and starts one of its nodes again and again.
 ///
 /// # Errors
 /// When something is not accepted, or a node does not start.
-pub async fn run(fresh: &Fresh, plan: Plan) -> Result<ColdReport> {
-    let mut cluster = LocalCluster::start(fresh.options("cold")).await?;
-    let messages = plan.stored_bytes / plan.content_bytes.max(1) as u64;
-    let began = Instant::now();
-    let Plan { content_bytes, mailboxes, .. } = plan;
-    Fill { messages, mailboxes, content_bytes }.pour(&cluster.doors(), 0).await?;
-    let fill_seconds = began.elapsed().as_secs_f64();
-    cluster.caught_up().await?;
+pub async fn run(spec: &ClusterSpec, params: Params) -> Result<ColdStartReport> {
+    let mut cluster = LocalCluster::start(spec.to_options("cold")).await?;
+    let messages = params.stored_bytes / params.content_bytes.max(1) as u64;
+    let started = Instant::now();
+    let Params { content_bytes, mailboxes, .. } = params;
+    Prefill { messages, mailboxes, content_bytes }.run(&cluster.endpoints(), 0).await?;
+    let fill_seconds = started.elapsed().as_secs_f64();
+    cluster.wait_caught_up().await?;
     // Starts are to be measured, and not what else the disk does.
-    tokio::time::sleep(SETTLE).await;
-    let file_bytes = file_bytes(&cluster.node(NODE)?.data_dir)?;
+    tokio::time::sleep(SETTLE_DELAY).await;
+    let file_bytes = bytes_by_directory(&cluster.node(RESTARTED_NODE)?.data_dir)?;
     let mut starts = Vec::new();
-    for after in After::ALL {
+    for mode in RestartMode::ALL {
         let mut seconds = Vec::new();
-        for _ in 0..plan.starts {
-            seconds.push(start(&mut cluster, after).await?.as_secs_f64());
-            cluster.caught_up().await?;
+        for _ in 0..params.starts {
+            seconds.push(measure_restart(&mut cluster, mode).await?.as_secs_f64());
+            cluster.wait_caught_up().await?;
         }
-        starts.push((after, seconds));
+        starts.push((mode, seconds));
     }
     cluster.stop().await?;
-    Ok(ColdReport { messages, content_bytes, fill_seconds, file_bytes, starts })
+    Ok(ColdStartReport { messages, content_bytes, fill_seconds, file_bytes, starts })
 }
 
 /// Ends a node and starts it. Answers how long it took until it was ready.
-pub(super) async fn start(cluster: &mut LocalCluster, after: After) -> Result<Duration> {
-    match after {
-        After::Stop | After::StopUncached => cluster.stop_node(NODE).await?,
-        After::Kill | After::KillUncached => cluster.kill(&[NODE]).await?,
+pub(super) async fn measure_restart(
+    cluster: &mut LocalCluster,
+    mode: RestartMode,
+) -> Result<Duration> {
+    match mode {
+        RestartMode::Stop | RestartMode::StopUncached => cluster.stop_node(RESTARTED_NODE).await?,
+        RestartMode::Kill | RestartMode::KillUncached => cluster.kill(&[RESTARTED_NODE]).await?,
     }
-    if matches!(after, After::StopUncached | After::KillUncached) {
-        forget(&cluster.node(NODE)?.data_dir)?;
+    if matches!(mode, RestartMode::StopUncached | RestartMode::KillUncached) {
+        evict_page_cache(&cluster.node(RESTARTED_NODE)?.data_dir)?;
     }
-    let began = Instant::now();
-    cluster.restart(&[NODE])?;
-    cluster.ready(NODE).await?;
-    Ok(began.elapsed())
+    let started = Instant::now();
+    cluster.restart(&[RESTARTED_NODE])?;
+    cluster.wait_ready(RESTARTED_NODE).await?;
+    Ok(started.elapsed())
 }
 
 /// Takes the files below `dir` out of the page cache.
-fn forget(dir: &Path) -> Result<()> {
+fn evict_page_cache(dir: &Path) -> Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
-            forget(&entry.path())?;
+            evict_page_cache(&entry.path())?;
             continue;
         }
         let file = fs::File::open(entry.path())?;
@@ -127,9 +130,9 @@ fn forget(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-fn file_bytes(data: &Path) -> Result<BTreeMap<String, u64>> {
+fn bytes_by_directory(data_dir: &Path) -> Result<BTreeMap<String, u64>> {
     let mut bytes = BTreeMap::new();
-    for entry in fs::read_dir(data)? {
+    for entry in fs::read_dir(data_dir)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
             let mut sum = 0;

@@ -14,11 +14,11 @@ use anyhow::{Context as _, Result};
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use super::{times::Times, traffic::Traffic};
+use super::{times::LatencyHistogram, traffic::TrafficConfig};
 
 /// The part of a frame, or of an answer, that load looks at.
 #[derive(Debug, Deserialize)]
-pub(super) struct Glance<'a> {
+pub(super) struct FrameSummary<'a> {
     #[serde(borrow, rename = "type")]
     pub(super) kind: Cow<'a, str>,
     #[serde(borrow, default)]
@@ -31,36 +31,36 @@ pub(super) struct Glance<'a> {
 }
 
 /// Reads a frame.
-pub(super) fn glance(text: &str) -> Result<Glance<'_>> {
+pub(super) fn parse_summary(text: &str) -> Result<FrameSummary<'_>> {
     serde_json::from_str(text).context("a frame that is not as agreed")
 }
 
 /// A `message` frame, which is a body for REST, too: fields that are not known are ignored. Ids and
 /// Base64 need no escapes.
-pub(super) fn message(mailbox: &str, id: &str, content: &str) -> String {
+pub(super) fn message_frame(mailbox: &str, id: &str, content: &str) -> String {
     format!(
         r#"{{"type":"message","recipient_id":"{mailbox}","message_id":"{id}","content":"{content}"}}"#
     )
 }
 
 /// When a message was (to be) sent: it is in its id, so that whoever sees it can tell its age.
-pub(super) fn id(run: u32, sent: Duration, number: u64) -> String {
-    format!("{run:08x}-{:x}-{number:x}", sent.as_micros())
+pub(super) fn message_id(run_id: u32, sent_at: Duration, number: u64) -> String {
+    format!("{run_id:08x}-{:x}-{number:x}", sent_at.as_micros())
 }
 
 /// The time in an id of this run.
-pub(super) fn sent(run: u32, id: &str) -> Option<Duration> {
+pub(super) fn parse_send_time(run_id: u32, id: &str) -> Option<Duration> {
     let mut parts = id.split('-');
-    let (ours, micros) = (parts.next()?, parts.next()?);
-    let ours = u32::from_str_radix(ours, 16).ok()? == run;
-    ours.then_some(Duration::from_micros(u64::from_str_radix(micros, 16).ok()?))
+    let (id_prefix, micros) = (parts.next()?, parts.next()?);
+    let id_prefix = u32::from_str_radix(id_prefix, 16).ok()? == run_id;
+    id_prefix.then_some(Duration::from_micros(u64::from_str_radix(micros, 16).ok()?))
 }
 
 /// What all clients of a run count.
 #[derive(Debug)]
-pub(super) struct Counts {
+pub(super) struct Counters {
     /// Tells this run's messages.
-    pub(super) run: u32,
+    pub(super) run_id: u32,
     /// Zero of the run's clock.
     pub(super) started: Instant,
     /// What was sent before this time is not measured.
@@ -71,141 +71,142 @@ pub(super) struct Counts {
     pub(super) accepted_measured: AtomicU64,
     pub(super) delivered: AtomicU64,
     pub(super) delivered_measured: AtomicU64,
-    refused: Mutex<BTreeMap<String, u64>>,
+    rejected: Mutex<BTreeMap<String, u64>>,
     pub(super) out_of_order: AtomicU64,
-    pub(super) accept: Times,
-    pub(super) deliver: Times,
+    pub(super) accept_latency: LatencyHistogram,
+    pub(super) deliver_latency: LatencyHistogram,
 }
 
-impl Counts {
-    pub(super) fn new(traffic: &Traffic) -> Arc<Self> {
+impl Counters {
+    pub(super) fn new(traffic: &TrafficConfig) -> Arc<Self> {
         Arc::new(Self {
-            run: rand::random(),
+            run_id: rand::random(),
             started: Instant::now(),
             measure_from: traffic.warm_up,
-            measure_until: traffic.warm_up + traffic.time,
+            measure_until: traffic.warm_up + traffic.duration,
             accepted: AtomicU64::new(0),
             accepted_measured: AtomicU64::new(0),
             delivered: AtomicU64::new(0),
             delivered_measured: AtomicU64::new(0),
-            refused: Mutex::default(),
+            rejected: Mutex::default(),
             out_of_order: AtomicU64::new(0),
-            accept: Times::default(),
-            deliver: Times::default(),
+            accept_latency: LatencyHistogram::default(),
+            deliver_latency: LatencyHistogram::default(),
         })
     }
 
     /// Whether nothing is to be sent any more.
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn is_finished(&self) -> bool {
         self.started.elapsed() >= self.measure_until
     }
 
     /// Counts a message that was accepted now.
-    pub(super) fn note_accepted(&self, id: &str) {
+    pub(super) fn record_accepted(&self, id: &str) {
         self.accepted.fetch_add(1, Ordering::Relaxed);
-        if let Some(age) = self.age(id) {
+        if let Some(latency) = self.measured_latency(id) {
             self.accepted_measured.fetch_add(1, Ordering::Relaxed);
-            self.accept.record(age);
+            self.accept_latency.record(latency);
         }
     }
 
     /// Counts a message that was delivered now as number `seq` of its mailbox, and answers with what
     /// number the next one comes. One priority is used: numbers rise by one.
-    pub(super) fn note_delivered(&self, id: &str, seq: u64, due: u64) -> u64 {
+    pub(super) fn record_delivered(&self, id: &str, seq: u64, expected_seq: u64) -> u64 {
         self.delivered.fetch_add(1, Ordering::Relaxed);
-        if seq != due {
+        if seq != expected_seq {
             self.out_of_order.fetch_add(1, Ordering::Relaxed);
         }
-        if let Some(age) = self.age(id) {
+        if let Some(latency) = self.measured_latency(id) {
             self.delivered_measured.fetch_add(1, Ordering::Relaxed);
-            self.deliver.record(age);
+            self.deliver_latency.record(latency);
         }
         seq + 1
     }
 
     /// Counts an answer other than *accepted*.
-    pub(super) fn note_refused(&self, code: &str) {
-        let mut refused = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
-        match refused.get_mut(code) {
+    pub(super) fn record_rejected(&self, code: &str) {
+        let mut rejected = self.rejected.lock().unwrap_or_else(PoisonError::into_inner);
+        match rejected.get_mut(code) {
             Some(count) => *count += 1,
-            None => drop(refused.insert(code.to_owned(), 1)),
+            None => drop(rejected.insert(code.to_owned(), 1)),
         }
     }
 
     /// Answers other than *accepted*, by code.
-    pub(super) fn refusals(&self) -> BTreeMap<String, u64> {
-        self.refused.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(super) fn rejections(&self) -> BTreeMap<String, u64> {
+        self.rejected.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// How far the run is, for whoever waits for it.
-    pub(super) fn progress(&self) -> String {
+    pub(super) fn progress_line(&self) -> String {
         let seconds = self.started.elapsed().as_secs();
-        let of = self.measure_until.as_secs();
+        let total_seconds = self.measure_until.as_secs();
         let [accepted, delivered] =
             [&self.accepted, &self.delivered].map(|count| count.load(Ordering::Relaxed));
-        let refused: u64 = self.refusals().into_values().sum();
+        let rejected: u64 = self.rejections().into_values().sum();
         format!(
-            "{seconds} s of {of}: {accepted} accepted, {delivered} delivered, {refused} refused"
+            "{seconds} s of {total_seconds}: {accepted} accepted, {delivered} delivered, {rejected} refused"
         )
     }
 
     /// How long ago a message was sent, if that is measured.
-    fn age(&self, id: &str) -> Option<Duration> {
+    fn measured_latency(&self, id: &str) -> Option<Duration> {
         let now = self.started.elapsed();
-        let sent = sent(self.run, id)?;
-        let measured = sent >= self.measure_from && now < self.measure_until;
-        measured.then(|| now.saturating_sub(sent))
+        let sent_at = parse_send_time(self.run_id, id)?;
+        let is_measured = sent_at >= self.measure_from && now < self.measure_until;
+        is_measured.then(|| now.saturating_sub(sent_at))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::load::traffic::Over;
+    use crate::load::traffic::ClientTransport;
 
     #[test]
-    fn ids_carry_the_time_of_sending() {
-        let id = id(7, Duration::from_micros(123_456), 9);
-        assert_eq!(sent(7, &id), Some(Duration::from_micros(123_456)));
-        assert_eq!(sent(8, &id), None);
+    fn message_id_encodes_run_and_send_time() {
+        let id = message_id(7, Duration::from_micros(123_456), 9);
+        assert_eq!(parse_send_time(7, &id), Some(Duration::from_micros(123_456)));
+        assert_eq!(parse_send_time(8, &id), None);
         for foreign in ["", "x", "00000007", "00000007-zz"] {
-            assert_eq!(sent(7, foreign), None, "{foreign}");
+            assert_eq!(parse_send_time(7, foreign), None, "{foreign}");
         }
     }
 
     #[test]
-    fn a_glance_reads_what_load_needs() {
-        let frame = glance(r#"{"type":"message","message_id":"a\u002db","seq":4}"#).unwrap();
+    fn frame_summary_parses_type_id_seq_and_code() {
+        let frame = parse_summary(r#"{"type":"message","message_id":"a\u002db","seq":4}"#).unwrap();
         assert_eq!(
             (&*frame.kind, frame.message_id.as_deref(), frame.seq),
             ("message", Some("a-b"), 4)
         );
-        let error = glance(r#"{"type":"error","code":"mailbox_full","retry_after":1}"#).unwrap();
+        let error =
+            parse_summary(r#"{"type":"error","code":"mailbox_full","retry_after":1}"#).unwrap();
         assert_eq!(error.code.as_deref(), Some("mailbox_full"));
-        assert!(glance("[]").is_err());
+        assert!(parse_summary("[]").is_err());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn gaps_and_repetitions_are_out_of_order_and_refusals_have_codes() {
+    async fn counters_track_out_of_order_deliveries_and_rejections_by_code() {
         let second = Duration::from_secs(1);
-        let traffic = Traffic {
-            over: Over::Ws,
+        let traffic = TrafficConfig {
+            transport: ClientTransport::Ws,
             mailboxes: 1,
             content_bytes: 1,
             warm_up: Duration::ZERO,
-            time: second,
+            duration: second,
         };
-        let counts = Counts::new(&traffic);
-        let mut due = 1;
+        let counters = Counters::new(&traffic);
+        let mut expected_seq = 1;
         for seq in [1, 2, 2, 4] {
-            due = counts.note_delivered("x", seq, due);
+            expected_seq = counters.record_delivered("x", seq, expected_seq);
         }
-        assert_eq!((due, counts.out_of_order.load(Ordering::Relaxed)), (5, 2));
+        assert_eq!((expected_seq, counters.out_of_order.load(Ordering::Relaxed)), (5, 2));
         for code in ["mailbox_full", "overloaded", "mailbox_full"] {
-            counts.note_refused(code);
+            counters.record_rejected(code);
         }
-        assert_eq!(counts.refusals()["mailbox_full"], 2);
+        assert_eq!(counters.rejections()["mailbox_full"], 2);
         let progress = "0 s of 1: 0 accepted, 4 delivered, 3 refused";
-        assert_eq!(counts.progress(), progress);
+        assert_eq!(counters.progress_line(), progress);
     }
 }

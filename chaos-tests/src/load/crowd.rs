@@ -20,24 +20,24 @@ use tokio::{
 };
 
 use super::{
-    fleet::{AT_ONCE, DEADLINE, devices},
-    target::Target,
+    fleet::{REQUEST_TIMEOUT, SETUP_CONCURRENCY, register_devices},
+    target::TargetCluster,
 };
 use crate::{
     descriptors,
-    wire::{AckMode, Device, Dial, Door, Radio, Socket, WireError},
+    wire::{AckMode, ClientEndpoint, Device, DialOptions, RadioClient, WireError, WsClient},
 };
 
 /// Connections from one source address: well below the 28,000 ports it has.
-const A_SOURCE: u32 = 10_000;
+const CONNECTIONS_PER_SOURCE_IP: u32 = 10_000;
 
 /// After which a radio comes again that was not let in.
-const AGAIN: Duration = Duration::from_secs(1);
+const RECONNECT_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Where the connections of a crowd go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-pub enum At {
+pub enum Distribution {
     /// All to the first node.
     First,
     /// To all nodes in turn.
@@ -47,7 +47,7 @@ pub enum At {
 /// Who connects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-pub enum Who {
+pub enum ClientKind {
     /// Devices, by WebSocket.
     Devices,
     /// Radios, by MQTT.
@@ -56,80 +56,97 @@ pub enum Who {
 
 /// Idle connections, until it is dropped.
 #[derive(Debug)]
-pub struct Crowd {
+pub struct IdleClients {
     alive: Arc<AtomicU32>,
-    _holders: JoinSet<()>,
+    _tasks: JoinSet<()>,
 }
 
-impl Crowd {
+impl IdleClients {
     /// So many devices, connected over all nodes of a cluster.
     ///
     /// # Errors
     /// When one cannot be registered or connected.
-    pub async fn beside(target: &Target, connections: u32) -> Result<Self> {
-        let doors = target.doors();
-        let devices = devices(doors, "beside", connections).await?;
-        Self::gather(doors, At::All, devices).await
+    pub async fn register_and_connect(target: &TargetCluster, connections: u32) -> Result<Self> {
+        let endpoints = target.endpoints();
+        let devices = register_devices(endpoints, "beside", connections).await?;
+        Self::connect_devices(endpoints, Distribution::All, devices).await
     }
 
     /// Connects each device; answers when all are connected.
-    pub(super) async fn gather(doors: &[Door], at: At, devices: Vec<Device>) -> Result<Self> {
+    pub(super) async fn connect_devices(
+        endpoints: &[ClientEndpoint],
+        distribution: Distribution,
+        devices: Vec<Device>,
+    ) -> Result<Self> {
         let connect = async |dial, device: Device| {
-            let mut socket = Socket::connect(dial, &device.key, AckMode::Explicit).await?;
+            let mut socket = WsClient::connect(dial, &device.api_key, AckMode::Explicit).await?;
             // Only the end of the connection ends this.
             Ok(async move { while socket.next_text().await.is_ok() {} })
         };
-        Self::hold(doors, at, devices, connect).await
+        Self::connect_all(endpoints, distribution, devices, connect).await
     }
 
     /// Connects the radio of each number to the ports for radios; answers when all are connected.
-    pub(super) async fn radios(doors: &[Door], at: At, numbers: Vec<u32>) -> Result<Self> {
-        let connect = async |dial, number| Ok(let_in(dial, number).await?.idle());
-        Self::hold(doors, at, numbers, connect).await
+    pub(super) async fn connect_radios(
+        endpoints: &[ClientEndpoint],
+        distribution: Distribution,
+        numbers: Vec<u32>,
+    ) -> Result<Self> {
+        let connect =
+            async |dial, number| Ok(connect_radio_with_retry(dial, number).await?.keep_alive());
+        Self::connect_all(endpoints, distribution, numbers, connect).await
     }
 
     /// Has the radio of each number be there once, a few at a time: what many take at once a node may keep.
-    pub(super) async fn visit(doors: &[Door], at: At, numbers: Vec<u32>) -> Result<()> {
-        let connect = async |dial, number| let_in(dial, number).await.map(|_| async {});
-        Self::hold(doors, at, numbers, connect).await.map(drop)
+    pub(super) async fn preregister_radios(
+        endpoints: &[ClientEndpoint],
+        distribution: Distribution,
+        numbers: Vec<u32>,
+    ) -> Result<()> {
+        let connect =
+            async |dial, number| connect_radio_with_retry(dial, number).await.map(|_| async {});
+        Self::connect_all(endpoints, distribution, numbers, connect).await.map(drop)
     }
 
     /// Connects everybody, and holds them until the connection ends.
-    async fn hold<T, F>(
-        doors: &[Door],
-        at: At,
-        callers: Vec<T>,
-        connect: impl AsyncFn(Dial, T) -> Result<F, WireError>,
+    async fn connect_all<T, F>(
+        endpoints: &[ClientEndpoint],
+        distribution: Distribution,
+        clients: Vec<T>,
+        connect: impl AsyncFn(DialOptions, T) -> Result<F, WireError>,
     ) -> Result<Self>
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        descriptors::suffice(callers.len() as u32)?;
-        let bar = ProgressBar::new(callers.len() as u64);
+        descriptors::check_capacity(clients.len() as u32)?;
+        let bar = ProgressBar::new(clients.len() as u64);
         let alive = Arc::new(AtomicU32::new(0));
-        let mut holders = JoinSet::new();
-        let sources = Sources::any();
+        let mut tasks = JoinSet::new();
+        let sources = SourceAddrs::random();
         let dial = |number: u32| {
-            let door = match at {
-                At::First => &doors[0],
-                At::All => &doors[number as usize % doors.len()],
+            let endpoint = match distribution {
+                Distribution::First => &endpoints[0],
+                Distribution::All => &endpoints[number as usize % endpoints.len()],
             };
-            Dial { source: Some(sources.of(number)), ..door.dial(DEADLINE) }
+            DialOptions {
+                source: Some(sources.for_connection(number)),
+                ..endpoint.dial_options(REQUEST_TIMEOUT)
+            }
         };
-        let connecting = (0..).zip(callers).map(|(number, caller)| connect(dial(number), caller));
-        let mut connected = stream::iter(connecting).buffered(AT_ONCE);
+        let connecting = (0..).zip(clients).map(|(number, client)| connect(dial(number), client));
+        let mut connected = stream::iter(connecting).buffered(SETUP_CONCURRENCY);
         while let Some(idle) = connected.next().await {
             let idle = idle.context("one could not connect")?;
             let alive = alive.clone();
             alive.fetch_add(1, Ordering::Relaxed);
-            holders.spawn(async move {
+            tasks.spawn(async move {
                 idle.await;
                 alive.fetch_sub(1, Ordering::Relaxed);
             });
             bar.inc(1);
         }
         bar.finish_and_clear();
-        Ok(Self { alive, _holders: holders })
+        Ok(Self { alive, _tasks: tasks })
     }
 
     /// How many are still connected.
@@ -139,11 +156,16 @@ impl Crowd {
 }
 
 /// Connects a radio, which comes again where the cluster has no time for it.
-async fn let_in(dial: Dial, number: u32) -> Result<Radio, WireError> {
-    let until = Instant::now() + dial.deadline;
+async fn connect_radio_with_retry(
+    dial: DialOptions,
+    number: u32,
+) -> Result<RadioClient, WireError> {
+    let deadline = Instant::now() + dial.timeout;
     loop {
-        match Radio::connect(dial.clone(), number).await {
-            Err(WireError::Unexpected { .. }) if Instant::now() < until => sleep(AGAIN).await,
+        match RadioClient::connect(dial.clone(), number).await {
+            Err(WireError::UnexpectedResponse { .. }) if Instant::now() < deadline => {
+                sleep(RECONNECT_BACKOFF).await
+            }
             connected => return connected,
         }
     }
@@ -151,23 +173,28 @@ async fn let_in(dial: Dial, number: u32) -> Result<Radio, WireError> {
 
 /// Where the connections of a crowd come from.
 #[derive(Clone, Copy, Debug)]
-struct Sources {
+struct SourceAddrs {
     /// The two numbers in the middle of their addresses.
     network: [u8; 2],
 }
 
-impl Sources {
+impl SourceAddrs {
     /// Others for each crowd: the ports of the one before are not free for a minute after it. None
     /// of them is a node's.
-    fn any() -> Self {
+    fn random() -> Self {
         let mut rng = rand::rng();
         Self { network: [rng.random_range(64..=250), rng.random()] }
     }
 
     /// Of the connection with this number: one address has only some tens of thousands of ports.
-    fn of(self, number: u32) -> IpAddr {
+    fn for_connection(self, number: u32) -> IpAddr {
         let [second, third] = self.network;
-        IpAddr::V4(Ipv4Addr::new(127, second, third, 2 + (number / A_SOURCE) as u8))
+        IpAddr::V4(Ipv4Addr::new(
+            127,
+            second,
+            third,
+            2 + (number / CONNECTIONS_PER_SOURCE_IP) as u8,
+        ))
     }
 }
 
@@ -176,11 +203,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fifty_thousand_connections_come_from_five_addresses() {
-        let sources = Sources { network: [64, 7] };
-        let all: std::collections::BTreeSet<_> = (0..50_000).map(|n| sources.of(n)).collect();
-        assert_eq!(all.len(), 5);
-        assert_eq!(sources.of(A_SOURCE), IpAddr::V4(Ipv4Addr::new(127, 64, 7, 3)));
-        assert!(Sources::any().of(0).is_loopback());
+    fn fifty_thousand_connections_use_five_source_addresses() {
+        let sources = SourceAddrs { network: [64, 7] };
+        let addresses: std::collections::BTreeSet<_> =
+            (0..50_000).map(|n| sources.for_connection(n)).collect();
+        assert_eq!(addresses.len(), 5);
+        assert_eq!(
+            sources.for_connection(CONNECTIONS_PER_SOURCE_IP),
+            IpAddr::V4(Ipv4Addr::new(127, 64, 7, 3))
+        );
+        assert!(SourceAddrs::random().for_connection(0).is_loopback());
     }
 }

@@ -7,7 +7,7 @@ use rustix::fs::{FallocateFlags, fallocate, fdatasync};
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::times::{Latency, Times};
+use super::times::{LatencyHistogram, LatencySummary};
 use crate::cluster::run_directory;
 
 /// What is written before each sync: one page, as the log does for a small batch.
@@ -15,18 +15,18 @@ const WRITE_BYTES: usize = 4096;
 
 /// What one `fdatasync` takes.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-pub struct DiskReport {
+pub struct FsyncReport {
     /// Bytes written before each.
     pub write_bytes: usize,
     /// Write and sync together.
-    pub sync: Latency,
+    pub sync: LatencySummary,
 }
 
 /// Measures where the clusters of this program keep their data.
 ///
 /// # Errors
 /// When the disk does not take it.
-pub async fn here(writes: u32) -> Result<DiskReport> {
+pub async fn run(writes: u32) -> Result<FsyncReport> {
     let directory = run_directory()?;
     tokio::task::spawn_blocking(move || measure(&directory, writes)).await?
 }
@@ -36,19 +36,19 @@ pub async fn here(writes: u32) -> Result<DiskReport> {
 ///
 /// # Errors
 /// When the disk does not take it.
-pub fn measure(directory: &Path, writes: u32) -> Result<DiskReport> {
+pub fn measure(directory: &Path, writes: u32) -> Result<FsyncReport> {
     let mut file: File = tempfile::tempfile_in(directory)?;
     fallocate(&file, FallocateFlags::empty(), 0, u64::from(writes) * WRITE_BYTES as u64)?;
     file.sync_all()?;
-    let times = Times::default();
+    let histogram = LatencyHistogram::default();
     let page = [0x5a; WRITE_BYTES];
     for _ in 0..writes {
-        let began = Instant::now();
+        let started = Instant::now();
         file.write_all(&page)?;
         fdatasync(&file)?;
-        times.record(began.elapsed().max(Duration::from_micros(1)));
+        histogram.record(started.elapsed().max(Duration::from_micros(1)));
     }
-    Ok(DiskReport { write_bytes: WRITE_BYTES, sync: times.summary() })
+    Ok(FsyncReport { write_bytes: WRITE_BYTES, sync: histogram.summary() })
 }
 
 #[cfg(test)]
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_write_is_timed() {
+    fn every_sync_is_timed() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(measure(dir.path(), 3).unwrap().sync.count, 3);
     }

@@ -12,22 +12,22 @@ use tokio::{
 
 use super::{
     closed, cold,
-    fill::Fill,
+    fill::Prefill,
     report::median,
-    target::{Fresh, SETTLE, Target},
-    times::{Latency, Times},
-    traffic::{Over, Traffic},
-    web::{Issuer, change},
+    target::{ClusterSpec, SETTLE_DELAY, TargetCluster},
+    times::{LatencyHistogram, LatencySummary},
+    traffic::{ClientTransport, TrafficConfig},
+    web::{JwtIssuer, allocate_packet_id},
 };
 use crate::{
-    cluster::{LocalCluster, Options},
-    wire::{Door, Rest},
+    cluster::{ClusterOptions, LocalCluster},
+    wire::{ClientEndpoint, RestClient},
 };
 
 /// Accounts that are changed in turn: one may ask ten times a second.
 const ACCOUNTS: u32 = 20_000;
 /// Connections that make entities which are to be kept.
-const MAKERS: u64 = 128;
+const PREFILL_CONNECTIONS: u64 = 128;
 /// What of a message waits, in bytes: about what an account has.
 const CONTENT_BYTES: usize = 64;
 /// Mailboxes that messages wait in.
@@ -35,15 +35,15 @@ const MAILBOXES: u32 = 10_000;
 
 /// What to measure.
 #[derive(Clone, Copy, Debug)]
-pub struct Plan {
+pub struct Params {
     /// Changes of different entities at once, beside one alone.
-    pub at_once: u32,
+    pub concurrency: u32,
     /// Not measured.
     pub warm_up: Duration,
     /// Measured, of each load.
-    pub time: Duration,
+    pub duration: Duration,
     /// How many entities are kept, and as many messages; none leaves that out.
-    pub kept: u64,
+    pub stored_count: u64,
     /// Starts of a node with each.
     pub starts: u32,
 }
@@ -52,14 +52,14 @@ pub struct Plan {
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct EntitiesReport {
     /// With one in flight, and with many.
-    pub loads: Vec<Load>,
+    pub loads: Vec<ThroughputComparison>,
     /// Messages that wait, and entities.
-    pub kept: Vec<Kept>,
+    pub kept: Vec<StorageFootprint>,
 }
 
 /// So many in flight, over REST.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Load {
+pub struct ThroughputComparison {
     /// How many.
     pub in_flight: u32,
     /// Messages accepted a second.
@@ -67,9 +67,9 @@ pub struct Load {
     /// Changes answered a second.
     pub changes_per_second: f64,
     /// Until a message was accepted.
-    pub message: Latency,
+    pub message: LatencySummary,
     /// Until a change was answered.
-    pub change: Latency,
+    pub change: LatencySummary,
     /// The median of changes against that of messages.
     pub times_as_long: f64,
     /// The rate of changes against that of messages.
@@ -79,7 +79,7 @@ pub struct Load {
 /// What is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum What {
+pub enum DataKind {
     /// Messages that wait.
     Messages,
     /// Entities.
@@ -88,9 +88,9 @@ pub enum What {
 
 /// What it weighs.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Kept {
+pub struct StorageFootprint {
     /// What.
-    pub what: What,
+    pub what: DataKind,
     /// How many.
     pub count: u64,
     /// How long it took to make them.
@@ -107,133 +107,173 @@ pub struct Kept {
 ///
 /// # Errors
 /// When something is not accepted, or a node does not start.
-pub async fn run(fresh: &Fresh, plan: Plan) -> Result<EntitiesReport> {
-    ensure!(plan.kept == 0 || plan.starts > 0, "what is kept is measured by a start at least");
-    let issuer = Arc::new(Issuer::new()?);
-    let options = issuer.options(fresh);
-    let target = Target::start(options.clone()).await?;
+pub async fn run(spec: &ClusterSpec, params: Params) -> Result<EntitiesReport> {
+    ensure!(
+        params.stored_count == 0 || params.starts > 0,
+        "what is kept is measured by a start at least"
+    );
+    let issuer = Arc::new(JwtIssuer::new()?);
+    let options = issuer.cluster_options(spec);
+    let target = TargetCluster::start_with_options(options.clone()).await?;
     let mut loads = Vec::new();
-    for in_flight in [1, plan.at_once] {
-        loads.push(load(&target, &issuer, in_flight, plan).await?);
+    for in_flight in [1, params.concurrency] {
+        loads.push(compare_throughput(&target, &issuer, in_flight, params).await?);
     }
     drop(target);
-    let mut kept = Vec::new();
-    if plan.kept > 0 {
-        for what in [What::Messages, What::Entities] {
-            kept.push(keep(options.clone(), &issuer, what, plan).await?);
+    let mut footprints = Vec::new();
+    if params.stored_count > 0 {
+        for kind in [DataKind::Messages, DataKind::Entities] {
+            footprints.push(measure_footprint(options.clone(), &issuer, kind, params).await?);
         }
     }
-    Ok(EntitiesReport { loads, kept })
+    Ok(EntitiesReport { loads, kept: footprints })
 }
 
-async fn load(target: &Target, issuer: &Issuer, in_flight: u32, plan: Plan) -> Result<Load> {
+async fn compare_throughput(
+    target: &TargetCluster,
+    issuer: &JwtIssuer,
+    in_flight: u32,
+    params: Params,
+) -> Result<ThroughputComparison> {
     eprintln!("{in_flight} in flight: messages, then changes");
-    let Plan { warm_up, time, .. } = plan;
-    let traffic = Traffic { over: Over::Rest, mailboxes: 100, content_bytes: 256, warm_up, time };
-    let closed = closed::Plan { in_flight, senders: closed::SENDERS, traffic };
-    let messages = closed::run(target, closed).await?;
-    let change = changes(target.doors(), issuer, in_flight, (warm_up, time)).await?;
-    let changes_per_second = change.count as f64 / time.as_secs_f64();
-    Ok(Load {
+    let Params { warm_up, duration, .. } = params;
+    let traffic = TrafficConfig {
+        transport: ClientTransport::Rest,
+        mailboxes: 100,
+        content_bytes: 256,
+        warm_up,
+        duration,
+    };
+    let closed_params = closed::Params { in_flight, senders: closed::DEFAULT_SENDERS, traffic };
+    let messages = closed::run(target, closed_params).await?;
+    let change_latency =
+        measure_changes(target.endpoints(), issuer, in_flight, (warm_up, duration)).await?;
+    let changes_per_second = change_latency.count as f64 / duration.as_secs_f64();
+    Ok(ThroughputComparison {
         in_flight,
         messages_per_second: messages.accepted_per_second,
         changes_per_second,
         message: messages.accept,
-        change,
-        times_as_long: change.p50_ms / messages.accept.p50_ms,
+        change: change_latency,
+        times_as_long: change_latency.p50_ms / messages.accept.p50_ms,
         rate_ratio: changes_per_second / messages.accepted_per_second,
     })
 }
 
 /// Keeps so many changes in flight, each of another entity.
-async fn changes(
-    doors: &[Door],
-    issuer: &Issuer,
+async fn measure_changes(
+    endpoints: &[ClientEndpoint],
+    issuer: &JwtIssuer,
     in_flight: u32,
-    (warm_up, time): (Duration, Duration),
-) -> Result<Latency> {
-    let times = Arc::new(Times::default());
-    let from = Instant::now() + warm_up;
+    (warm_up, duration): (Duration, Duration),
+) -> Result<LatencySummary> {
+    let histogram = Arc::new(LatencyHistogram::default());
+    let measure_from = Instant::now() + warm_up;
     let mut tasks = JoinSet::new();
-    for (number, door) in (0..in_flight).zip(doors.iter().cycle()) {
-        let own = (number..ACCOUNTS).step_by(in_flight as usize);
-        let tokens: Vec<_> = own.map(|account| issuer.token(account.into())).collect();
-        let window = (from, from + time);
-        tasks.spawn(change_in_turn(door.rest(None), tokens, window, Arc::clone(&times)));
+    for (number, endpoint) in (0..in_flight).zip(endpoints.iter().cycle()) {
+        let accounts = (number..ACCOUNTS).step_by(in_flight as usize);
+        let tokens: Vec<_> = accounts.map(|account| issuer.token(account.into())).collect();
+        let window = (measure_from, measure_from + duration);
+        tasks.spawn(run_change_loop(
+            endpoint.rest_client(None),
+            tokens,
+            window,
+            Arc::clone(&histogram),
+        ));
     }
-    while let Some(ended) = tasks.join_next().await {
-        ended.context("whoever changes entities failed")??;
+    while let Some(result) = tasks.join_next().await {
+        result.context("whoever changes entities failed")??;
     }
-    Ok(times.summary())
+    Ok(histogram.summary())
 }
 
-async fn change_in_turn(
-    mut rest: Rest,
+async fn run_change_loop(
+    mut rest: RestClient,
     tokens: Vec<String>,
-    (from, until): (Instant, Instant),
-    times: Arc<Times>,
+    (measure_from, measure_until): (Instant, Instant),
+    histogram: Arc<LatencyHistogram>,
 ) -> Result<()> {
     for token in tokens.iter().cycle() {
-        let began = Instant::now();
-        if began >= until {
+        let started = Instant::now();
+        if started >= measure_until {
             break;
         }
-        change(&mut rest, token).await?;
-        if (from..until).contains(&Instant::now()) {
-            times.record(began.elapsed());
+        allocate_packet_id(&mut rest, token).await?;
+        if (measure_from..measure_until).contains(&Instant::now()) {
+            histogram.record(started.elapsed());
         }
     }
     Ok(())
 }
 
 /// Fills a fresh cluster, and starts one of its nodes again and again.
-async fn keep(options: Options, issuer: &Arc<Issuer>, what: What, plan: Plan) -> Result<Kept> {
-    eprintln!("{} {what:?} are to be kept", plan.kept);
+async fn measure_footprint(
+    options: ClusterOptions,
+    issuer: &Arc<JwtIssuer>,
+    kind: DataKind,
+    params: Params,
+) -> Result<StorageFootprint> {
+    eprintln!("{} {kind:?} are to be kept", params.stored_count);
     let mut cluster = LocalCluster::start(options).await?;
-    let fresh_mib_most = resident_mib_most(&cluster)?;
-    let began = Instant::now();
-    match what {
-        What::Messages => {
-            let (messages, content_bytes) = (plan.kept, CONTENT_BYTES);
-            let fill = Fill { messages, mailboxes: MAILBOXES, content_bytes };
-            fill.pour(&cluster.doors(), 0).await?;
+    let baseline_mib = max_resident_mib(&cluster)?;
+    let started = Instant::now();
+    match kind {
+        DataKind::Messages => {
+            let (messages, content_bytes) = (params.stored_count, CONTENT_BYTES);
+            let prefill = Prefill { messages, mailboxes: MAILBOXES, content_bytes };
+            prefill.run(&cluster.endpoints(), 0).await?;
         }
-        What::Entities => make(&cluster.doors(), issuer, plan.kept).await?,
+        DataKind::Entities => {
+            create_entities(&cluster.endpoints(), issuer, params.stored_count).await?
+        }
     }
-    let fill_seconds = began.elapsed().as_secs_f64();
-    cluster.caught_up().await?;
-    sleep(SETTLE).await;
-    let resident_mib_most = resident_mib_most(&cluster)?;
+    let fill_seconds = started.elapsed().as_secs_f64();
+    cluster.wait_caught_up().await?;
+    sleep(SETTLE_DELAY).await;
+    let settled_mib = max_resident_mib(&cluster)?;
     let mut starts = Vec::new();
-    for _ in 0..plan.starts {
-        starts.push(cold::start(&mut cluster, cold::After::Stop).await?.as_secs_f64());
-        cluster.caught_up().await?;
+    for _ in 0..params.starts {
+        starts.push(
+            cold::measure_restart(&mut cluster, cold::RestartMode::Stop).await?.as_secs_f64(),
+        );
+        cluster.wait_caught_up().await?;
     }
     cluster.stop().await?;
-    let (count, start_seconds) = (plan.kept, median(starts));
-    Ok(Kept { what, count, fill_seconds, fresh_mib_most, resident_mib_most, start_seconds })
+    let (count, start_seconds) = (params.stored_count, median(starts));
+    Ok(StorageFootprint {
+        what: kind,
+        count,
+        fill_seconds,
+        fresh_mib_most: baseline_mib,
+        resident_mib_most: settled_mib,
+        start_seconds,
+    })
 }
 
-fn resident_mib_most(cluster: &LocalCluster) -> Result<f64> {
+fn max_resident_mib(cluster: &LocalCluster) -> Result<f64> {
     let nodes = cluster.ids().into_iter().map(|id| Ok(cluster.usage(id)?.resident_bytes));
-    let most = nodes.collect::<Result<Vec<_>>>()?.into_iter().max().unwrap_or(0);
-    Ok(most as f64 / f64::from(1 << 20))
+    let max_bytes = nodes.collect::<Result<Vec<_>>>()?.into_iter().max().unwrap_or(0);
+    Ok(max_bytes as f64 / f64::from(1 << 20))
 }
 
 /// Makes so many entities.
-async fn make(doors: &[Door], issuer: &Arc<Issuer>, count: u64) -> Result<()> {
+async fn create_entities(
+    endpoints: &[ClientEndpoint],
+    issuer: &Arc<JwtIssuer>,
+    count: u64,
+) -> Result<()> {
     let mut tasks = JoinSet::new();
-    for (first, door) in (0..MAKERS).zip(doors.iter().cycle()) {
-        let (mut rest, issuer) = (door.rest(None), Arc::clone(issuer));
+    for (first, endpoint) in (0..PREFILL_CONNECTIONS).zip(endpoints.iter().cycle()) {
+        let (mut rest, issuer) = (endpoint.rest_client(None), Arc::clone(issuer));
         tasks.spawn(async move {
-            for account in (first..count).step_by(MAKERS as usize) {
-                change(&mut rest, &issuer.token(account)).await?;
+            for account in (first..count).step_by(PREFILL_CONNECTIONS as usize) {
+                allocate_packet_id(&mut rest, &issuer.token(account)).await?;
             }
             anyhow::Ok(())
         });
     }
-    while let Some(ended) = tasks.join_next().await {
-        ended.context("whoever makes entities failed")??;
+    while let Some(result) = tasks.join_next().await {
+        result.context("whoever makes entities failed")??;
     }
     Ok(())
 }

@@ -10,18 +10,18 @@ use hyper::StatusCode;
 use serde::Serialize;
 use tokio::time::{Instant, interval, timeout};
 
-use super::target::Target;
-use crate::wire::{Device, Door, register};
+use super::target::TargetCluster;
+use crate::wire::{ClientEndpoint, Device, register};
 
 const MIB: usize = 1 << 20;
 /// Between two looks at the nodes' memory: about what a chunk takes.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a call, or a piece of an answer, may take: longer than a node tries.
-const PATIENCE: Duration = Duration::from_secs(90);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// What to measure.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct Plan {
+pub struct Params {
     /// The file, in MiB.
     pub mib: u32,
     /// Chunks under way at a time, of a MiB each, all through the first node.
@@ -30,7 +30,7 @@ pub struct Plan {
 
 /// How long all of the file took.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct Speed {
+pub struct Throughput {
     /// From its first byte to its last.
     pub seconds: f64,
     /// The same as a rate.
@@ -39,35 +39,35 @@ pub struct Speed {
 
 /// What came of it.
 #[derive(Clone, Debug, Serialize)]
-pub struct FileReport {
+pub struct FileTransferReport {
     /// What was measured.
     #[serde(flatten)]
-    pub plan: Plan,
+    pub plan: Params,
     /// Until all chunks were accepted.
-    pub upload: Speed,
+    pub upload: Throughput,
     /// One GET at the last node, each byte compared.
-    pub download: Speed,
+    pub download: Throughput,
     /// `cp` of as many bytes beside the first node's data.
-    pub cp: Speed,
+    pub cp: Throughput,
     /// The same until the copy was on the disk.
-    pub cp_synced: Speed,
+    pub cp_synced: Throughput,
     /// By how much the heap and stacks of each node had grown at most, in MiB.
     pub anonymous_growth_mib: Vec<f64>,
 }
 
-impl Plan {
-    fn since(self, began: Instant) -> Speed {
-        let seconds = began.elapsed().as_secs_f64();
-        Speed { seconds, mib_per_second: f64::from(self.mib) / seconds }
+impl Params {
+    fn throughput_since(self, started: Instant) -> Throughput {
+        let seconds = started.elapsed().as_secs_f64();
+        Throughput { seconds, mib_per_second: f64::from(self.mib) / seconds }
     }
 }
 
 /// The file: the same random chunk again and again, each beginning with its index.
 #[derive(Clone)]
-struct Content(Vec<u8>);
+struct FileContent(Vec<u8>);
 
-impl Content {
-    fn draw() -> Self {
+impl FileContent {
+    fn random() -> Self {
         let mut bytes = vec![0; MIB];
         rand::fill(&mut bytes[..]);
         Self(bytes)
@@ -79,14 +79,14 @@ impl Content {
     }
 
     /// Whether these bytes stand at this place.
-    fn has(&mut self, mut at: usize, mut bytes: &[u8]) -> bool {
+    fn matches_at(&mut self, mut offset: usize, mut bytes: &[u8]) -> bool {
         while !bytes.is_empty() {
-            let expected = &self.chunk((at / MIB) as u32)[at % MIB..];
+            let expected = &self.chunk((offset / MIB) as u32)[offset % MIB..];
             let (part, rest) = bytes.split_at(bytes.len().min(expected.len()));
             if !expected.starts_with(part) {
                 return false;
             }
-            (at, bytes) = (at + part.len(), rest);
+            (offset, bytes) = (offset + part.len(), rest);
         }
         true
     }
@@ -96,110 +96,124 @@ impl Content {
 ///
 /// # Errors
 /// When a chunk is refused, or the file does not come back as it was.
-pub async fn run(target: &Target, plan: Plan) -> Result<FileReport> {
-    let content = Content::draw();
+pub async fn run(target: &TargetCluster, params: Params) -> Result<FileTransferReport> {
+    let content = FileContent::random();
     // First: afterwards the nodes have work for the disk.
-    let (directory, copied) = (target.directory()?.to_owned(), content.clone());
+    let (directory, cp_content) = (target.base_dir()?.to_owned(), content.clone());
     let (cp, cp_synced) =
-        tokio::task::spawn_blocking(move || copy(&directory, copied, plan)).await??;
-    let doors = target.doors();
-    let (first, last) = doors.first().zip(doors.last()).context("there is no node")?;
+        tokio::task::spawn_blocking(move || measure_cp(&directory, cp_content, params)).await??;
+    let endpoints = target.endpoints();
+    let (first, last) = endpoints.first().zip(endpoints.last()).context("there is no node")?;
     let name = || format!("file-{:016x}", rand::random::<u64>());
-    let sender = register(&mut first.rest(None), &name(), PATIENCE).await?;
-    let recipient = register(&mut last.rest(None), &name(), PATIENCE).await?;
-    let mut work = std::pin::pin!(async {
-        let began = Instant::now();
-        let id = upload(first, &sender, &recipient, &content, plan).await?;
-        let (upload, began) = (plan.since(began), Instant::now());
-        download(last, &recipient, &id, content.clone(), plan).await?;
-        anyhow::Ok((upload, plan.since(began)))
+    let sender = register(&mut first.rest_client(None), &name(), REQUEST_TIMEOUT).await?;
+    let recipient = register(&mut last.rest_client(None), &name(), REQUEST_TIMEOUT).await?;
+    let mut transfer = std::pin::pin!(async {
+        let started = Instant::now();
+        let id = upload(first, &sender, &recipient, &content, params).await?;
+        let (upload, started) = (params.throughput_since(started), Instant::now());
+        download(last, &recipient, &id, content.clone(), params).await?;
+        anyhow::Ok((upload, params.throughput_since(started)))
     });
-    let before = target.now()?;
+    let before = target.current_stats()?;
     let mut anonymous_growth_mib = vec![0.0_f64; before.len()];
-    let mut looks = interval(LOOK_EVERY);
+    let mut ticker = interval(MEMORY_SAMPLE_INTERVAL);
     loop {
         let done = tokio::select! {
             // The work is nearly always ready, and would leave no time to look.
             biased;
-            _ = looks.tick() => None,
-            done = &mut work => Some(done?),
+            _ = ticker.tick() => None,
+            done = &mut transfer => Some(done?),
         };
-        for ((most, before), now) in anonymous_growth_mib.iter_mut().zip(&before).zip(target.now()?)
+        for ((peak, before), now) in
+            anonymous_growth_mib.iter_mut().zip(&before).zip(target.current_stats()?)
         {
-            let grown = now.anonymous_bytes.saturating_sub(before.anonymous_bytes);
-            *most = most.max(grown as f64 / MIB as f64);
+            let growth = now.anonymous_bytes.saturating_sub(before.anonymous_bytes);
+            *peak = peak.max(growth as f64 / MIB as f64);
         }
-        looks.reset();
+        ticker.reset();
         if let Some((upload, download)) = done {
-            return Ok(FileReport { plan, upload, download, cp, cp_synced, anonymous_growth_mib });
+            return Ok(FileTransferReport {
+                plan: params,
+                upload,
+                download,
+                cp,
+                cp_synced,
+                anonymous_growth_mib,
+            });
         }
     }
 }
 
 /// Answers the file's id.
 async fn upload(
-    door: &Door,
+    endpoint: &ClientEndpoint,
     sender: &Device,
     recipient: &Device,
-    content: &Content,
-    plan: Plan,
+    content: &FileContent,
+    params: Params,
 ) -> Result<String> {
-    let lane = async |first: u32| {
-        let (mut rest, mut content) = (door.rest(Some(&sender.key)), content.clone());
-        let (to, total, mut id) = (&recipient.id, plan.mib, None);
-        for index in (first..total).step_by(plan.at_once as usize) {
+    let upload_worker = async |first: u32| {
+        let (mut rest, mut content) =
+            (endpoint.rest_client(Some(&sender.api_key)), content.clone());
+        let (to, total, mut id) = (&recipient.id, params.mib, None);
+        for index in (first..total).step_by(params.at_once as usize) {
             let mut body = format!(
                 "{{\"message_id\":\"file\",\"recipient_id\":\"{to}\",\"chunk_index\":{index},\
                  \"total_chunks\":{total},\"chunk_data\":\""
             );
             body.push_str(&STANDARD.encode(content.chunk(index)));
             body.push_str("\"}");
-            let reply = rest.post_text("/api/v1/files/chunk", body, PATIENCE).await?.read()?;
+            let reply =
+                rest.post_raw("/api/v1/files/chunk", body, REQUEST_TIMEOUT).await?.parse()?;
             ensure!(reply.status == StatusCode::OK, "chunk {index}: {}", reply.body);
             id = reply.body["file_id"].as_str().map(str::to_owned);
         }
         Ok(id)
     };
-    let ids = try_join_all((0..plan.at_once).map(lane)).await?;
+    let ids = try_join_all((0..params.at_once).map(upload_worker)).await?;
     ids.into_iter().flatten().next().context("no answer names the file")
 }
 
 async fn download(
-    door: &Door,
+    endpoint: &ClientEndpoint,
     recipient: &Device,
     id: &str,
-    mut content: Content,
-    plan: Plan,
+    mut content: FileContent,
+    params: Params,
 ) -> Result<()> {
-    let rest = door.rest(Some(&recipient.key));
-    let mut answer = rest.open(&format!("/api/v1/files/{id}"), PATIENCE).await?;
-    ensure!(answer.status() == StatusCode::OK, "the file is refused: {}", answer.status());
-    let mut at = 0;
-    while let Some(frame) = timeout(PATIENCE, answer.frame()).await? {
+    let rest = endpoint.rest_client(Some(&recipient.api_key));
+    let mut response = rest.get_streaming(&format!("/api/v1/files/{id}"), REQUEST_TIMEOUT).await?;
+    ensure!(response.status() == StatusCode::OK, "the file is refused: {}", response.status());
+    let mut offset = 0;
+    while let Some(frame) = timeout(REQUEST_TIMEOUT, response.frame()).await? {
         let bytes = frame?.into_data().unwrap_or_default();
-        ensure!(content.has(at, &bytes), "the file is another one behind byte {at}");
-        at += bytes.len();
+        ensure!(content.matches_at(offset, &bytes), "the file is another one behind byte {offset}");
+        offset += bytes.len();
     }
-    ensure!(at == plan.mib as usize * MIB, "the file has {at} bytes");
+    ensure!(offset == params.mib as usize * MIB, "the file has {offset} bytes");
     Ok(())
 }
 
 /// Until `cp` has ended, and until its copy is on the disk.
-fn copy(directory: &Path, mut content: Content, plan: Plan) -> Result<(Speed, Speed)> {
+fn measure_cp(
+    directory: &Path,
+    mut content: FileContent,
+    params: Params,
+) -> Result<(Throughput, Throughput)> {
     let directory = tempfile::tempdir_in(directory)?;
     let [from, to] = ["from", "to"].map(|name| directory.path().join(name));
     let mut file = File::create(&from)?;
-    for index in 0..plan.mib {
+    for index in 0..params.mib {
         file.write_all(content.chunk(index))?;
     }
     file.sync_all()?;
-    let began = Instant::now();
+    let started = Instant::now();
     // Some file systems would copy no byte.
     let status = Command::new("cp").arg("--reflink=never").args([&from, &to]).status()?;
     ensure!(status.success(), "cp ended with {status}");
-    let copied = plan.since(began);
+    let copied = params.throughput_since(started);
     File::open(&to)?.sync_all()?;
-    Ok((copied, plan.since(began)))
+    Ok((copied, params.throughput_since(started)))
 }
 
 #[cfg(test)]
@@ -207,12 +221,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_that_are_changed_or_out_of_place_are_found() {
-        let mut content = Content::draw();
-        let mut two = [content.chunk(0).to_vec(), content.chunk(1).to_vec()].concat();
-        assert!(content.has(5, &two[5..]));
-        assert!(!content.has(MIB, &two));
-        two[MIB + 9] ^= 1;
-        assert!(!content.has(5, &two[5..]));
+    fn content_check_detects_modified_or_misplaced_bytes() {
+        let mut content = FileContent::random();
+        let mut chunks = [content.chunk(0).to_vec(), content.chunk(1).to_vec()].concat();
+        assert!(content.matches_at(5, &chunks[5..]));
+        assert!(!content.matches_at(MIB, &chunks));
+        chunks[MIB + 9] ^= 1;
+        assert!(!content.matches_at(5, &chunks[5..]));
     }
 }

@@ -4,23 +4,25 @@ use anyhow::{Context as _, Result, ensure};
 use tokio::{task::JoinSet, time::sleep};
 
 use super::{
-    closed::SENDERS,
-    counts::{glance, message},
-    fleet::{DEADLINE, content, devices, devices_named, sockets},
-    pacing::POLL,
+    closed::DEFAULT_SENDERS,
+    counts::{message_frame, parse_summary},
+    fleet::{
+        REQUEST_TIMEOUT, connect_sockets, random_content, register_devices, register_named_devices,
+    },
+    pacing::POLL_INTERVAL,
 };
-use crate::wire::{Door, Socket};
+use crate::wire::{ClientEndpoint, WsClient};
 
 /// Messages in flight on each connection.
-const WINDOW: u64 = 64;
+const MAX_IN_FLIGHT: u64 = 64;
 /// Messages that a sender may have to send again: leaderships move in the first seconds.
-const AGAIN_MAX: u32 = 1_000;
+const MAX_RETRIES: u32 = 1_000;
 /// Begins each message's id; its number follows.
-const MESSAGE: &str = "fill-";
+const MESSAGE_ID_PREFIX: &str = "fill-";
 
 /// What is sent.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Fill {
+pub(super) struct Prefill {
     /// How many messages are to wait at the end.
     pub(super) messages: u64,
     /// Mailboxes they go to, in turn.
@@ -29,49 +31,55 @@ pub(super) struct Fill {
     pub(super) content_bytes: usize,
 }
 
-impl Fill {
+impl Prefill {
     /// Sends messages number `from` and up to the last; answers when all are accepted.
-    pub(super) async fn pour(&self, doors: &[Door], from: u64) -> Result<()> {
+    pub(super) async fn run(&self, endpoints: &[ClientEndpoint], from: u64) -> Result<()> {
         // For ids that nobody has registered little may wait.
-        let upto = |messages| u32::try_from(messages).unwrap_or(u32::MAX).min(self.mailboxes);
-        devices_named(doors, &recipients(), upto(from)..upto(self.messages)).await?;
-        let senders = devices(doors, "fill-from", SENDERS).await?;
-        let dial = |at: usize| doors[at % doors.len()].dial(DEADLINE);
+        let mailboxes_used =
+            |messages| u32::try_from(messages).unwrap_or(u32::MAX).min(self.mailboxes);
+        register_named_devices(
+            endpoints,
+            &recipient_prefix(),
+            mailboxes_used(from)..mailboxes_used(self.messages),
+        )
+        .await?;
+        let senders = register_devices(endpoints, "fill-from", DEFAULT_SENDERS).await?;
+        let dial = |index: usize| endpoints[index % endpoints.len()].dial_options(REQUEST_TIMEOUT);
         let dials =
-            senders.into_iter().enumerate().map(|(at, device)| (dial(at), device)).collect();
-        let content = content(self.content_bytes);
+            senders.into_iter().enumerate().map(|(index, device)| (dial(index), device)).collect();
+        let content = random_content(self.content_bytes);
         let mut tasks = JoinSet::new();
-        for (number, socket) in (0..).zip(sockets(dials).await?) {
-            let numbers = (from + number..self.messages).step_by(SENDERS as usize);
-            tasks.spawn(send(socket, self.mailboxes, content.clone(), numbers));
+        for (number, socket) in (0..).zip(connect_sockets(dials).await?) {
+            let numbers = (from + number..self.messages).step_by(DEFAULT_SENDERS as usize);
+            tasks.spawn(send_messages(socket, self.mailboxes, content.clone(), numbers));
         }
-        while let Some(ended) = tasks.join_next().await {
-            ended.context("a sender failed")??;
+        while let Some(result) = tasks.join_next().await {
+            result.context("a sender failed")??;
         }
         Ok(())
     }
 }
 
 /// The same in all stages of a run, and others in the next one on a cluster that stays.
-fn recipients() -> String {
+fn recipient_prefix() -> String {
     format!("fill-to-{}", std::process::id())
 }
 
-async fn send(
-    mut socket: Socket,
+async fn send_messages(
+    mut socket: WsClient,
     mailboxes: u32,
     content: String,
     numbers: impl Iterator<Item = u64>,
 ) -> Result<()> {
-    let recipients = recipients();
+    let prefix = recipient_prefix();
     let frame = |number: u64| {
-        let mailbox = format!("{recipients}-{}", number % u64::from(mailboxes));
-        message(&mailbox, &format!("{MESSAGE}{number}"), &content)
+        let mailbox = format!("{prefix}-{}", number % u64::from(mailboxes));
+        message_frame(&mailbox, &format!("{MESSAGE_ID_PREFIX}{number}"), &content)
     };
-    let (mut in_flight, mut again) = (0, 0);
+    let (mut in_flight, mut retries) = (0, 0);
     let mut numbers = numbers.fuse();
     loop {
-        let next = if in_flight < WINDOW { numbers.next() } else { None };
+        let next = if in_flight < MAX_IN_FLIGHT { numbers.next() } else { None };
         if let Some(number) = next {
             socket.send_text(frame(number)).await?;
             in_flight += 1;
@@ -80,13 +88,13 @@ async fn send(
         if in_flight == 0 {
             return Ok(());
         }
-        match refused(&mut socket).await? {
+        match read_rejection(&mut socket).await? {
             None => in_flight -= 1,
             // Leaders settle after a start: the id makes it safe to ask again.
             Some(number) => {
-                again += 1;
-                ensure!(again < AGAIN_MAX, "too many messages are not accepted");
-                sleep(POLL).await;
+                retries += 1;
+                ensure!(retries < MAX_RETRIES, "too many messages are not accepted");
+                sleep(POLL_INTERVAL).await;
                 socket.send_text(frame(number)).await?;
             }
         }
@@ -94,13 +102,13 @@ async fn send(
 }
 
 /// Reads an answer: `None` where a message was accepted, else which one was not.
-async fn refused(socket: &mut Socket) -> Result<Option<u64>> {
+async fn read_rejection(socket: &mut WsClient) -> Result<Option<u64>> {
     let text = socket.next_text().await?;
-    let frame = glance(&text)?;
+    let frame = parse_summary(&text)?;
     if frame.kind == "accepted" {
         return Ok(None);
     }
-    let id = frame.message_id.as_deref().and_then(|id| id.strip_prefix(MESSAGE));
+    let id = frame.message_id.as_deref().and_then(|id| id.strip_prefix(MESSAGE_ID_PREFIX));
     let number = id.and_then(|number| number.parse().ok());
     number.map(Some).with_context(|| format!("a sender was answered {text}"))
 }

@@ -16,54 +16,66 @@ use tokio::{
 };
 
 use super::{
-    counts::Counts,
+    counts::Counters,
     recipient,
-    traffic::{Over, Traffic},
+    traffic::{ClientTransport, TrafficConfig},
 };
-use crate::wire::{AckMode, Device, Dial, Door, Rest, Socket, WireError, register_with};
+use crate::wire::{
+    AckMode, ClientEndpoint, Device, DialOptions, RestClient, WireError, WsClient,
+    register_with_secret,
+};
 
 /// How many devices are registered, or connected, at once.
-pub(super) const AT_ONCE: usize = 64;
+pub(super) const SETUP_CONCURRENCY: usize = 64;
 /// How long one device's registration or connecting may take.
-pub(super) const DEADLINE: Duration = Duration::from_secs(30);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the drain may take.
-const DRAIN: Duration = Duration::from_secs(60);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Between two looks at something that tells nobody of itself.
-const POLL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Registers `count` devices, many at once.
 ///
 /// # Errors
 /// When one cannot be registered.
-pub(crate) async fn devices(doors: &[Door], role: &str, count: u32) -> Result<Vec<Device>> {
-    devices_named(doors, &format!("{role}-{:08x}", rand::random::<u32>()), 0..count).await
+pub(crate) async fn register_devices(
+    endpoints: &[ClientEndpoint],
+    role: &str,
+    count: u32,
+) -> Result<Vec<Device>> {
+    register_named_devices(endpoints, &format!("{role}-{:08x}", rand::random::<u32>()), 0..count)
+        .await
 }
 
 /// Registers the devices `{name}-{number}`.
-pub(super) async fn devices_named(
-    doors: &[Door],
+pub(super) async fn register_named_devices(
+    endpoints: &[ClientEndpoint],
     name: &str,
     numbers: Range<u32>,
 ) -> Result<Vec<Device>> {
     stream::iter(numbers)
         .map(|number| async move {
-            let door = &doors[number as usize % doors.len()];
-            registered(door, &format!("{name}-{number}")).await
+            let endpoint = &endpoints[number as usize % endpoints.len()];
+            register_with_retry(endpoint, &format!("{name}-{number}")).await
         })
-        .buffered(AT_ONCE)
+        .buffered(SETUP_CONCURRENCY)
         .try_collect()
         .await
 }
 
-async fn registered(door: &Door, id: &str) -> Result<Device> {
-    let deadline = Instant::now() + DEADLINE;
+async fn register_with_retry(endpoint: &ClientEndpoint, id: &str) -> Result<Device> {
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
     // The same each time: what was not answered may have been done.
     let secret = rand::random();
     loop {
-        match register_with(&mut door.rest(None), id, &secret, DEADLINE).await {
+        match register_with_secret(&mut endpoint.rest_client(None), id, &secret, REQUEST_TIMEOUT)
+            .await
+        {
             Ok(device) => return Ok(device),
-            Err(WireError::Unexpected { status: 503 | 429, .. }) if Instant::now() < deadline => {
-                sleep(POLL).await;
+            Err(WireError::UnexpectedResponse { status: 503 | 429, .. })
+                if Instant::now() < deadline =>
+            {
+                sleep(POLL_INTERVAL).await;
             }
             Err(error) => return Err(error).context("a device could not be registered"),
         }
@@ -74,95 +86,105 @@ async fn registered(door: &Door, id: &str) -> Result<Device> {
 ///
 /// # Errors
 /// When one cannot connect.
-pub(super) async fn sockets(dials: Vec<(Dial, Device)>) -> Result<Vec<Socket>> {
+pub(super) async fn connect_sockets(dials: Vec<(DialOptions, Device)>) -> Result<Vec<WsClient>> {
     stream::iter(dials)
         .map(|(dial, device)| async move {
-            Socket::connect(dial, &device.key, AckMode::Explicit).await
+            WsClient::connect(dial, &device.api_key, AckMode::Explicit).await
         })
-        .buffered(AT_ONCE)
+        .buffered(SETUP_CONCURRENCY)
         .try_collect()
         .await
         .context("a device could not connect")
 }
 
 /// Base64 of so many bytes, the same for all messages of a run: the relay looks into none.
-pub(super) fn content(bytes: usize) -> String {
-    let mut content = vec![0; bytes];
-    rand::rng().fill_bytes(&mut content);
-    BASE64.encode(content)
+pub(super) fn random_content(bytes: usize) -> String {
+    let mut buffer = vec![0; bytes];
+    rand::rng().fill_bytes(&mut buffer);
+    BASE64.encode(buffer)
 }
 
 /// A sending device's way to the relay.
 #[derive(Debug)]
-pub(super) enum Line {
+pub(super) enum SenderConnection {
     /// One connection, any number of messages in flight.
-    Ws(Box<Socket>),
+    Ws(Box<WsClient>),
     /// One connection for each message in flight, made at the first.
-    Rest(Vec<Rest>),
+    Rest(Vec<RestClient>),
 }
 
 /// Sending devices, and mailboxes whose recipients read.
 pub(super) struct Fleet {
-    pub(super) counts: Arc<Counts>,
-    pub(super) lines: Vec<Line>,
+    pub(super) counters: Arc<Counters>,
+    pub(super) connections: Vec<SenderConnection>,
     /// Device ids.
     pub(super) mailboxes: Arc<Vec<String>>,
     /// Base64.
     pub(super) content: Arc<str>,
-    owners: Vec<(Device, Door)>,
+    owners: Vec<(Device, ClientEndpoint)>,
     recipients: JoinSet<Result<()>>,
 }
 
 impl Fleet {
     /// Registers and connects everybody, spread over the nodes; a recipient is at another node
     /// than most of those who write to it. Each sender gets so many `lanes` over REST.
-    pub(super) async fn muster(
-        doors: &[Door],
+    pub(super) async fn connect(
+        endpoints: &[ClientEndpoint],
         senders: u32,
-        lanes: u32,
-        traffic: &Traffic,
+        rest_connections: u32,
+        traffic: &TrafficConfig,
     ) -> Result<Self> {
-        let door = |at: usize| &doors[at % doors.len()];
-        let from = devices(doors, "load-from", senders).await?;
-        let to = devices(doors, "load-to", traffic.mailboxes).await?;
+        let endpoint = |index: usize| &endpoints[index % endpoints.len()];
+        let sender_devices = register_devices(endpoints, "load-from", senders).await?;
+        let recipient_devices = register_devices(endpoints, "load-to", traffic.mailboxes).await?;
         let dials = |devices: &[Device]| {
-            let dial = |(at, device): (usize, &Device)| (door(at).dial(DEADLINE), device.clone());
+            let dial = |(index, device): (usize, &Device)| {
+                (endpoint(index).dial_options(REQUEST_TIMEOUT), device.clone())
+            };
             devices.iter().enumerate().map(dial).collect()
         };
-        let rest = |at: usize, device: &Device| door(at).rest(Some(&device.key));
-        let lines = match traffic.over {
-            Over::Ws => {
-                let sockets = sockets(dials(&from)).await?.into_iter();
-                sockets.map(|socket| Line::Ws(Box::new(socket))).collect()
+        let rest =
+            |index: usize, device: &Device| endpoint(index).rest_client(Some(&device.api_key));
+        let connections = match traffic.transport {
+            ClientTransport::Ws => {
+                let sockets = connect_sockets(dials(&sender_devices)).await?.into_iter();
+                sockets.map(|socket| SenderConnection::Ws(Box::new(socket))).collect()
             }
-            Over::Rest => {
-                let lanes =
-                    |(at, device)| Line::Rest((0..lanes).map(|_| rest(at, device)).collect());
-                from.iter().enumerate().map(lanes).collect()
+            ClientTransport::Rest => {
+                let rest_connections = |(index, device)| {
+                    SenderConnection::Rest(
+                        (0..rest_connections).map(|_| rest(index, device)).collect(),
+                    )
+                };
+                sender_devices.iter().enumerate().map(rest_connections).collect()
             }
         };
-        let reading = match traffic.over {
-            Over::Ws => sockets(dials(&to)).await?,
-            Over::Rest => Vec::new(),
+        let recipient_sockets = match traffic.transport {
+            ClientTransport::Ws => connect_sockets(dials(&recipient_devices)).await?,
+            ClientTransport::Rest => Vec::new(),
         };
-        let counts = Counts::new(traffic);
+        let counters = Counters::new(traffic);
         let mut recipients = JoinSet::new();
-        for socket in reading {
-            recipients.spawn(recipient::over_socket(socket, counts.clone()));
+        for socket in recipient_sockets {
+            recipients.spawn(recipient::run_ws(socket, counters.clone()));
         }
-        if traffic.over == Over::Rest {
-            for (at, device) in to.iter().enumerate() {
+        if traffic.transport == ClientTransport::Rest {
+            for (index, device) in recipient_devices.iter().enumerate() {
                 let polling =
-                    recipient::over_rest(rest(at, device), device.id.clone(), counts.clone());
+                    recipient::run_rest(rest(index, device), device.id.clone(), counters.clone());
                 recipients.spawn(polling);
             }
         }
         Ok(Self {
-            counts,
-            lines,
-            mailboxes: Arc::new(to.iter().map(|device| device.id.clone()).collect()),
-            content: content(traffic.content_bytes).into(),
-            owners: to.into_iter().enumerate().map(|(at, own)| (own, door(at).clone())).collect(),
+            counters,
+            connections,
+            mailboxes: Arc::new(recipient_devices.iter().map(|device| device.id.clone()).collect()),
+            content: random_content(traffic.content_bytes).into(),
+            owners: recipient_devices
+                .into_iter()
+                .enumerate()
+                .map(|(index, owner)| (owner, endpoint(index).clone()))
+                .collect(),
             recipients,
         })
     }
@@ -170,41 +192,45 @@ impl Fleet {
     /// Waits until everything accepted was delivered and acknowledged and every mailbox is empty;
     /// answers how long that took.
     pub(super) async fn drain(mut self) -> Result<Duration> {
-        let began = Instant::now();
+        let started = Instant::now();
         let outstanding = || {
-            let accepted = self.counts.accepted.load(Ordering::Relaxed);
-            accepted.saturating_sub(self.counts.delivered.load(Ordering::Relaxed))
+            let accepted = self.counters.accepted.load(Ordering::Relaxed);
+            accepted.saturating_sub(self.counters.delivered.load(Ordering::Relaxed))
         };
         while outstanding() > 0 {
-            if let Some(ended) = self.recipients.try_join_next() {
-                ended.context("a recipient failed")??;
+            if let Some(result) = self.recipients.try_join_next() {
+                result.context("a recipient failed")??;
             }
-            if began.elapsed() > DRAIN {
+            if started.elapsed() > DRAIN_TIMEOUT {
                 bail!("{} accepted messages were not delivered", outstanding());
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
         stream::iter(self.owners)
-            .map(|(owner, door)| async move { empty(&owner, &door, began).await })
-            .buffer_unordered(AT_ONCE)
+            .map(|(owner, endpoint)| async move { wait_until_empty(&owner, &endpoint, started).await })
+            .buffer_unordered(SETUP_CONCURRENCY)
             .try_collect::<Vec<()>>()
             .await?;
-        Ok(began.elapsed())
+        Ok(started.elapsed())
     }
 }
 
 /// Waits until a mailbox is empty.
-async fn empty(owner: &Device, door: &Door, began: Instant) -> Result<()> {
-    let mut rest = door.rest(Some(&owner.key));
+async fn wait_until_empty(
+    owner: &Device,
+    endpoint: &ClientEndpoint,
+    started: Instant,
+) -> Result<()> {
+    let mut rest = endpoint.rest_client(Some(&owner.api_key));
     let path = format!("/api/v1/messages/receive/{}?limit=1", owner.id);
     loop {
-        let reply = rest.get(&path, DEADLINE).await?;
+        let reply = rest.get(&path, REQUEST_TIMEOUT).await?;
         if reply.body.as_array().is_some_and(Vec::is_empty) {
             return Ok(());
         }
-        if began.elapsed() > DRAIN {
+        if started.elapsed() > DRAIN_TIMEOUT {
             bail!("acknowledged messages are still pending: {} {}", reply.status, reply.body);
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

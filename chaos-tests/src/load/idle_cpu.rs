@@ -6,10 +6,10 @@ use anyhow::Result;
 use serde::Serialize;
 use tokio::time::sleep;
 
-use super::{node_use::NodeUse, reign::Leadership, target::Target};
+use super::{node_use::ProcessStats, reign::LeadershipChanges, target::TargetCluster};
 
 /// How long a fresh cluster is left alone before it is measured: what its start has left to do.
-const SETTLE: Duration = Duration::from_secs(10);
+const SETTLE_DELAY: Duration = Duration::from_secs(10);
 
 /// What an idle cluster takes.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -23,26 +23,30 @@ pub struct IdleCpuReport {
     /// The same of the node that took most.
     pub percent_most: f64,
     /// Who led meanwhile.
-    pub leadership: Leadership,
+    pub leadership: LeadershipChanges,
     /// The nodes.
-    pub nodes: Vec<NodeUse>,
+    pub nodes: Vec<ProcessStats>,
 }
 
 /// Measures.
 ///
 /// # Errors
 /// When a node has ended or does not answer.
-pub async fn run(target: &Target, shards: Option<u16>, time: Duration) -> Result<IdleCpuReport> {
-    sleep(SETTLE).await;
-    let before = target.reign().await?;
-    let mark = target.mark()?;
-    sleep(time).await;
-    let (_, nodes) = target.since(&mark)?;
-    let leadership = before.changes(&target.reign().await?);
-    let percent = |node: &NodeUse| node.cores * 100.0;
+pub async fn run(
+    target: &TargetCluster,
+    shards: Option<u16>,
+    duration: Duration,
+) -> Result<IdleCpuReport> {
+    sleep(SETTLE_DELAY).await;
+    let before = target.leadership_snapshot().await?;
+    let baseline = target.usage_snapshot()?;
+    sleep(duration).await;
+    let (_, nodes) = target.stats_since(&baseline)?;
+    let leadership = before.changes_until(&target.leadership_snapshot().await?);
+    let percent = |node: &ProcessStats| node.cores * 100.0;
     Ok(IdleCpuReport {
         shards,
-        seconds: time.as_secs_f64(),
+        seconds: duration.as_secs_f64(),
         percent_a_node: nodes.iter().map(percent).sum::<f64>() / nodes.len().max(1) as f64,
         percent_most: nodes.iter().map(percent).fold(0.0, f64::max),
         leadership,

@@ -15,49 +15,50 @@ use anyhow::{Result, ensure};
 use serde::Serialize;
 
 use super::{
-    reign::{Leadership, Reign},
+    reign::{LeadershipChanges, LeadershipSnapshot},
     report::median,
-    target::{Fresh, WHOLE},
+    target::{ClusterSpec, STABLE_TIMEOUT},
 };
 use crate::{
     checker::Expectation,
     history::{Fault, History, MailboxNumber, Operation, Phase},
-    trial::Trial,
-    workload::Config,
+    trial::Scenario,
+    workload::WorkloadConfig,
 };
 
 /// Mailboxes: three for each of 16 shards on average, more where there are fewer.
 const MAILBOXES: u32 = 48;
 /// Senders of each: one waits at times for a node that is gone.
-const SENDERS: u32 = 2;
+const SENDERS_PER_MAILBOX: u32 = 2;
 /// Messages after which a client moves to the next node.
-const MOVES_EVERY: u32 = 200;
+const MESSAGES_PER_NODE: u32 = 200;
 /// How long traffic is looked at after a kill before the node is started again.
-const WATCHED: Duration = Duration::from_secs(4);
+const OBSERVATION_WINDOW: Duration = Duration::from_secs(4);
 /// What the run fails for.
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+const MAX_DOWNTIME: Duration = Duration::from_secs(30);
 /// Answers that were on their way when their leader died come within this; they say nothing.
-const ON_THE_WAY: Duration = Duration::from_millis(30);
+const IN_FLIGHT_GRACE_PERIOD: Duration = Duration::from_millis(30);
 
 /// What to measure.
 #[derive(Clone, Copy, Debug)]
-pub struct Plan {
+pub struct Params {
     /// How many kills, the nodes in turn.
     pub kills: u32,
     /// Messages a second, of all senders together.
     pub rate: u32,
     /// How long nothing happens before each kill; elections in it are false ones.
-    pub calm: Duration,
+    pub steady_period: Duration,
 }
 
-impl Plan {
+impl Params {
     /// What the bars are measured with.
-    pub const USUAL: Self = Self { kills: 20, rate: 1_500, calm: Duration::from_secs(5) };
+    pub const DEFAULT: Self =
+        Self { kills: 20, rate: 1_500, steady_period: Duration::from_secs(5) };
 }
 
 /// What followed one kill.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-pub struct Kill {
+pub struct Failover {
     /// Which node.
     pub node: u16,
     /// How many groups it led.
@@ -70,7 +71,7 @@ pub struct Kill {
 
 /// What came of it.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct KillReport {
+pub struct FailoverReport {
     /// Shards.
     pub shards: u16,
     /// Messages a second that were asked for.
@@ -84,146 +85,154 @@ pub struct KillReport {
     /// How long nobody was dead or coming back.
     pub calm_seconds: f64,
     /// Who led in that time.
-    pub calm: Leadership,
+    pub calm: LeadershipChanges,
     /// The kills.
-    pub kills: Vec<Kill>,
+    pub kills: Vec<Failover>,
 }
 
 /// Runs it.
 ///
 /// # Errors
 /// When a node does not come back, or a message was lost.
-pub async fn run(fresh: &Fresh, plan: Plan) -> Result<KillReport> {
-    ensure!(plan.kills > 0 && plan.rate > 0, "nothing is killed, or nothing sent");
-    let config = Config {
+pub async fn run(spec: &ClusterSpec, params: Params) -> Result<FailoverReport> {
+    ensure!(params.kills > 0 && params.rate > 0, "nothing is killed, or nothing sent");
+    let config = WorkloadConfig {
         mailboxes: MAILBOXES,
-        senders: SENDERS,
-        pace: Duration::from_secs(1) * MAILBOXES * SENDERS / plan.rate,
-        moves_every: MOVES_EVERY,
-        ..Config::modest()
+        senders: SENDERS_PER_MAILBOX,
+        send_interval: Duration::from_secs(1) * MAILBOXES * SENDERS_PER_MAILBOX / params.rate,
+        messages_per_node: MESSAGES_PER_NODE,
+        ..WorkloadConfig::light()
     };
-    let mut trial = Trial::start(fresh.options("load-kill"), config).await?;
-    trial.workload.start_reading();
-    let ids = trial.cluster.ids();
-    let mut calm = Leadership { elections: 0, terms: Some(0) };
-    for kill in 1..=plan.kills {
-        trial.cluster.whole(WHOLE).await?;
-        let (nodes, doors) = (trial.cluster.nodes().to_vec(), trial.cluster.doors());
-        let before = Reign::of(&nodes, &doors).await?;
-        trial.flow(plan.calm).await?;
-        calm = calm.and(before.changes(&Reign::of(&nodes, &doors).await?));
+    let mut scenario = Scenario::start(spec.to_options("load-kill"), config).await?;
+    scenario.workload.start_recipients();
+    let ids = scenario.cluster.ids();
+    let mut steady_changes = LeadershipChanges { elections: 0, terms: Some(0) };
+    for kill in 1..=params.kills {
+        scenario.cluster.wait_healthy(STABLE_TIMEOUT).await?;
+        let (nodes, endpoints) = (scenario.cluster.nodes().to_vec(), scenario.cluster.endpoints());
+        let before = LeadershipSnapshot::capture(&nodes, &endpoints).await?;
+        scenario.run_traffic(params.steady_period).await?;
+        steady_changes = steady_changes
+            .merge(before.changes_until(&LeadershipSnapshot::capture(&nodes, &endpoints).await?));
         let node = ids[kill as usize % ids.len()];
-        eprintln!("kill {kill} of {}: node {node}", plan.kills);
-        trial.inflict(Fault::Kill { nodes: vec![node] }).await?;
-        trial.flow(WATCHED).await?;
-        trial.inflict(Fault::Restart { nodes: vec![node] }).await?;
+        eprintln!("kill {kill} of {}: node {node}", params.kills);
+        scenario.inject(Fault::Kill { nodes: vec![node] }).await?;
+        scenario.run_traffic(OBSERVATION_WINDOW).await?;
+        scenario.inject(Fault::Restart { nodes: vec![node] }).await?;
     }
-    let recorder = trial.recorder.clone();
+    let recorder = scenario.recorder.clone();
     let expectation = Expectation {
-        nodes: usize::from(fresh.nodes),
-        ..Expectation::of_three(WATCHED, PAUSE_MAX)
+        nodes: usize::from(spec.nodes),
+        ..Expectation::three_nodes(OBSERVATION_WINDOW, MAX_DOWNTIME)
     };
-    let (verdict, report) = trial.judge(&expectation).await?;
+    let (verdict, report) = scenario.finish(&expectation).await?;
     ensure!(verdict.passed() && report.missing == 0, "{verdict}");
-    let kills = kills(&recorder.history());
+    let failovers = find_failovers(&recorder.history());
     // It would hide in the figures.
-    let never = kills.iter().find(|kill| kill.never > 0);
-    ensure!(never.is_none(), "mailboxes accepted nothing more: {never:?}");
-    let again = || kills.iter().map(|kill| kill.again_ms);
-    Ok(KillReport {
-        shards: fresh.shards,
-        rate: plan.rate,
+    let unrecovered = failovers.iter().find(|kill| kill.never > 0);
+    ensure!(unrecovered.is_none(), "mailboxes accepted nothing more: {unrecovered:?}");
+    let recovery_ms = || failovers.iter().map(|kill| kill.again_ms);
+    Ok(FailoverReport {
+        shards: spec.shards,
+        rate: params.rate,
         accepted: report.accepted,
-        again_p50_ms: median(again()),
-        again_max_ms: again().fold(0.0, f64::max),
-        calm_seconds: (plan.calm * plan.kills).as_secs_f64(),
-        calm,
-        kills,
+        again_p50_ms: median(recovery_ms()),
+        again_max_ms: recovery_ms().fold(0.0, f64::max),
+        calm_seconds: (params.steady_period * params.kills).as_secs_f64(),
+        calm: steady_changes,
+        kills: failovers,
     })
 }
 
 /// What followed each kill of a history.
-fn kills(history: &History) -> Vec<Kill> {
+fn find_failovers(history: &History) -> Vec<Failover> {
     let faults: Vec<_> = history
         .events
         .iter()
         .filter_map(|event| match (&event.operation, event.phase) {
-            (Operation::Fault { fault, hit, .. }, Phase::Invoke) => Some((event.at, fault, hit)),
+            (Operation::Fault { fault, targets, .. }, Phase::Invoke) => {
+                Some((event.at, fault, targets))
+            }
             _ => None,
         })
         .collect();
-    let mut kills = Vec::new();
+    let mut failovers = Vec::new();
     for (i, (at, fault, hit)) in faults.iter().enumerate() {
         let Fault::Kill { nodes } = fault else { continue };
         let until = faults.get(i + 1).map_or(Duration::MAX, |(at, ..)| *at);
-        let again = again(history, *at, until);
-        let slowest = again.values().flatten().max().copied().unwrap_or_default();
-        kills.push(Kill {
+        let recovery = recovery_times(history, *at, until);
+        let slowest = recovery.values().flatten().max().copied().unwrap_or_default();
+        failovers.push(Failover {
             node: nodes.first().copied().unwrap_or_default(),
-            led: hit.iter().map(|hit| hit.leads).sum(),
+            led: hit.iter().map(|hit| hit.leader_count).sum(),
             again_ms: slowest.as_secs_f64() * 1000.0,
-            never: again.values().filter(|again| again.is_none()).count(),
+            never: recovery.values().filter(|recovery| recovery.is_none()).count(),
         });
     }
-    kills
+    failovers
 }
 
 /// For each mailbox that had accepted messages before `at`, how long after it the first one more was
 /// accepted; where none was before `until`, nothing.
-fn again(
+fn recovery_times(
     history: &History,
-    at: Duration,
+    killed_at: Duration,
     until: Duration,
 ) -> BTreeMap<MailboxNumber, Option<Duration>> {
-    let mut before = BTreeSet::new();
-    let mut again = BTreeMap::new();
+    let mut active = BTreeSet::new();
+    let mut recovered = BTreeMap::new();
     for event in history.events.iter().filter(|event| event.phase == Phase::Ok) {
         let Operation::Send { mailbox, .. } = event.operation else { continue };
-        if event.at < at {
-            before.insert(mailbox);
-        } else if event.at >= at + ON_THE_WAY && event.at < until {
-            again.entry(mailbox).or_insert(event.at - at);
+        if event.at < killed_at {
+            active.insert(mailbox);
+        } else if event.at >= killed_at + IN_FLIGHT_GRACE_PERIOD && event.at < until {
+            recovered.entry(mailbox).or_insert(event.at - killed_at);
         }
     }
-    before.into_iter().map(|mailbox| (mailbox, again.get(&mailbox).copied())).collect()
+    active.into_iter().map(|mailbox| (mailbox, recovered.get(&mailbox).copied())).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checker::histories::{A, B, Writer};
+    use crate::checker::histories::{A, B, HistoryBuilder};
 
     const MS: Duration = Duration::from_millis(1);
 
-    fn killed(node: u16) -> Fault {
+    fn kill_fault(node: u16) -> Fault {
         Fault::Kill { nodes: vec![node] }
     }
 
     #[test]
-    fn the_last_mailbox_to_accept_again_counts() {
-        let mut writer = Writer::default();
-        writer.sent(A, 1, 1).sent(B, 1, 2).fault(killed(2));
-        writer.wait(60 * MS).sent(A, 1, 3).wait(300 * MS).sent(B, 1, 4);
-        writer.fault(Fault::Restart { nodes: vec![2] }).wait(900 * MS).sent(A, 1, 5);
-        let [kill] = kills(&writer.done())[..] else { panic!("one kill") };
+    fn failover_time_is_that_of_slowest_mailbox() {
+        let mut writer = HistoryBuilder::default();
+        writer.send_ok(A, 1, 1).send_ok(B, 1, 2).fault(kill_fault(2));
+        writer.wait(60 * MS).send_ok(A, 1, 3).wait(300 * MS).send_ok(B, 1, 4);
+        writer.fault(Fault::Restart { nodes: vec![2] }).wait(900 * MS).send_ok(A, 1, 5);
+        let [kill] = find_failovers(&writer.build())[..] else { panic!("one kill") };
         assert!((360.0..420.0).contains(&kill.again_ms), "{kill:?}");
         assert_eq!((kill.node, kill.never), (2, 0));
     }
 
     #[test]
-    fn a_mailbox_that_accepts_nothing_more_is_told() {
-        let mut writer = Writer::default();
-        writer.sent(A, 1, 1).sent(B, 1, 2).fault(killed(1)).wait(60 * MS).sent(A, 1, 3);
-        let [kill] = kills(&writer.done())[..] else { panic!("one kill") };
+    fn mailbox_that_never_recovers_is_reported() {
+        let mut writer = HistoryBuilder::default();
+        writer
+            .send_ok(A, 1, 1)
+            .send_ok(B, 1, 2)
+            .fault(kill_fault(1))
+            .wait(60 * MS)
+            .send_ok(A, 1, 3);
+        let [kill] = find_failovers(&writer.build())[..] else { panic!("one kill") };
         assert_eq!(kill.never, 1);
     }
 
     #[test]
-    fn an_answer_that_was_on_its_way_says_nothing() {
-        let mut writer = Writer::default();
-        writer.sent(A, 1, 1).send(Phase::Invoke, A, 1, 2).fault(killed(1));
-        writer.send(Phase::Ok, A, 1, 2).wait(500 * MS).sent(A, 1, 3);
-        let [kill] = kills(&writer.done())[..] else { panic!("one kill") };
+    fn in_flight_response_does_not_count_as_recovery() {
+        let mut writer = HistoryBuilder::default();
+        writer.send_ok(A, 1, 1).send(Phase::Invoke, A, 1, 2).fault(kill_fault(1));
+        writer.send(Phase::Ok, A, 1, 2).wait(500 * MS).send_ok(A, 1, 3);
+        let [kill] = find_failovers(&writer.build())[..] else { panic!("one kill") };
         assert!(kill.again_ms >= 500.0, "{kill:?}");
     }
 }

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 /// The machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Machine {
+pub struct HostInfo {
     /// The processor's name.
     pub processor: String,
     /// How many cores this process may use.
@@ -19,9 +19,9 @@ pub struct Machine {
     pub load_average: String,
 }
 
-impl Machine {
+impl HostInfo {
     /// This one.
-    pub fn this() -> Self {
+    pub fn detect() -> Self {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let field = |text: &str, name: &str| {
             let line = text.lines().find(|line| line.starts_with(name))?;
@@ -44,8 +44,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_machine_is_described() {
-        let machine = Machine::this();
-        assert!(machine.cores > 0 && machine.memory_bytes > 0 && !machine.kernel.is_empty());
+    fn host_info_has_cores_memory_and_kernel() {
+        let host = HostInfo::detect();
+        assert!(host.cores > 0 && host.memory_bytes > 0 && !host.kernel.is_empty());
     }
 }

@@ -4,7 +4,7 @@ use serde::Serialize;
 
 /// What a process used.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-pub struct NodeUse {
+pub struct ProcessStats {
     /// The node's id; 0 is the load generator itself.
     pub id: u16,
     /// Processor time per elapsed time.

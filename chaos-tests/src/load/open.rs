@@ -8,127 +8,133 @@ use rustix::event::{Timespec, poll};
 use tokio::{task::JoinSet, time::timeout};
 
 use super::{
-    backlog::{Backlog, Due},
-    closed::{SENDERS, post},
-    counts::{Counts, glance, id, message},
-    fleet::{Fleet, Line},
-    report::{LoadReport, Mode, Shape},
-    target::Target,
-    traffic::Traffic,
+    backlog::{ScheduledMessage, SendQueue},
+    closed::{DEFAULT_SENDERS, post_message},
+    counts::{Counters, message_frame, message_id, parse_summary},
+    fleet::{Fleet, SenderConnection},
+    report::{LoadModel, LoadProfile, LoadReport},
+    target::TargetCluster,
+    traffic::TrafficConfig,
 };
-use crate::wire::{Rest, Socket, SocketReader};
+use crate::wire::{RestClient, WsClient, WsReader};
 
 /// How long answers may take after the last message.
-const LAST_ANSWERS: Duration = Duration::from_secs(30);
+const FINAL_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// One connection of each sender for so many messages a second, over REST: so that at a low rate
 /// none idles so long that the relay closes it.
-const RATE_A_LANE: u32 = 100;
+const RATE_PER_REST_CONNECTION: u32 = 100;
 /// The most connections of a sender over REST: 384 of all together.
-const LANES_MAX: u32 = 32;
+const MAX_REST_CONNECTIONS: u32 = 32;
 
 /// What to measure.
 #[derive(Clone, Copy, Debug)]
-pub struct Plan {
+pub struct Params {
     /// Messages a second.
     pub rate: u32,
     /// What is sent.
-    pub traffic: Traffic,
+    pub traffic: TrafficConfig,
 }
 
 /// More is asked than can be sent: messages that are due pile up.
 #[derive(Debug, thiserror::Error)]
 #[error("the rate cannot be kept")]
-pub struct TooFast;
+pub struct RateNotSustained;
 
 /// Runs the load.
 ///
 /// # Errors
-/// When a connection fails, the rate cannot be kept ([`TooFast`]), or a message is not delivered at
+/// When a connection fails, the rate cannot be kept ([`RateNotSustained`]), or a message is not delivered at
 /// all.
-pub async fn run(target: &Target, plan: Plan) -> Result<LoadReport> {
-    ensure!(plan.rate > 0, "a rate of nothing");
-    let lanes = (plan.rate / RATE_A_LANE).clamp(1, LANES_MAX);
-    let mut fleet = Fleet::muster(target.doors(), SENDERS, lanes, &plan.traffic).await?;
-    let counts = fleet.counts.clone();
-    let mut backlogs = Vec::new();
+pub async fn run(target: &TargetCluster, params: Params) -> Result<LoadReport> {
+    ensure!(params.rate > 0, "a rate of nothing");
+    let rest_connections = (params.rate / RATE_PER_REST_CONNECTION).clamp(1, MAX_REST_CONNECTIONS);
+    let mut fleet =
+        Fleet::connect(target.endpoints(), DEFAULT_SENDERS, rest_connections, &params.traffic)
+            .await?;
+    let counters = fleet.counters.clone();
+    let mut queues = Vec::new();
     let mut senders = JoinSet::new();
-    for line in std::mem::take(&mut fleet.lines) {
-        let backlog = Arc::new(Backlog::default());
-        let connections = match line {
-            Line::Ws(socket) => {
-                senders.spawn(over_socket(*socket, backlog.clone(), counts.clone()));
+    for connection in std::mem::take(&mut fleet.connections) {
+        let queue = Arc::new(SendQueue::default());
+        let connections = match connection {
+            SenderConnection::Ws(socket) => {
+                senders.spawn(run_ws_sender(*socket, queue.clone(), counters.clone()));
                 1
             }
-            Line::Rest(lanes) => {
-                let connections = lanes.len();
-                for rest in lanes {
-                    senders.spawn(over_rest(rest, backlog.clone(), counts.clone()));
+            SenderConnection::Rest(rest_connections) => {
+                let connections = rest_connections.len();
+                for rest in rest_connections {
+                    senders.spawn(run_rest_sender(rest, queue.clone(), counters.clone()));
                 }
                 connections
             }
         };
-        backlogs.push((backlog, connections));
+        queues.push((queue, connections));
     }
     let pacer = Pacer {
-        rate: plan.rate,
-        counts: counts.clone(),
+        rate: params.rate,
+        counters: counters.clone(),
         mailboxes: fleet.mailboxes.clone(),
         content: fleet.content.clone(),
-        backlogs,
+        queues,
     };
     let pacer = tokio::task::spawn_blocking(move || pacer.run());
-    let window = target.window(&counts).await?;
+    let window = target.measure_window(&counters).await?;
     pacer.await??;
-    let answered = async {
-        while let Some(ended) = senders.join_next().await {
-            ended.context("a sender failed")??;
+    let senders_done = async {
+        while let Some(result) = senders.join_next().await {
+            result.context("a sender failed")??;
         }
         Ok::<_, anyhow::Error>(())
     };
-    timeout(LAST_ANSWERS, answered).await.context("messages were not answered")??;
-    let drained = fleet.drain().await?;
-    let shape =
-        Shape { mode: Mode::Open, load: plan.rate, senders: SENDERS, traffic: plan.traffic };
-    Ok(LoadReport::of(&shape, &counts, window, drained))
+    timeout(FINAL_RESPONSE_TIMEOUT, senders_done).await.context("messages were not answered")??;
+    let drain_time = fleet.drain().await?;
+    let profile = LoadProfile {
+        mode: LoadModel::Open,
+        load: params.rate,
+        senders: DEFAULT_SENDERS,
+        traffic: params.traffic,
+    };
+    Ok(LoadReport::new(&profile, &counters, window, drain_time))
 }
 
 /// Keeps the rate from a thread of its own: the async timer has a resolution of a millisecond,
 /// which would be most of the latency that is measured.
 struct Pacer {
     rate: u32,
-    counts: Arc<Counts>,
+    counters: Arc<Counters>,
     mailboxes: Arc<Vec<String>>,
     content: Arc<str>,
     /// With the number of connections that each is emptied by.
-    backlogs: Vec<(Arc<Backlog>, usize)>,
+    queues: Vec<(Arc<SendQueue>, usize)>,
 }
 
 impl Pacer {
     fn run(self) -> Result<()> {
-        let ended = self.pace();
-        for (backlog, connections) in &self.backlogs {
-            backlog.close(*connections);
+        let result = self.pace();
+        for (queue, connections) in &self.queues {
+            queue.close(*connections);
         }
-        ended
+        result
     }
 
     fn pace(&self) -> Result<()> {
         for number in 0u64.. {
-            let due = Duration::from_nanos(number * 1_000_000_000 / u64::from(self.rate));
-            if due >= self.counts.measure_until {
+            let send_at = Duration::from_nanos(number * 1_000_000_000 / u64::from(self.rate));
+            if send_at >= self.counters.measure_until {
                 break;
             }
-            let wait = due.saturating_sub(self.counts.started.elapsed());
+            let wait = send_at.saturating_sub(self.counters.started.elapsed());
             if !wait.is_zero() {
                 // An early wake-up by a signal sends one message a little early.
                 let _ = poll(&mut [], Some(&Timespec::try_from(wait)?));
             }
-            let id = id(self.counts.run, due, number);
+            let id = message_id(self.counters.run_id, send_at, number);
             let mailbox = &self.mailboxes[number as usize % self.mailboxes.len()];
-            let (backlog, _) = &self.backlogs[number as usize % self.backlogs.len()];
-            let text = message(mailbox, &id, &self.content);
-            if !backlog.push(Due { id, text }) {
-                return Err(TooFast.into());
+            let (queue, _) = &self.queues[number as usize % self.queues.len()];
+            let text = message_frame(mailbox, &id, &self.content);
+            if !queue.push(ScheduledMessage { id, text }) {
+                return Err(RateNotSustained.into());
             }
         }
         Ok(())
@@ -136,16 +142,20 @@ impl Pacer {
 }
 
 /// Writes what is due and reads the answers, until each message has one.
-async fn over_socket(socket: Socket, backlog: Arc<Backlog>, counts: Arc<Counts>) -> Result<()> {
+async fn run_ws_sender(
+    socket: WsClient,
+    queue: Arc<SendQueue>,
+    counters: Arc<Counters>,
+) -> Result<()> {
     let (mut writer, mut reader) = socket.split();
     let write = async {
         let mut written = 0u64;
-        while let Some(due) = backlog.next().await {
-            writer.feed_text(due.text).await?;
+        while let Some(scheduled) = queue.recv().await {
+            writer.feed_text(scheduled.text).await?;
             written += 1;
             // What is due already goes into the same packet.
-            while let Some(due) = backlog.try_next() {
-                writer.feed_text(due.text).await?;
+            while let Some(scheduled) = queue.try_recv() {
+                writer.feed_text(scheduled.text).await?;
                 written += 1;
             }
             writer.flush().await?;
@@ -153,37 +163,41 @@ async fn over_socket(socket: Socket, backlog: Arc<Backlog>, counts: Arc<Counts>)
         Ok::<_, anyhow::Error>(written)
     };
     let mut write = pin!(write);
-    let (mut written, mut answered) = (None, 0);
-    while written != Some(answered) {
+    let (mut written, mut responses) = (None, 0);
+    while written != Some(responses) {
         tokio::select! {
             // Answers first: their time is what is measured.
             biased;
-            answer = read(&mut reader, &counts) => {
-                answer?;
-                answered += 1;
+            response = read_response(&mut reader, &counters) => {
+                response?;
+                responses += 1;
             }
-            all = &mut write, if written.is_none() => written = Some(all?),
+            total = &mut write, if written.is_none() => written = Some(total?),
         }
     }
     Ok(())
 }
 
 /// Takes down one answer. Safe to drop.
-async fn read(reader: &mut SocketReader, counts: &Counts) -> Result<()> {
+async fn read_response(reader: &mut WsReader, counters: &Counters) -> Result<()> {
     let text = reader.next_text().await?;
-    let frame = glance(&text)?;
+    let frame = parse_summary(&text)?;
     match (&*frame.kind, &frame.message_id, frame.code) {
-        ("accepted", Some(id), _) => counts.note_accepted(id),
-        (_, _, Some(code)) => counts.note_refused(&code),
+        ("accepted", Some(id), _) => counters.record_accepted(id),
+        (_, _, Some(code)) => counters.record_rejected(&code),
         _ => anyhow::bail!("a sender was answered {text}"),
     }
     Ok(())
 }
 
-async fn over_rest(mut rest: Rest, backlog: Arc<Backlog>, counts: Arc<Counts>) -> Result<()> {
-    while let Some(due) = backlog.next().await {
+async fn run_rest_sender(
+    mut rest: RestClient,
+    queue: Arc<SendQueue>,
+    counters: Arc<Counters>,
+) -> Result<()> {
+    while let Some(scheduled) = queue.recv().await {
         // A refusal is counted; the next message is due when it is due.
-        let _code = post(&mut rest, due.text, &due.id, &counts).await?;
+        let _code = post_message(&mut rest, scheduled.text, &scheduled.id, &counters).await?;
     }
     Ok(())
 }

@@ -6,38 +6,38 @@ use anyhow::{Context as _, Result, bail};
 use futures_util::FutureExt as _;
 use hyper::StatusCode;
 
-use super::counts::{Counts, Glance, glance};
-use crate::wire::{Rest, Socket};
+use super::counts::{Counters, FrameSummary, parse_summary};
+use crate::wire::{RestClient, WsClient};
 
 /// How many messages are acknowledged with one frame at most.
-const ACK_BATCH_MAX: usize = 64;
+const MAX_ACK_BATCH: usize = 64;
 /// The most messages of one answer: what the contract allows.
-const POLL_MESSAGES_MAX: usize = 1_000;
+const MAX_POLL_MESSAGES: usize = 1_000;
 /// How long a poll waits for messages, in seconds.
-const POLL_SECONDS: u64 = 30;
+const POLL_WAIT_SECONDS: u64 = 30;
 /// How long one request may take beyond that.
-const DEADLINE: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reads from a WebSocket and acknowledges: at once when nothing more has come, else in batches.
-pub(super) async fn over_socket(mut socket: Socket, counts: Arc<Counts>) -> Result<()> {
-    let mut acknowledgement = Acknowledgement::frame();
-    let mut due = 1;
+pub(super) async fn run_ws(mut socket: WsClient, counters: Arc<Counters>) -> Result<()> {
+    let mut acks = AckBatch::for_ws();
+    let mut expected_seq = 1;
     loop {
-        let is_full = acknowledgement.count == ACK_BATCH_MAX;
+        let is_full = acks.count == MAX_ACK_BATCH;
         let ready = if is_full { None } else { socket.next_text().now_or_never() };
         let text = match ready {
             Some(text) => text?,
-            None if acknowledgement.count == 0 => socket.next_text().await?,
+            None if acks.count == 0 => socket.next_text().await?,
             None => {
-                socket.send_text(acknowledgement.take()).await?;
+                socket.send_text(acks.take()).await?;
                 continue;
             }
         };
-        let frame = glance(&text)?;
+        let frame = parse_summary(&text)?;
         match (&*frame.kind, frame.message_id) {
             ("message", Some(id)) => {
-                due = counts.note_delivered(&id, frame.seq, due);
-                acknowledgement.add(&id);
+                expected_seq = counters.record_delivered(&id, frame.seq, expected_seq);
+                acks.add(&id);
             }
             _ => bail!("a recipient got {text}"),
         }
@@ -45,53 +45,59 @@ pub(super) async fn over_socket(mut socket: Socket, counts: Arc<Counts>) -> Resu
 }
 
 /// Polls over REST, and acknowledges all that an answer brought with one request.
-pub(super) async fn over_rest(mut rest: Rest, device: String, counts: Arc<Counts>) -> Result<()> {
-    let path =
-        format!("/api/v1/messages/receive/{device}?limit={POLL_MESSAGES_MAX}&wait={POLL_SECONDS}");
-    let mut acknowledgement = Acknowledgement::body();
-    let mut due = 1;
+pub(super) async fn run_rest(
+    mut rest: RestClient,
+    device: String,
+    counters: Arc<Counters>,
+) -> Result<()> {
+    let path = format!(
+        "/api/v1/messages/receive/{device}?limit={MAX_POLL_MESSAGES}&wait={POLL_WAIT_SECONDS}"
+    );
+    let mut acks = AckBatch::for_rest();
+    let mut expected_seq = 1;
     loop {
-        let answer = rest.fetch(&path, DEADLINE).await.context("a recipient cannot poll")?;
-        if answer.status != StatusCode::OK {
-            return Err(answer.read()?.unexpected()).context("a recipient was refused");
+        let response =
+            rest.get_raw(&path, REQUEST_TIMEOUT).await.context("a recipient cannot poll")?;
+        if response.status != StatusCode::OK {
+            return Err(response.parse()?.into_error()).context("a recipient was refused");
         }
-        let messages: Vec<Glance<'_>> = serde_json::from_slice(&answer.bytes)?;
+        let messages: Vec<FrameSummary<'_>> = serde_json::from_slice(&response.bytes)?;
         for message in &messages {
             let id = message.message_id.as_deref().context("a message without an id")?;
-            due = counts.note_delivered(id, message.seq, due);
-            acknowledgement.add(id);
+            expected_seq = counters.record_delivered(id, message.seq, expected_seq);
+            acks.add(id);
         }
         if messages.is_empty() {
             continue;
         }
-        let body = acknowledgement.take();
-        let answer = rest.post_text("/api/v1/messages/acknowledge", body, DEADLINE).await?;
-        if answer.status != StatusCode::OK {
-            return Err(answer.read()?.unexpected()).context("an acknowledgement was refused");
+        let body = acks.take();
+        let response = rest.post_raw("/api/v1/messages/acknowledge", body, REQUEST_TIMEOUT).await?;
+        if response.status != StatusCode::OK {
+            return Err(response.parse()?.into_error()).context("an acknowledgement was refused");
         }
     }
 }
 
 /// An acknowledgement that is being written, as JSON. Ids of a run need no escapes.
-struct Acknowledgement {
-    head: &'static str,
+struct AckBatch {
+    prefix: &'static str,
     text: String,
     count: usize,
 }
 
-impl Acknowledgement {
+impl AckBatch {
     /// Over WebSocket.
-    fn frame() -> Self {
+    fn for_ws() -> Self {
         Self::new(r#"{"type":"ack","message_ids":["#)
     }
 
     /// Over REST.
-    fn body() -> Self {
+    fn for_rest() -> Self {
         Self::new(r#"{"message_ids":["#)
     }
 
-    fn new(head: &'static str) -> Self {
-        Self { head, text: head.to_owned(), count: 0 }
+    fn new(prefix: &'static str) -> Self {
+        Self { prefix, text: prefix.to_owned(), count: 0 }
     }
 
     fn add(&mut self, id: &str) {
@@ -104,7 +110,7 @@ impl Acknowledgement {
     /// What was written; the next one begins.
     fn take(&mut self) -> String {
         self.count = 0;
-        let mut text = std::mem::replace(&mut self.text, self.head.to_owned());
+        let mut text = std::mem::replace(&mut self.text, self.prefix.to_owned());
         text.push_str("]}");
         text
     }
@@ -117,13 +123,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn acknowledgements_are_json() {
-        let mut acknowledgement = Acknowledgement::frame();
+    fn ack_batch_encodes_valid_json() {
+        let mut acks = AckBatch::for_ws();
         for ids in [vec!["a"], vec!["b", "c"]] {
             for id in &ids {
-                acknowledgement.add(id);
+                acks.add(id);
             }
-            let text: Value = serde_json::from_str(&acknowledgement.take()).unwrap();
+            let text: Value = serde_json::from_str(&acks.take()).unwrap();
             assert_eq!(text, json!({"type": "ack", "message_ids": ids}));
         }
     }

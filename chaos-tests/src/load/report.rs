@@ -5,18 +5,18 @@ use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 use serde::Serialize;
 
 use super::{
-    counts::Counts,
-    node_use::NodeUse,
-    reign::Leadership,
-    target::Window,
-    times::Latency,
-    traffic::{Over, Traffic},
+    counts::Counters,
+    node_use::ProcessStats,
+    reign::LeadershipChanges,
+    target::WindowStats,
+    times::LatencySummary,
+    traffic::{ClientTransport, TrafficConfig},
 };
 
 /// How a run sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Mode {
+pub enum LoadModel {
     /// The next message when one was accepted. A stall of the relay stalls the sender, so its
     /// latencies are those of a client that waits, and no others.
     Closed,
@@ -28,9 +28,9 @@ pub enum Mode {
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct LoadReport {
     /// How it was sent.
-    pub mode: Mode,
+    pub mode: LoadModel,
     /// By which of the relay's two ways.
-    pub over: Over,
+    pub over: ClientTransport,
     /// How many messages were kept in flight (closed) or sent a second (open).
     pub load: u32,
     /// By how many devices. Over WebSocket each has one connection; over REST one for each message
@@ -57,9 +57,9 @@ pub struct LoadReport {
     /// and every mailbox empty.
     pub drain_seconds: f64,
     /// From sending to *accepted* (open: from the time at which it was to be sent).
-    pub accept: Latency,
+    pub accept: LatencySummary,
     /// From sending to the recipient (open: from the time at which it was to be sent).
-    pub deliver: Latency,
+    pub deliver: LatencySummary,
     /// Processor time per elapsed time of a node, on average.
     pub cores_a_node: f64,
     /// Processor time of all nodes for 100,000 accepted messages, in seconds.
@@ -67,46 +67,51 @@ pub struct LoadReport {
     /// Bytes that all nodes wrote to disks, per accepted message.
     pub written_bytes_per_message: f64,
     /// Who led in the measured time.
-    pub leadership: Leadership,
+    pub leadership: LeadershipChanges,
     /// The load generator.
-    pub generator: NodeUse,
+    pub generator: ProcessStats,
     /// The nodes.
-    pub nodes: Vec<NodeUse>,
+    pub nodes: Vec<ProcessStats>,
 }
 
 /// What a run was to be.
-pub(super) struct Shape {
-    pub(super) mode: Mode,
+pub(super) struct LoadProfile {
+    pub(super) mode: LoadModel,
     pub(super) load: u32,
     pub(super) senders: u32,
-    pub(super) traffic: Traffic,
+    pub(super) traffic: TrafficConfig,
 }
 
 impl LoadReport {
     /// Of a run that is over.
-    pub(super) fn of(shape: &Shape, counts: &Counts, window: Window, drained: Duration) -> Self {
-        let Traffic { over, mailboxes, content_bytes, time, .. } = shape.traffic;
-        let seconds = time.as_secs_f64();
-        let accepted = counts.accepted_measured.load(Ordering::Relaxed);
-        let delivered = counts.delivered_measured.load(Ordering::Relaxed);
-        let sum = |of: fn(&NodeUse) -> f64| window.nodes.iter().map(of).sum::<f64>();
-        let per_message = |a_second: f64| a_second * seconds / accepted.max(1) as f64;
+    pub(super) fn new(
+        profile: &LoadProfile,
+        counters: &Counters,
+        window: WindowStats,
+        drain_time: Duration,
+    ) -> Self {
+        let TrafficConfig { transport, mailboxes, content_bytes, duration, .. } = profile.traffic;
+        let seconds = duration.as_secs_f64();
+        let accepted = counters.accepted_measured.load(Ordering::Relaxed);
+        let delivered = counters.delivered_measured.load(Ordering::Relaxed);
+        let sum = |metric: fn(&ProcessStats) -> f64| window.nodes.iter().map(metric).sum::<f64>();
+        let per_message = |per_second: f64| per_second * seconds / accepted.max(1) as f64;
         Self {
-            mode: shape.mode,
-            over,
-            load: shape.load,
-            senders: shape.senders,
+            mode: profile.mode,
+            over: transport,
+            load: profile.load,
+            senders: profile.senders,
             mailboxes,
             content_bytes,
             seconds,
             accepted,
             accepted_per_second: accepted as f64 / seconds,
             delivered_per_second: delivered as f64 / seconds,
-            refused: counts.refusals(),
-            out_of_order: counts.out_of_order.load(Ordering::Relaxed),
-            drain_seconds: drained.as_secs_f64(),
-            accept: counts.accept.summary(),
-            deliver: counts.deliver.summary(),
+            refused: counters.rejections(),
+            out_of_order: counters.out_of_order.load(Ordering::Relaxed),
+            drain_seconds: drain_time.as_secs_f64(),
+            accept: counters.accept_latency.summary(),
+            deliver: counters.deliver_latency.summary(),
             cores_a_node: sum(|node| node.cores) / window.nodes.len().max(1) as f64,
             nodes_cpu_seconds_per_100k: per_message(sum(|node| node.cores)) * 100_000.0,
             written_bytes_per_message: per_message(sum(|node| node.written_bytes_per_second)),
@@ -128,8 +133,8 @@ pub fn median(values: impl IntoIterator<Item = f64>) -> f64 {
 mod tests {
     use super::*;
 
-    fn node(id: u16, cores: f64) -> NodeUse {
-        NodeUse {
+    fn process_stats(id: u16, cores: f64) -> ProcessStats {
+        ProcessStats {
             id,
             cores,
             resident_bytes: 8_192,
@@ -140,15 +145,24 @@ mod tests {
 
     /// The comparison, a crate outside the workspace, reads a report by its names.
     #[test]
-    fn a_report_has_the_names_that_are_read_elsewhere() {
-        let times =
-            Latency { count: 9, p50_ms: 1.0, p90_ms: 1.5, p99_ms: 2.0, p999_ms: 2.5, max_ms: 3.0 };
-        let generator =
-            NodeUse { resident_bytes: 4_096, written_bytes_per_second: 0.0, ..node(0, 0.25) };
-        let refused = [("mailbox_full", 3), ("unavailable", 1)];
+    fn report_json_matches_comparison_fixture() {
+        let latency = LatencySummary {
+            count: 9,
+            p50_ms: 1.0,
+            p90_ms: 1.5,
+            p99_ms: 2.0,
+            p999_ms: 2.5,
+            max_ms: 3.0,
+        };
+        let generator = ProcessStats {
+            resident_bytes: 4_096,
+            written_bytes_per_second: 0.0,
+            ..process_stats(0, 0.25)
+        };
+        let rejected = [("mailbox_full", 3), ("unavailable", 1)];
         let report = LoadReport {
-            mode: Mode::Closed,
-            over: Over::Ws,
+            mode: LoadModel::Closed,
+            over: ClientTransport::Ws,
             load: 128,
             senders: 12,
             mailboxes: 100,
@@ -157,25 +171,25 @@ mod tests {
             accepted: 200,
             accepted_per_second: 100.0,
             delivered_per_second: 99.0,
-            refused: refused.map(|(code, times)| (code.to_owned(), times)).into(),
+            refused: rejected.map(|(code, latency)| (code.to_owned(), latency)).into(),
             out_of_order: 0,
             drain_seconds: 0.5,
-            accept: times,
-            deliver: times,
+            accept: latency,
+            deliver: latency,
             cores_a_node: 0.375,
             nodes_cpu_seconds_per_100k: 750.0,
             written_bytes_per_message: 1_500.0,
-            leadership: Leadership { elections: 0, terms: Some(0) },
+            leadership: LeadershipChanges { elections: 0, terms: Some(0) },
             generator,
-            nodes: vec![node(1, 0.5), node(2, 0.25)],
+            nodes: vec![process_stats(1, 0.5), process_stats(2, 0.25)],
         };
-        let written = serde_json::to_string_pretty(&report).unwrap();
-        let read = include_str!("../../comparison/fixtures/load_report.json");
-        assert_eq!(written, read.trim_end(), "the comparison reads the old names");
+        let actual = serde_json::to_string_pretty(&report).unwrap();
+        let expected = include_str!("../../comparison/fixtures/load_report.json");
+        assert_eq!(actual, expected.trim_end(), "the comparison reads the old names");
     }
 
     #[test]
-    fn the_median_is_in_the_middle() {
+    fn median_returns_upper_middle_value_or_nan() {
         assert_eq!(median([3.0, 1.0, 2.0]), 2.0);
         assert_eq!(median([4.0, 1.0]), 4.0);
         assert!(median([]).is_nan());

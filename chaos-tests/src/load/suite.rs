@@ -9,70 +9,70 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{
-    bars::{Bar, Part, judge},
+    bars::{SuitePart, ThresholdResult, evaluate},
     beside, closed, cold,
-    crowd::{At, Who},
+    crowd::{ClientKind, Distribution},
     disk, idle, idle_cpu, kill,
-    machine::Machine,
+    machine::HostInfo,
     open,
     report::{LoadReport, median},
     stalls, stored,
-    target::{Fresh, SETTLE, Target},
-    traffic::Traffic,
+    target::{ClusterSpec, SETTLE_DELAY, TargetCluster},
+    traffic::TrafficConfig,
 };
-use crate::cluster::ClientPort;
+use crate::cluster::ClientProtocol;
 
 /// In flight where throughput is measured.
-const IN_FLIGHT: u32 = 128;
+const THROUGHPUT_IN_FLIGHT: u32 = 128;
 /// Messages a second where latency is.
-const RATE: u32 = 500;
+const LATENCY_RATE: u32 = 500;
 /// Sending devices where more is in flight in one mailbox than a connection may have.
-const MANY_SENDERS: u32 = 16;
+const HOT_MAILBOX_SENDERS: u32 = 16;
 /// Syncs in each measurement of the disk.
-const SYNCS: u32 = 2_000;
+const FSYNC_SAMPLES: u32 = 2_000;
 /// Longer than the longest pause between two Pings (45 s).
-const HOLD: Duration = Duration::from_secs(60);
+const IDLE_HOLD_TIME: Duration = Duration::from_secs(60);
 /// For how long the machine is watched before the loads.
-const WATCHED: Duration = Duration::from_secs(10);
+const STALL_SAMPLE_TIME: Duration = Duration::from_secs(10);
 /// Shards of the idle clusters.
 const IDLE_SHARDS: [u16; 2] = [16, 64];
 /// Mailboxes of one message each.
-const LONELY: u32 = 100_000;
+const SINGLE_MESSAGE_MAILBOXES: u32 = 100_000;
 /// Mailboxes of the stored messages, and how many messages there are for comparison.
-const STORED_IN: u32 = 10_000;
-const BASELINE: u64 = 1_000;
+const STORED_MAILBOXES: u32 = 10_000;
+const BASELINE_MESSAGES: u64 = 1_000;
 
 /// What to measure, and for how long.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct Params {
     /// The clusters; parts that need others say so.
-    pub fresh: Fresh,
+    pub cluster: ClusterSpec,
     /// Which parts.
-    pub parts: Vec<Part>,
+    pub parts: Vec<SuitePart>,
     /// Runs of each load: the median counts.
     pub runs: u32,
     /// Of each load.
-    pub traffic: Traffic,
+    pub traffic: TrafficConfig,
     /// How long bytes and processor time a message are measured: longer than the 30 s after which
     /// what has changed goes from memory to the disk.
-    pub long: Duration,
+    pub long_run_duration: Duration,
     /// Idle connections.
     pub connections: u32,
     /// How long an idle cluster is measured.
-    pub idle: Duration,
+    pub idle_duration: Duration,
     /// Kills.
-    pub kill: kill::Plan,
+    pub failover: kill::Params,
     /// Cold starts.
-    pub cold: cold::Plan,
+    pub cold_start: cold::Params,
     /// Stored messages.
-    pub stored: u64,
+    pub stored_messages: u64,
 }
 
 /// What came of a part.
 #[derive(Clone, Debug, Serialize)]
-pub struct Told {
+pub struct PartReport {
     /// Which.
-    pub part: Part,
+    pub part: SuitePart,
     /// How long it took.
     pub seconds: f64,
     /// Why it failed.
@@ -85,178 +85,193 @@ pub struct Told {
 #[derive(Clone, Debug, Serialize)]
 pub struct SuiteReport {
     /// The machine.
-    pub machine: Machine,
+    pub machine: HostInfo,
     /// Shards of the clusters, where nothing else is said.
     pub shards: u16,
     /// The bars.
-    pub bars: Vec<Bar>,
+    pub bars: Vec<ThresholdResult>,
     /// What lies behind them.
-    pub parts: Vec<Told>,
+    pub parts: Vec<PartReport>,
 }
 
 /// What a part saw, in the order of its bars, and its reports.
-type Seen = (Vec<f64>, Value);
+type Measurements = (Vec<f64>, Value);
 
 /// Runs the parts.
-pub async fn run(plan: &Plan) -> SuiteReport {
-    let machine = Machine::this();
-    let (mut bars, mut parts) = (Vec::new(), Vec::new());
-    for part in plan.parts.iter().copied() {
+pub async fn run(params: &Params) -> SuiteReport {
+    let host = HostInfo::detect();
+    let (mut thresholds, mut parts) = (Vec::new(), Vec::new());
+    for part in params.parts.iter().copied() {
         eprintln!("{part:?}");
-        let began = Instant::now();
-        let seen = match part {
-            Part::Load => load(plan).await,
-            Part::Memory => memory(plan).await,
-            Part::Connections => connections(plan).await,
-            Part::Idle => idle(plan).await,
-            Part::Kill => kill(plan).await,
-            Part::Cold => cold(plan).await,
-            Part::Flat => flat(plan).await,
+        let started = Instant::now();
+        let result = match part {
+            SuitePart::Load => run_load(params).await,
+            SuitePart::Memory => run_memory(params).await,
+            SuitePart::Connections => run_connections(params).await,
+            SuitePart::Idle => run_idle_cpu(params).await,
+            SuitePart::Kill => run_failover(params).await,
+            SuitePart::Cold => run_cold_start(params).await,
+            SuitePart::Flat => run_scalability(params).await,
         };
-        let (figures, error, reports) = match seen {
-            Ok((figures, reports)) => (Some(figures), None, reports),
+        let (values, error, reports) = match result {
+            Ok((values, reports)) => (Some(values), None, reports),
             Err(error) => {
                 eprintln!("{part:?} failed: {error:#}");
                 (None, Some(format!("{error:#}")), Value::Null)
             }
         };
-        bars.extend(judge(part, figures.as_deref()));
-        let seconds = began.elapsed().as_secs_f64();
-        parts.push(Told { part, seconds, error, reports });
+        thresholds.extend(evaluate(part, values.as_deref()));
+        let seconds = started.elapsed().as_secs_f64();
+        parts.push(PartReport { part, seconds, error, reports });
     }
-    SuiteReport { machine, shards: plan.fresh.shards, bars, parts }
+    SuiteReport { machine: host, shards: params.cluster.shards, bars: thresholds, parts }
 }
 
-impl Plan {
-    fn closed(&self, in_flight: u32, senders: u32, mailboxes: u32) -> closed::Plan {
-        closed::Plan { in_flight, senders, traffic: Traffic { mailboxes, ..self.traffic } }
+impl Params {
+    fn closed_loop_params(&self, in_flight: u32, senders: u32, mailboxes: u32) -> closed::Params {
+        closed::Params { in_flight, senders, traffic: TrafficConfig { mailboxes, ..self.traffic } }
     }
 
-    fn usual(&self) -> closed::Plan {
-        self.closed(IN_FLIGHT, closed::SENDERS, self.traffic.mailboxes)
+    fn default_load(&self) -> closed::Params {
+        self.closed_loop_params(
+            THROUGHPUT_IN_FLIGHT,
+            closed::DEFAULT_SENDERS,
+            self.traffic.mailboxes,
+        )
     }
 }
 
-async fn load(plan: &Plan) -> Result<Seen> {
+async fn run_load(params: &Params) -> Result<Measurements> {
     let loads = [
-        plan.usual(),
-        plan.closed(IN_FLIGHT, closed::SENDERS, 10_000),
-        plan.closed(1, closed::SENDERS, 1),
-        plan.closed(16, closed::SENDERS, 1),
-        plan.closed(1_024, MANY_SENDERS, 1),
+        params.default_load(),
+        params.closed_loop_params(THROUGHPUT_IN_FLIGHT, closed::DEFAULT_SENDERS, 10_000),
+        params.closed_loop_params(1, closed::DEFAULT_SENDERS, 1),
+        params.closed_loop_params(16, closed::DEFAULT_SENDERS, 1),
+        params.closed_loop_params(1_024, HOT_MAILBOX_SENDERS, 1),
     ];
-    let mut disks = vec![disk::here(SYNCS).await?];
-    let stalls = stalls::here(WATCHED).await?;
+    let mut disks = vec![disk::run(FSYNC_SAMPLES).await?];
+    let stalls = stalls::run(STALL_SAMPLE_TIME).await?;
     let (mut closed_runs, mut open_runs) = (vec![Vec::new(); loads.len()], Vec::new());
     // Round by round, so that a disturbance of the machine does not hit one load alone; and each on
     // a cluster of its own, which does not write down what the load before it left.
-    for round in 1..=plan.runs {
+    for round in 1..=params.runs {
         for (load, runs) in loads.iter().zip(&mut closed_runs) {
             let (in_flight, mailboxes) = (load.in_flight, load.traffic.mailboxes);
             eprintln!("round {round}: {in_flight} in flight, {mailboxes} mailboxes");
-            runs.push(closed::run(&Target::fresh(&plan.fresh).await?, *load).await?);
+            runs.push(closed::run(&TargetCluster::start(&params.cluster).await?, *load).await?);
         }
-        eprintln!("round {round}: {RATE} a second");
-        let open = open::Plan { rate: RATE, traffic: plan.traffic };
-        open_runs.push(open::run(&Target::fresh(&plan.fresh).await?, open).await?);
-        disks.push(disk::here(SYNCS).await?);
+        eprintln!("round {round}: {LATENCY_RATE} a second");
+        let open_params = open::Params { rate: LATENCY_RATE, traffic: params.traffic };
+        open_runs
+            .push(open::run(&TargetCluster::start(&params.cluster).await?, open_params).await?);
+        disks.push(disk::run(FSYNC_SAMPLES).await?);
     }
-    let mut long = plan.usual();
-    long.traffic.time = plan.long;
-    let long = closed::run(&Target::fresh(&plan.fresh).await?, long).await?;
-    let of = |runs: &[LoadReport], value: fn(&LoadReport) -> f64| median(runs.iter().map(value));
-    let mut seen: Vec<f64> =
-        closed_runs.iter().map(|runs| of(runs, |run| run.accepted_per_second)).collect();
-    seen.extend([
-        of(&open_runs, |run| run.deliver.p50_ms),
-        of(&open_runs, |run| run.deliver.p99_ms),
-        long.nodes_cpu_seconds_per_100k,
-        long.written_bytes_per_message,
+    let mut long_run = params.default_load();
+    long_run.traffic.duration = params.long_run_duration;
+    let long_run = closed::run(&TargetCluster::start(&params.cluster).await?, long_run).await?;
+    let median_of =
+        |runs: &[LoadReport], value: fn(&LoadReport) -> f64| median(runs.iter().map(value));
+    let mut values: Vec<f64> =
+        closed_runs.iter().map(|runs| median_of(runs, |run| run.accepted_per_second)).collect();
+    values.extend([
+        median_of(&open_runs, |run| run.deliver.p50_ms),
+        median_of(&open_runs, |run| run.deliver.p99_ms),
+        long_run.nodes_cpu_seconds_per_100k,
+        long_run.written_bytes_per_message,
     ]);
     let reports = json!({
-        "disk": disks, "stalls": stalls, "closed": closed_runs, "open": open_runs, "long": long,
+        "disk": disks, "stalls": stalls, "closed": closed_runs, "open": open_runs, "long": long_run,
     });
-    Ok((seen, reports))
+    Ok((values, reports))
 }
 
-async fn memory(plan: &Plan) -> Result<Seen> {
-    let target = Target::fresh(&plan.fresh).await?;
-    let stored = stored::Plan {
+async fn run_memory(params: &Params) -> Result<Measurements> {
+    let target = TargetCluster::start(&params.cluster).await?;
+    let stored = stored::Params {
         baseline: 0,
-        messages: u64::from(LONELY),
-        mailboxes: LONELY,
-        settle: SETTLE,
+        messages: u64::from(SINGLE_MESSAGE_MAILBOXES),
+        mailboxes: SINGLE_MESSAGE_MAILBOXES,
+        settle_delay: SETTLE_DELAY,
         runs: 0,
-        load: plan.usual(),
+        load: params.default_load(),
     };
     let report = stored::run(&target, stored).await?;
-    let seen = report.stages.iter().map(|stage| stage.resident_mib_most).collect();
-    Ok((seen, json!(report)))
+    let values = report.stages.iter().map(|stage| stage.resident_mib_most).collect();
+    Ok((values, json!(report)))
 }
 
-async fn connections(plan: &Plan) -> Result<Seen> {
-    let (mut seen, mut reports) = (Vec::new(), Vec::new());
-    for (client, who) in [
-        (ClientPort::Plain, Who::Devices),
-        (ClientPort::Tls, Who::Devices),
-        (ClientPort::Plain, Who::Radios),
+async fn run_connections(params: &Params) -> Result<Measurements> {
+    let (mut values, mut reports) = (Vec::new(), Vec::new());
+    for (client, client_kind) in [
+        (ClientProtocol::Plain, ClientKind::Devices),
+        (ClientProtocol::Tls, ClientKind::Devices),
+        (ClientProtocol::Plain, ClientKind::Radios),
     ] {
-        let fresh = Fresh { client, radios: who == Who::Radios, ..plan.fresh };
-        let target = Target::fresh(&fresh).await?;
-        let idle = idle::Plan { connections: plan.connections, who, at: At::First, hold: HOLD };
-        let report = idle::run(&target, idle).await?;
-        seen.push(report.bytes_at_holder);
+        let spec =
+            ClusterSpec { client, radios: client_kind == ClientKind::Radios, ..params.cluster };
+        let target = TargetCluster::start(&spec).await?;
+        let idle_params = idle::Params {
+            connections: params.connections,
+            client_kind,
+            distribution: Distribution::First,
+            hold_time: IDLE_HOLD_TIME,
+        };
+        let report = idle::run(&target, idle_params).await?;
+        values.push(report.bytes_at_holder);
         reports.push(report);
     }
-    seen[2] /= seen[0];
-    Ok((seen, json!(reports)))
+    values[2] /= values[0];
+    Ok((values, json!(reports)))
 }
 
-async fn idle(plan: &Plan) -> Result<Seen> {
-    let (mut seen, mut reports) = (Vec::new(), Vec::new());
+async fn run_idle_cpu(params: &Params) -> Result<Measurements> {
+    let (mut values, mut reports) = (Vec::new(), Vec::new());
     for shards in IDLE_SHARDS {
-        let target = Target::fresh(&Fresh { shards, ..plan.fresh }).await?;
-        let report = idle_cpu::run(&target, Some(shards), plan.idle).await?;
-        seen.push(report.percent_a_node);
+        let target = TargetCluster::start(&ClusterSpec { shards, ..params.cluster }).await?;
+        let report = idle_cpu::run(&target, Some(shards), params.idle_duration).await?;
+        values.push(report.percent_a_node);
         reports.push(report);
     }
-    Ok((seen, json!(reports)))
+    Ok((values, json!(reports)))
 }
 
-async fn kill(plan: &Plan) -> Result<Seen> {
-    let report = kill::run(&plan.fresh, plan.kill).await?;
+async fn run_failover(params: &Params) -> Result<Measurements> {
+    let report = kill::run(&params.cluster, params.failover).await?;
     let elections = report.calm.elections as f64;
     Ok((vec![report.again_p50_ms, report.again_max_ms, elections], json!(report)))
 }
 
-async fn cold(plan: &Plan) -> Result<Seen> {
-    let report = cold::run(&plan.fresh, plan.cold).await?;
-    let of = |wanted| {
-        let starts = report.starts.iter().filter(|(after, _)| *after == wanted);
+async fn run_cold_start(params: &Params) -> Result<Measurements> {
+    let report = cold::run(&params.cluster, params.cold_start).await?;
+    let median_of = |expected| {
+        let starts = report.starts.iter().filter(|(mode, _)| *mode == expected);
         median(starts.flat_map(|(_, seconds)| seconds.iter().copied()))
     };
-    let seen = vec![of(cold::After::StopUncached), of(cold::After::KillUncached)];
-    Ok((seen, json!(report)))
+    let values = vec![
+        median_of(cold::RestartMode::StopUncached),
+        median_of(cold::RestartMode::KillUncached),
+    ];
+    Ok((values, json!(report)))
 }
 
-async fn flat(plan: &Plan) -> Result<Seen> {
-    let (runs, load) = (plan.runs, plan.usual());
-    let target = Target::fresh(&plan.fresh).await?;
-    let connections = plan.connections;
-    let beside = beside::run(&target, beside::Plan { connections, runs, load }).await?;
+async fn run_scalability(params: &Params) -> Result<Measurements> {
+    let (runs, load) = (params.runs, params.default_load());
+    let target = TargetCluster::start(&params.cluster).await?;
+    let connections = params.connections;
+    let idle_overhead = beside::run(&target, beside::Params { connections, runs, load }).await?;
     drop(target);
-    let target = Target::fresh(&plan.fresh).await?;
-    let stored = stored::Plan {
-        baseline: BASELINE.min(plan.stored),
-        messages: plan.stored,
-        mailboxes: STORED_IN,
-        settle: SETTLE,
+    let target = TargetCluster::start(&params.cluster).await?;
+    let stored = stored::Params {
+        baseline: BASELINE_MESSAGES.min(params.stored_messages),
+        messages: params.stored_messages,
+        mailboxes: STORED_MAILBOXES,
+        settle_delay: SETTLE_DELAY,
         runs,
         load,
     };
     let stored = stored::run(&target, stored).await?;
-    let loads = stored.stages.iter().flat_map(|stage| &stage.loads).chain(&beside.loads);
+    let loads = stored.stages.iter().flat_map(|stage| &stage.loads).chain(&idle_overhead.loads);
     let elections: u64 = loads.map(|load| load.leadership.elections).sum();
-    let seen = vec![stored.ratio.unwrap_or(f64::NAN), beside.ratio, elections as f64];
-    Ok((seen, json!({"beside": beside, "stored": stored})))
+    let values = vec![stored.ratio.unwrap_or(f64::NAN), idle_overhead.ratio, elections as f64];
+    Ok((values, json!({"beside": idle_overhead, "stored": stored})))
 }

@@ -7,21 +7,21 @@ use super::{
     open,
     plot::{self, Point},
     report::LoadReport,
-    target::Target,
-    traffic::{Over, Traffic},
+    target::TargetCluster,
+    traffic::{ClientTransport, TrafficConfig},
 };
 
 /// Of the messages of a rate that is kept so many are accepted in the measured time: what is under
 /// way at its end is not counted.
-const KEPT: f64 = 0.98;
+const SUSTAINED_RATIO: f64 = 0.98;
 
 /// What to measure.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct Params {
     /// Messages a second, rising.
     pub rates: Vec<u32>,
     /// What is sent.
-    pub traffic: Traffic,
+    pub traffic: TrafficConfig,
 }
 
 /// What came of it.
@@ -36,7 +36,7 @@ pub struct SweepReport {
 }
 
 /// Rates from one to another, in steps of equal ratio, both among them.
-pub fn rates(from: u32, to: u32, steps: u32) -> Vec<u32> {
+pub fn geometric_rates(from: u32, to: u32, steps: u32) -> Vec<u32> {
     let last = steps.saturating_sub(1).max(1);
     let ratio = f64::from(to.max(1)) / f64::from(from.max(1));
     let rate = |step: u32| {
@@ -52,12 +52,12 @@ pub fn rates(from: u32, to: u32, steps: u32) -> Vec<u32> {
 ///
 /// # Errors
 /// When the first one fails, or the rates do not rise.
-pub async fn run(target: &Target, plan: Plan) -> Result<SweepReport> {
-    ensure!(plan.rates.is_sorted(), "the rates do not rise");
+pub async fn run(target: &TargetCluster, params: Params) -> Result<SweepReport> {
+    ensure!(params.rates.is_sorted(), "the rates do not rise");
     let mut report = SweepReport { kept: None, stopped: None, runs: Vec::new() };
-    for rate in plan.rates {
+    for rate in params.rates {
         eprintln!("{rate} a second");
-        let run = match open::run(target, open::Plan { rate, traffic: plan.traffic }).await {
+        let run = match open::run(target, open::Params { rate, traffic: params.traffic }).await {
             Ok(run) => run,
             Err(error) if report.runs.is_empty() => return Err(error),
             // What was sent is still under way: nothing can be measured after it.
@@ -66,9 +66,9 @@ pub async fn run(target: &Target, plan: Plan) -> Result<SweepReport> {
                 break;
             }
         };
-        let is_kept = run.accepted_per_second >= KEPT * f64::from(rate);
+        let is_sustained = run.accepted_per_second >= SUSTAINED_RATIO * f64::from(rate);
         report.runs.push(run);
-        if !is_kept {
+        if !is_sustained {
             report.stopped = Some(format!("{rate} a second are not kept"));
             break;
         }
@@ -86,19 +86,19 @@ impl SweepReport {
             p99_ms: run.deliver.p99_ms,
             max_ms: run.deliver.max_ms,
         });
-        let Some(run) = self.runs.first() else { return plot::draw("nothing was measured", &[]) };
+        let Some(run) = self.runs.first() else { return plot::render("nothing was measured", &[]) };
         let title = format!(
             "End-to-end latency against rate: {}, {} mailboxes, {} bytes, {} nodes, {:.0} s each",
             match run.over {
-                Over::Ws => "WebSocket",
-                Over::Rest => "REST",
+                ClientTransport::Ws => "WebSocket",
+                ClientTransport::Rest => "REST",
             },
             run.mailboxes,
             run.content_bytes,
             run.nodes.len(),
             run.seconds,
         );
-        plot::draw(&title, &points.collect::<Vec<_>>())
+        plot::render(&title, &points.collect::<Vec<_>>())
     }
 }
 
@@ -107,9 +107,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_rise_by_equal_ratios_to_both_ends() {
-        assert_eq!(rates(500, 8_000, 5), [500, 1_000, 2_000, 4_000, 8_000]);
-        assert_eq!(rates(500, 500, 4), [500]);
-        assert_eq!(rates(100, 900, 1), [100, 900]);
+    fn rates_are_geometric_and_include_both_bounds() {
+        assert_eq!(geometric_rates(500, 8_000, 5), [500, 1_000, 2_000, 4_000, 8_000]);
+        assert_eq!(geometric_rates(500, 500, 4), [500]);
+        assert_eq!(geometric_rates(100, 900, 1), [100, 900]);
     }
 }

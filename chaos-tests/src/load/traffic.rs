@@ -7,7 +7,7 @@ use serde::Serialize;
 /// The relay's two ways.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-pub enum Over {
+pub enum ClientTransport {
     /// WebSocket: `message` and `ack` frames.
     Ws,
     /// REST over kept-alive connections: send; receive (long poll) and acknowledge.
@@ -16,9 +16,9 @@ pub enum Over {
 
 /// What is sent.
 #[derive(Clone, Copy, Debug)]
-pub struct Traffic {
+pub struct TrafficConfig {
     /// By which way.
-    pub over: Over,
+    pub transport: ClientTransport,
     /// Mailboxes that messages go to, in turn.
     pub mailboxes: u32,
     /// Content of each, in bytes before Base64.
@@ -26,5 +26,5 @@ pub struct Traffic {
     /// Not measured.
     pub warm_up: Duration,
     /// Measured.
-    pub time: Duration,
+    pub duration: Duration,
 }

@@ -9,33 +9,33 @@ use ring::hmac;
 use tempfile::NamedTempFile;
 use tokio::time::{Instant, sleep};
 
-use super::{fleet::DEADLINE, pacing::POLL, target::Fresh};
-use crate::{clock::unix_seconds, cluster::Options, wire::Rest};
+use super::{fleet::REQUEST_TIMEOUT, pacing::POLL_INTERVAL, target::ClusterSpec};
+use crate::{clock::unix_seconds, cluster::ClusterOptions, wire::RestClient};
 
 /// For how long a token counts, in seconds: longer than any run.
-const DAY: u64 = 24 * 60 * 60;
+const TOKEN_TTL_SECONDS: u64 = 24 * 60 * 60;
 
 /// Who says who web users are.
-pub(super) struct Issuer {
-    secret: NamedTempFile,
+pub(super) struct JwtIssuer {
+    secret_file: NamedTempFile,
     key: hmac::Key,
-    until: u64,
+    expires_at: u64,
 }
 
-impl Issuer {
+impl JwtIssuer {
     pub(super) fn new() -> Result<Self> {
         let text = BASE64.encode(rand::random::<[u8; 32]>());
-        let mut secret = NamedTempFile::new()?;
-        secret.write_all(text.as_bytes())?;
+        let mut secret_file = NamedTempFile::new()?;
+        secret_file.write_all(text.as_bytes())?;
         let key = hmac::Key::new(hmac::HMAC_SHA256, text.as_bytes());
-        Ok(Self { secret, key, until: unix_seconds() + DAY })
+        Ok(Self { secret_file, key, expires_at: unix_seconds() + TOKEN_TTL_SECONDS })
     }
 
     /// A cluster that believes it.
-    pub(super) fn options(&self, fresh: &Fresh) -> Options {
-        let path = self.secret.path();
+    pub(super) fn cluster_options(&self, spec: &ClusterSpec) -> ClusterOptions {
+        let path = self.secret_file.path();
         let issuers = format!("[{{issuer=\"load\",audience=\"load\",secret-file={path:?}}}]");
-        let mut options = fresh.options("entities");
+        let mut options = spec.to_options("entities");
         options.settings.push(("HELIOGRAPH_MESH__ISSUERS".to_owned(), issuers));
         options
     }
@@ -43,28 +43,28 @@ impl Issuer {
     /// The token of a user (RFC 7519).
     pub(super) fn token(&self, user: u64) -> String {
         let claims =
-            format!(r#"{{"iss":"load","aud":"load","sub":"{user}","exp":{}}}"#, self.until);
-        let signed =
+            format!(r#"{{"iss":"load","aud":"load","sub":"{user}","exp":{}}}"#, self.expires_at);
+        let signing_input =
             [r#"{"alg":"HS256","typ":"JWT"}"#, &claims].map(|part| BASE64.encode(part)).join(".");
-        let signature = hmac::sign(&self.key, signed.as_bytes());
-        format!("{signed}.{}", BASE64.encode(signature))
+        let signature = hmac::sign(&self.key, signing_input.as_bytes());
+        format!("{signing_input}.{}", BASE64.encode(signature))
     }
 }
 
 /// Has an account give out a number, which is one change of its entity; until that is answered.
-pub(super) async fn change(rest: &mut Rest, token: &str) -> Result<()> {
-    let until = Instant::now() + DEADLINE;
-    rest.be(token);
+pub(super) async fn allocate_packet_id(rest: &mut RestClient, token: &str) -> Result<()> {
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
+    rest.set_api_key(token);
     loop {
         let body = r#"{"count":1}"#.to_owned();
-        let answer = rest.post_text("/api/v1/mesh/packet-ids", body, DEADLINE).await?;
-        if answer.status == StatusCode::OK {
+        let response = rest.post_raw("/api/v1/mesh/packet-ids", body, REQUEST_TIMEOUT).await?;
+        if response.status == StatusCode::OK {
             return Ok(());
         }
-        let reply = answer.read()?;
+        let reply = response.parse()?;
         // Leaders settle after a start.
-        let is_passing = reply.status == StatusCode::SERVICE_UNAVAILABLE;
-        ensure!(is_passing && Instant::now() < until, "{} {}", reply.status, reply.body);
-        sleep(POLL).await;
+        let is_transient = reply.status == StatusCode::SERVICE_UNAVAILABLE;
+        ensure!(is_transient && Instant::now() < deadline, "{} {}", reply.status, reply.body);
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -2,111 +2,111 @@
 
 use std::fmt::Write as _;
 
-use super::{HISTORY, Judged, TIMELINE, series};
-use crate::checker::Outcome;
+use super::{HISTORY_FILE, RunReport, TIMELINE_FILE, series};
+use crate::checker::Validity;
 
 /// How many doubts and findings of a check are shown; the rest is in the verdict's file.
-const SHOWN_MAX: usize = 5;
+const MAX_LISTED_FINDINGS: usize = 5;
 
-impl Judged<'_> {
+impl RunReport<'_> {
     /// The report, in Markdown.
-    pub(super) fn markdown(&self) -> String {
-        let mut text = String::new();
+    pub(super) fn to_markdown(&self) -> String {
+        let mut out = String::new();
         // Writing to a string cannot fail.
-        let _ = self.head(&mut text);
-        let _ = self.checks(&mut text);
-        let _ = self.recovery(&mut text);
-        let _ = self.faults(&mut text);
-        text
+        let _ = self.write_header(&mut out);
+        let _ = self.write_checks(&mut out);
+        let _ = self.write_recovery(&mut out);
+        let _ = self.write_faults(&mut out);
+        out
     }
 
-    fn head(&self, text: &mut String) -> std::fmt::Result {
-        let (about, summary) = (&self.about, &self.summary);
-        writeln!(text, "# {}: {}\n", about.profile, self.outcome)?;
-        writeln!(text, "{}\n", about.about)?;
+    fn write_header(&self, out: &mut String) -> std::fmt::Result {
+        let (metadata, summary) = (&self.about, &self.summary);
+        writeln!(out, "# {}: {}\n", metadata.profile, self.outcome)?;
+        writeln!(out, "{}\n", metadata.about)?;
         let meaning = match self.outcome {
-            Outcome::Valid => "Everything that was promised was kept.",
-            Outcome::Unknown => {
+            Validity::Valid => "Everything that was promised was kept.",
+            Validity::Unknown => {
                 "Nothing broken was seen, but too little was seen to say that nothing is. This is no pass."
             }
-            Outcome::Invalid => "A promise was broken.",
+            Validity::Invalid => "A promise was broken.",
         };
-        writeln!(text, "**{meaning}**\n")?;
-        if let Some(why) = &about.cut_short {
-            writeln!(text, "The run was cut short: {why}\n")?;
+        writeln!(out, "**{meaning}**\n")?;
+        if let Some(reason) = &metadata.cut_short {
+            writeln!(out, "The run was cut short: {reason}\n")?;
         }
-        for refused in &about.refused {
-            writeln!(text, "- A correct client was refused: `{refused}`")?;
+        for rejection in &metadata.refused {
+            writeln!(out, "- A correct client was refused: `{rejection}`")?;
         }
-        writeln!(text, "| | |\n|---|---|")?;
-        writeln!(text, "| build | `{}` |", about.build)?;
-        writeln!(text, "| nodes | {} |", about.nodes)?;
-        writeln!(text, "| seed | {} |", about.seed)?;
-        writeln!(text, "| length | {} s |", summary.seconds)?;
-        writeln!(text, "| messages sent | {} |", summary.sent)?;
-        writeln!(text, "| accepted | {} |", summary.accepted)?;
-        writeln!(text, "| delivered | {} |", summary.delivered)?;
-        writeln!(text, "| live frames heard | {} |", summary.live)?;
-        writeln!(text, "| devices registered | {} |", summary.registered)?;
+        writeln!(out, "| | |\n|---|---|")?;
+        writeln!(out, "| build | `{}` |", metadata.build)?;
+        writeln!(out, "| nodes | {} |", metadata.nodes)?;
+        writeln!(out, "| seed | {} |", metadata.seed)?;
+        writeln!(out, "| length | {} s |", summary.seconds)?;
+        writeln!(out, "| messages sent | {} |", summary.sent)?;
+        writeln!(out, "| accepted | {} |", summary.accepted)?;
+        writeln!(out, "| delivered | {} |", summary.delivered)?;
+        writeln!(out, "| live frames heard | {} |", summary.live)?;
+        writeln!(out, "| devices registered | {} |", summary.registered)?;
         let [p50, p99, max] = summary.waits_ms;
-        writeln!(text, "| senders waited | p50 {p50} ms, p99 {p99} ms, longest {max} ms |\n")?;
-        writeln!(text, "To do the same again:\n\n```sh\n{}\n```\n", about.command)?;
-        writeln!(text, "![What happened when]({TIMELINE})\n")?;
-        writeln!(text, "Every event is in `{HISTORY}`, the nodes' logs beside it.\n")
+        writeln!(out, "| senders waited | p50 {p50} ms, p99 {p99} ms, longest {max} ms |\n")?;
+        writeln!(out, "To do the same again:\n\n```sh\n{}\n```\n", metadata.command)?;
+        writeln!(out, "![What happened when]({TIMELINE_FILE})\n")?;
+        writeln!(out, "Every event is in `{HISTORY_FILE}`, the nodes' logs beside it.\n")
     }
 
-    fn checks(&self, text: &mut String) -> std::fmt::Result {
-        writeln!(text, "## Checks\n\n| check | verdict | looked at | broken |\n|---|---|---|---|")?;
+    fn write_checks(&self, out: &mut String) -> std::fmt::Result {
+        writeln!(out, "## Checks\n\n| check | verdict | looked at | broken |\n|---|---|---|---|")?;
         for check in &self.verdict.checks {
-            let outcome = check.outcome();
+            let outcome = check.validity();
             writeln!(
-                text,
+                out,
                 "| {} | {outcome} | {} | {} |",
-                check.name, check.counted, check.broken
+                check.name, check.checked_count, check.anomaly_count
             )?;
         }
-        writeln!(text)?;
+        writeln!(out)?;
         for check in &self.verdict.checks {
-            for finding in check.findings.iter().take(SHOWN_MAX) {
-                writeln!(text, "- {}: `{finding:?}`", check.name)?;
+            for finding in check.anomalies.iter().take(MAX_LISTED_FINDINGS) {
+                writeln!(out, "- {}: `{finding:?}`", check.name)?;
             }
-            for doubt in check.doubts.iter().take(SHOWN_MAX) {
-                writeln!(text, "- {}: `{doubt:?}`", check.name)?;
+            for gap in check.coverage_gaps.iter().take(MAX_LISTED_FINDINGS) {
+                writeln!(out, "- {}: `{gap:?}`", check.name)?;
             }
         }
-        writeln!(text)
+        writeln!(out)
     }
 
-    fn recovery(&self, text: &mut String) -> std::fmt::Result {
-        writeln!(text, "## Pauses\n")?;
+    fn write_recovery(&self, out: &mut String) -> std::fmt::Result {
+        writeln!(out, "## Pauses\n")?;
         writeln!(
-            text,
+            out,
             "How long nothing was accepted in the slowest mailbox, after each kind of fault and remedy.\n"
         )?;
-        writeln!(text, "| after | times | p50 | p99 | longest |\n|---|---|---|---|---|")?;
+        writeln!(out, "| after | times | p50 | p99 | longest |\n|---|---|---|---|---|")?;
         for (kind, recovery) in &self.summary.recovery {
             writeln!(
-                text,
+                out,
                 "| {kind} | {} | {} ms | {} ms | {} ms |",
                 recovery.count, recovery.p50_ms, recovery.p99_ms, recovery.max_ms
             )?;
         }
-        writeln!(text)
+        writeln!(out)
     }
 
-    fn faults(&self, text: &mut String) -> std::fmt::Result {
-        writeln!(text, "## Faults\n\n| at | for | fault | outcome | hit | evidence |")?;
-        writeln!(text, "|---|---|---|---|---|---|")?;
-        for band in series::bands(self.history) {
+    fn write_faults(&self, out: &mut String) -> std::fmt::Result {
+        writeln!(out, "## Faults\n\n| at | for | fault | outcome | hit | evidence |")?;
+        writeln!(out, "|---|---|---|---|---|---|")?;
+        for span in series::fault_spans(self.history) {
             writeln!(
-                text,
+                out,
                 "| {:.1} s | {:.1} s | {} | {} | {} | {} |",
-                band.from.as_secs_f64(),
-                (band.to - band.from).as_secs_f64(),
-                band.label,
-                band.outcome,
-                band.hit,
-                band.why.replace('|', "/").replace('\n', " ")
+                span.start.as_secs_f64(),
+                (span.end - span.start).as_secs_f64(),
+                span.label,
+                span.outcome,
+                span.targets,
+                span.evidence.replace('|', "/").replace('\n', " ")
             )?;
         }
         Ok(())

@@ -9,25 +9,25 @@ use std::{fs, path::Path};
 use anyhow::{Context as _, Result};
 use serde::Serialize;
 
-pub use self::series::{Recovery, Second, Series, Summary};
+pub use self::series::{RecoveryStats, RunSummary, SecondStats, TimeSeries};
 use crate::{
-    checker::{Outcome, Verdict},
+    checker::{Validity, Verdict},
     history::History,
 };
 
 /// The history, one event a line.
-pub const HISTORY: &str = "history.jsonl";
+pub const HISTORY_FILE: &str = "history.jsonl";
 /// The verdict, for programs.
-pub const VERDICT: &str = "verdict.json";
+pub const VERDICT_FILE: &str = "verdict.json";
 /// The report, for people.
-pub const REPORT: &str = "report.md";
+pub const REPORT_FILE: &str = "report.md";
 /// The picture.
-pub const TIMELINE: &str = "timeline.svg";
+pub const TIMELINE_FILE: &str = "timeline.svg";
 
 /// What is known of a run beside its history.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub struct About {
+pub struct RunMetadata {
     /// The profile's name.
     pub profile: String,
     /// What the profile is for.
@@ -51,31 +51,31 @@ pub struct About {
 /// A run, judged.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub struct Judged<'a> {
+pub struct RunReport<'a> {
     /// What all of it comes to.
-    pub outcome: Outcome,
+    pub outcome: Validity,
     /// What is known of the run.
-    pub about: About,
+    pub about: RunMetadata,
     /// What was counted.
-    pub summary: Summary,
+    pub summary: RunSummary,
     /// What each check says.
     pub verdict: &'a Verdict,
     #[serde(skip)]
     history: &'a History,
 }
 
-impl<'a> Judged<'a> {
+impl<'a> RunReport<'a> {
     /// Judges a run: as its checks do, but that one that was cut short, or in which a correct client
     /// was refused, is never valid.
-    pub fn new(about: About, history: &'a History, verdict: &'a Verdict) -> Self {
-        let outcome = match verdict.outcome() {
-            Outcome::Invalid => Outcome::Invalid,
-            _ if !about.refused.is_empty() => Outcome::Invalid,
-            _ if about.cut_short.is_some() => Outcome::Unknown,
+    pub fn new(metadata: RunMetadata, history: &'a History, verdict: &'a Verdict) -> Self {
+        let outcome = match verdict.validity() {
+            Validity::Invalid => Validity::Invalid,
+            _ if !metadata.refused.is_empty() => Validity::Invalid,
+            _ if metadata.cut_short.is_some() => Validity::Unknown,
             outcome => outcome,
         };
-        let summary = Summary::of(history, verdict);
-        Self { outcome, about, summary, verdict, history }
+        let summary = RunSummary::from_history(history, verdict);
+        Self { outcome, about: metadata, summary, verdict, history }
     }
 
     /// Writes the folder.
@@ -84,11 +84,14 @@ impl<'a> Judged<'a> {
     /// When a file cannot be written.
     pub fn write(&self, dir: &Path) -> Result<()> {
         fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
-        self.history.save(&dir.join(HISTORY))?;
-        fs::write(dir.join(VERDICT), serde_json::to_vec_pretty(self)?)?;
-        fs::write(dir.join(REPORT), self.markdown())?;
-        let series = Series::of(self.history);
-        fs::write(dir.join(TIMELINE), timeline::draw(&series, &series::bands(self.history)))?;
+        self.history.save(&dir.join(HISTORY_FILE))?;
+        fs::write(dir.join(VERDICT_FILE), serde_json::to_vec_pretty(self)?)?;
+        fs::write(dir.join(REPORT_FILE), self.to_markdown())?;
+        let series = TimeSeries::from_history(self.history);
+        fs::write(
+            dir.join(TIMELINE_FILE),
+            timeline::render(&series, &series::fault_spans(self.history)),
+        )?;
         Ok(())
     }
 }

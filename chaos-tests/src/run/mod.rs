@@ -4,7 +4,7 @@
 //! * [`plan`]: what is done to whom, decided by the seed. Pure.
 //! * [`observe`]: who says that it leads, again and again.
 //! * [`driver`]: puts cluster, traffic, faults and checks together.
-//! * [`chart`]: the same for the pods of the Helm chart, with what operators do in place of faults.
+//! * [`run_helm_chart`]: the same for the pods of the Helm chart, with what operators do in place of faults.
 
 mod chart;
 mod driver;
@@ -13,7 +13,7 @@ mod plan;
 pub mod profile;
 
 pub use self::{
-    chart::chart,
-    driver::{Finished, Order, Until, Watcher, run},
+    chart::run_helm_chart,
+    driver::{ProgressListener, RunConfig, RunResult, StopCondition, run},
     profile::Profile,
 };

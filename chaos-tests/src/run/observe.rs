@@ -11,20 +11,20 @@ use tokio_util::sync::CancellationToken;
 
 use super::profile::ExpectedError;
 use crate::{
-    checker::resources::{Bounds, Used},
-    cluster::{LocalCluster, Standing},
-    history::{Moment, Operation, Phase, Recorder},
+    checker::resources::{ResourceUsage, UsageLimits},
+    cluster::{LocalCluster, StatusSummary},
+    history::{Operation, Phase, Recorder, SamplePoint},
 };
 
 /// The process number of whoever looks.
-const OBSERVER: u32 = 0;
+const OBSERVER_PROCESS: u32 = 0;
 /// Between two looks at a node: less than a cut-off leader's licence and the checker's grace.
-const EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long nodes have to give back what they took under faults: what has changed goes from memory
 /// to the disk within 30 s, and the allocator gives memory back within 10 s more.
-const GIVING_BACK: Duration = Duration::from_secs(60);
+const RESOURCE_RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest line of a log that is kept.
-const LINE_BYTES_MAX: usize = 500;
+const MAX_LINE_BYTES: usize = 500;
 
 /// Whoever looks at all nodes' admin ports.
 #[derive(Debug)]
@@ -35,96 +35,103 @@ pub(super) struct Observer {
 
 impl Observer {
     /// Begins; `started` is when the history began.
-    pub(super) fn begin(admins: &[SocketAddr], recorder: &Recorder, started: Instant) -> Self {
+    pub(super) fn spawn(admins: &[SocketAddr], recorder: &Recorder, started: Instant) -> Self {
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         for admin in admins.iter().copied() {
             let (stop, recorder) = (stop.clone(), recorder.clone());
             tasks.spawn(async move {
-                let look = look(admin, recorder, started);
-                let _stopped: Option<()> = stop.run_until_cancelled(look).await;
+                let polling = poll_node(admin, recorder, started);
+                let _stopped: Option<()> = stop.run_until_cancelled(polling).await;
             });
         }
         Self { stop, tasks }
     }
 
     /// Ends.
-    pub(super) async fn end(mut self) {
+    pub(super) async fn stop(mut self) {
         self.stop.cancel();
         while self.tasks.join_next().await.is_some() {}
     }
 }
 
-async fn look(admin: SocketAddr, recorder: Recorder, started: Instant) {
-    let mut tick = interval(EVERY);
+async fn poll_node(admin: SocketAddr, recorder: Recorder, started: Instant) {
+    let mut tick = interval(POLL_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
-        let asked = started.elapsed();
+        let requested_at = started.elapsed();
         // Who is dead or stopped says nothing.
-        let Ok(standing) = Standing::ask(admin).await else { continue };
-        let groups = standing.own();
-        let acts = Operation::Acts { node: standing.answered_by, asked, groups };
-        recorder.record(OBSERVER, Phase::Ok, acts);
-        let (node, is_healthy) = (standing.answered_by, standing.health == "healthy");
-        let health = Operation::Health { node, asked, is_healthy, voters: standing.voters };
-        recorder.record(OBSERVER, Phase::Ok, health);
+        let Ok(status) = StatusSummary::fetch(admin).await else { continue };
+        let groups = status.led_groups();
+        let leadership = Operation::Leadership { node: status.reported_by, requested_at, groups };
+        recorder.record(OBSERVER_PROCESS, Phase::Ok, leadership);
+        let (node, is_healthy) = (status.reported_by, status.health == "healthy");
+        let health = Operation::Health { node, requested_at, is_healthy, voters: status.voters };
+        recorder.record(OBSERVER_PROCESS, Phase::Ok, health);
     }
 }
 
 /// Takes down what each running node uses before the first fault. Answers how much each may use in
-/// the end, `memory_more` as in [`Bounds::by`].
-pub(super) fn resources_before(
+/// the end, `memory_more` as in [`UsageLimits::from_baseline`].
+pub(super) fn record_initial_resources(
     cluster: &mut LocalCluster,
     recorder: &Recorder,
-    memory_more: u64,
-) -> Option<Bounds> {
-    let nodes = used(cluster);
-    take_down(&nodes, Moment::Before, recorder);
-    Bounds::by(&nodes.iter().map(|(_, used)| *used).collect::<Vec<_>>(), memory_more)
+    memory_slack: u64,
+) -> Option<UsageLimits> {
+    let nodes = sample_resources(cluster);
+    record_resources(&nodes, SamplePoint::Baseline, recorder);
+    UsageLimits::from_baseline(
+        &nodes.iter().map(|(_, usage)| *usage).collect::<Vec<_>>(),
+        memory_slack,
+    )
 }
 
 /// Takes down what each running node uses in the end: once all have given back what they took, or
-/// after [`GIVING_BACK`].
-pub(super) async fn resources_after(
+/// after [`RESOURCE_RELEASE_TIMEOUT`].
+pub(super) async fn record_final_resources(
     cluster: &mut LocalCluster,
     recorder: &Recorder,
-    bounds: Option<Bounds>,
+    limits: Option<UsageLimits>,
 ) {
-    let patience = Instant::now() + GIVING_BACK;
-    let mut tick = interval(EVERY);
+    let deadline = Instant::now() + RESOURCE_RELEASE_TIMEOUT;
+    let mut tick = interval(POLL_INTERVAL);
     loop {
         tick.tick().await;
-        let nodes = used(cluster);
-        let given_back =
-            bounds.is_none_or(|bounds| nodes.iter().all(|(_, used)| bounds.hold(*used)));
-        if given_back || Instant::now() >= patience {
-            return take_down(&nodes, Moment::After, recorder);
+        let nodes = sample_resources(cluster);
+        let is_released =
+            limits.is_none_or(|limits| nodes.iter().all(|(_, usage)| limits.allows(*usage)));
+        if is_released || Instant::now() >= deadline {
+            return record_resources(&nodes, SamplePoint::Final, recorder);
         }
     }
 }
 
 /// What each running node uses; who does not run uses nothing.
-fn used(cluster: &mut LocalCluster) -> Vec<(u16, Used)> {
+fn sample_resources(cluster: &mut LocalCluster) -> Vec<(u16, ResourceUsage)> {
     let mut nodes = Vec::new();
     for node in cluster.ids() {
         let Ok(usage) = cluster.usage(node) else { continue };
-        let (memory, descriptors) = (usage.anonymous_bytes, usage.descriptors);
-        nodes.push((node, Used { memory, descriptors, threads: usage.threads }));
+        let (memory, open_fds) = (usage.anonymous_bytes, usage.open_fds);
+        nodes.push((node, ResourceUsage { memory, open_fds, threads: usage.threads }));
     }
     nodes
 }
 
-fn take_down(nodes: &[(u16, Used)], moment: Moment, recorder: &Recorder) {
-    for &(node, Used { memory, descriptors, threads }) in nodes {
+fn record_resources(
+    nodes: &[(u16, ResourceUsage)],
+    sample_point: SamplePoint,
+    recorder: &Recorder,
+) {
+    for &(node, ResourceUsage { memory, open_fds, threads }) in nodes {
         let resources =
-            Operation::Resources { node, moment, anonymous_bytes: memory, descriptors, threads };
-        recorder.record(OBSERVER, Phase::Ok, resources);
+            Operation::Resources { node, sample_point, anonymous_bytes: memory, open_fds, threads };
+        recorder.record(OBSERVER_PROCESS, Phase::Ok, resources);
     }
 }
 
 /// Takes down what each replica holds on its disk. The nodes are stopped for it.
-pub(super) async fn replicas(cluster: &mut LocalCluster, recorder: &Recorder) -> Result<()> {
+pub(super) async fn record_replicas(cluster: &mut LocalCluster, recorder: &Recorder) -> Result<()> {
     for (node, replica) in cluster.read_replicas().await? {
         let replica = Operation::Replica {
             node,
@@ -132,15 +139,15 @@ pub(super) async fn replicas(cluster: &mut LocalCluster, recorder: &Recorder) ->
             applied_index: replica.applied_index,
             digest: replica.digest,
             blobs: replica.blobs,
-            lacking: replica.lacking,
+            missing_blobs: replica.missing_blobs,
         };
-        recorder.record(OBSERVER, Phase::Ok, replica);
+        recorder.record(OBSERVER_PROCESS, Phase::Ok, replica);
     }
     Ok(())
 }
 
 /// Reads a node's log, and takes down what somebody must look at.
-pub(super) fn log(
+pub(super) fn scan_log(
     node: u16,
     path: &Path,
     expected: &[ExpectedError],
@@ -151,23 +158,27 @@ pub(super) fn log(
     let mut lines = 0;
     for line in text.lines() {
         lines += 1;
-        if is_bad(line) {
-            let meets = expected.iter().find(|expected| line.contains(&expected.contains));
-            let expected = meets.map(|expected| expected.because.clone());
+        if is_error_or_panic(line) {
+            let matched = expected.iter().find(|expected| line.contains(&expected.contains));
+            let expected = matched.map(|expected| expected.because.clone());
             // Most faults can cost a node its quorum. The liveness check decides
             // whether the cluster was unavailable when it should not have been.
             let is_quorum_alarm = line.contains("kind=quorum-lost");
             let expected = expected.or(is_quorum_alarm.then(|| "nodes were taken down".to_owned()));
-            let line = line.chars().take(LINE_BYTES_MAX).collect();
-            recorder.record(OBSERVER, Phase::Ok, Operation::Logged { node, line, expected });
+            let line = line.chars().take(MAX_LINE_BYTES).collect();
+            recorder.record(
+                OBSERVER_PROCESS,
+                Phase::Ok,
+                Operation::ErrorLogged { node, line, expected },
+            );
         }
     }
-    recorder.record(OBSERVER, Phase::Ok, Operation::LogRead { node, lines });
+    recorder.record(OBSERVER_PROCESS, Phase::Ok, Operation::LogScanned { node, lines });
     Ok(())
 }
 
 /// Whether a line is one of level `error`, or of a panic.
-fn is_bad(line: &str) -> bool {
+fn is_error_or_panic(line: &str) -> bool {
     // Time, level, module: as the nodes write text.
     let is_error = line.split_whitespace().nth(1) == Some("ERROR");
     is_error || line.starts_with("thread '") && line.contains("panicked at")
@@ -178,23 +189,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_and_panics_are_bad_lines() {
+    fn error_and_panic_lines_are_detected() {
         let line = |level| format!("2026-11-21T17:00:00.123456Z {level} heliograph: an ERROR");
-        assert!(is_bad(&line("ERROR")) && !is_bad(&line(" WARN")) && !is_bad(&line(" INFO")));
-        assert!(is_bad("thread 'main' (7) panicked at x.rs:1:1:"));
-        assert!(!is_bad(""));
+        assert!(
+            is_error_or_panic(&line("ERROR"))
+                && !is_error_or_panic(&line(" WARN"))
+                && !is_error_or_panic(&line(" INFO"))
+        );
+        assert!(is_error_or_panic("thread 'main' (7) panicked at x.rs:1:1:"));
+        assert!(!is_error_or_panic(""));
     }
 
     #[test]
-    fn a_log_is_read_whole_and_what_is_expected_is_marked() {
+    fn log_scan_counts_all_lines_and_marks_expected_errors() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         fs::write(&path, "t INFO m: a\nt ERROR m: disk is full\nt ERROR m: other\n").unwrap();
         let recorder = Recorder::new(Instant::now());
         let because = "disks were filled".to_owned();
         let expected = [ExpectedError { contains: "full".to_owned(), because }];
-        log(3, &path, &expected, &recorder).unwrap();
+        scan_log(3, &path, &expected, &recorder).unwrap();
         let check = crate::checker::logs::check(&recorder.history());
-        assert_eq!((check.counted, check.broken, check.repeated), (3, 1, 1));
+        assert_eq!((check.checked_count, check.anomaly_count, check.repeat_count), (3, 1, 1));
     }
 }

@@ -2,176 +2,180 @@
 
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
 
-use super::profile::{Shape, Spec, Step, Target};
-use crate::faults::{Fault, Unsynced};
+use super::profile::{FaultSpec, NodeSelector, PartitionShape, Step};
+use crate::faults::{Fault, UnsyncedWrites};
 
 /// The order of steps: rounds of all of them, each shuffled.
 #[derive(Clone, Debug)]
-pub(super) struct Plan {
+pub(super) struct Schedule {
     steps: usize,
     rng: SmallRng,
     /// Of this round, the last first.
-    left: Vec<usize>,
-    done: usize,
+    remaining: Vec<usize>,
+    started: usize,
 }
 
-impl Plan {
+impl Schedule {
     /// Of so many steps.
     pub(super) fn new(steps: usize, seed: u64) -> Self {
-        Self { steps, rng: SmallRng::seed_from_u64(seed), left: Vec::new(), done: 0 }
+        Self { steps, rng: SmallRng::seed_from_u64(seed), remaining: Vec::new(), started: 0 }
     }
 
     /// Which step is next, and what decides it.
     pub(super) fn next_step(&mut self) -> (usize, SmallRng) {
-        if self.left.is_empty() {
-            self.left = (0..self.steps).collect();
-            self.left.shuffle(&mut self.rng);
+        if self.remaining.is_empty() {
+            self.remaining = (0..self.steps).collect();
+            self.remaining.shuffle(&mut self.rng);
         }
-        self.done += 1;
-        let step = self.left.pop().expect("it was just filled");
+        self.started += 1;
+        let step = self.remaining.pop().expect("it was just filled");
         (step, SmallRng::seed_from_u64(self.rng.random()))
     }
 
     /// Whether each step was done at least once.
-    pub(super) fn has_done_all(&self) -> bool {
-        self.done >= self.steps
+    pub(super) fn has_run_all_steps(&self) -> bool {
+        self.started >= self.steps
     }
 }
 
 /// Who there is to be hit.
 #[derive(Clone, Debug)]
-pub(super) struct Field {
+pub(super) struct NodePicker {
     /// Nodes 1 to this.
     pub(super) nodes: u16,
     /// Who leads the registry.
     pub(super) leader: Option<u16>,
     /// Who is hit already in this step.
-    pub(super) taken: Vec<u16>,
+    pub(super) targeted: Vec<u16>,
     /// Who has joined in this step.
-    pub(super) newcomer: Option<u16>,
+    pub(super) joined: Option<u16>,
 }
 
-impl Field {
+impl NodePicker {
     /// Chooses nodes; fewer, or none, when the others are taken.
-    pub(super) fn choose(&mut self, target: Target, rng: &mut SmallRng) -> Vec<u16> {
-        let mut free: Vec<u16> =
-            (1..=self.nodes).filter(|node| !self.taken.contains(node)).collect();
-        free.shuffle(rng);
+    pub(super) fn choose(&mut self, target: NodeSelector, rng: &mut SmallRng) -> Vec<u16> {
+        let mut candidates: Vec<u16> =
+            (1..=self.nodes).filter(|node| !self.targeted.contains(node)).collect();
+        candidates.shuffle(rng);
         let count = match target {
-            Target::One => 1,
-            Target::Minority => usize::from((self.nodes - 1) / 2),
-            Target::All => free.len(),
-            Target::Newcomer => {
-                free = self.newcomer.into_iter().collect();
+            NodeSelector::One => 1,
+            NodeSelector::Minority => usize::from((self.nodes - 1) / 2),
+            NodeSelector::All => candidates.len(),
+            NodeSelector::Newcomer => {
+                candidates = self.joined.into_iter().collect();
                 1
             }
-            Target::Leader => {
+            NodeSelector::Leader => {
                 // Whoever it is when nobody says who leads.
-                let leader = self.leader.filter(|leader| free.contains(leader));
-                free = leader.or(free.first().copied()).into_iter().collect();
+                let leader = self.leader.filter(|leader| candidates.contains(leader));
+                candidates = leader.or(candidates.first().copied()).into_iter().collect();
                 1
             }
-            Target::Follower => {
-                free.retain(|node| Some(*node) != self.leader);
+            NodeSelector::Follower => {
+                candidates.retain(|node| Some(*node) != self.leader);
                 1
             }
         };
-        free.truncate(count);
-        free.sort_unstable();
-        self.taken.extend(&free);
-        free
+        candidates.truncate(count);
+        candidates.sort_unstable();
+        self.targeted.extend(&candidates);
+        candidates
     }
 }
 
 /// The faults of one spec, in their order: for most it is one. None when nobody is left to be hit.
-pub(super) fn faults(spec: &Spec, field: &mut Field, rng: &mut SmallRng) -> Vec<Fault> {
-    let mut choose = |target, rng: &mut SmallRng| field.choose(target, rng);
+pub(super) fn resolve_faults(
+    spec: &FaultSpec,
+    picker: &mut NodePicker,
+    rng: &mut SmallRng,
+) -> Vec<Fault> {
+    let mut choose = |target, rng: &mut SmallRng| picker.choose(target, rng);
     let fault = match spec {
-        Spec::Kill { target } => Fault::Kill { nodes: choose(*target, rng) },
-        Spec::Pause { target } => Fault::Pause { nodes: choose(*target, rng) },
-        Spec::Slow { target, stopped_percent } => {
+        FaultSpec::Kill { target } => Fault::Kill { nodes: choose(*target, rng) },
+        FaultSpec::Pause { target } => Fault::Pause { nodes: choose(*target, rng) },
+        FaultSpec::Slow { target, stopped_percent } => {
             Fault::Slow { nodes: choose(*target, rng), stopped_percent: *stopped_percent }
         }
         // A wrong time server affects every node, and leaves them all available for other faults.
-        Spec::Clock { target: Target::All, seconds } => {
-            Fault::Clock { nodes: (1..=field.nodes).collect(), seconds: *seconds }
+        FaultSpec::Clock { target: NodeSelector::All, seconds } => {
+            Fault::Clock { nodes: (1..=picker.nodes).collect(), seconds: *seconds }
         }
-        Spec::Clock { target, seconds } => {
+        FaultSpec::Clock { target, seconds } => {
             Fault::Clock { nodes: choose(*target, rng), seconds: *seconds }
         }
-        Spec::Strobe { target, seconds } => {
+        FaultSpec::Strobe { target, seconds } => {
             Fault::Strobe { nodes: choose(*target, rng), seconds: *seconds }
         }
-        Spec::Disk { target, rules } => {
+        FaultSpec::Disk { target, rules } => {
             Fault::Disk { nodes: choose(*target, rng), rules: rules.clone() }
         }
-        Spec::PowerCut { target, unsynced } => {
+        FaultSpec::PowerCut { target, unsynced } => {
             let nodes = choose(*target, rng);
-            let any = Unsynced::ALL[rng.random_range(0..Unsynced::ALL.len())];
-            Fault::PowerCut { nodes, unsynced: unsynced.unwrap_or(any), seed: rng.random() }
+            let random_mode = UnsyncedWrites::ALL[rng.random_range(0..UnsyncedWrites::ALL.len())];
+            Fault::PowerCut { nodes, unsynced: unsynced.unwrap_or(random_mode), seed: rng.random() }
         }
-        Spec::Stop { target } => {
+        FaultSpec::Stop { target } => {
             return choose(*target, rng).into_iter().map(|node| Fault::Stop { node }).collect();
         }
-        Spec::Drain { target } => {
+        FaultSpec::Drain { target } => {
             return choose(*target, rng).into_iter().map(|node| Fault::Drain { node }).collect();
         }
-        Spec::Rollback { target } => {
+        FaultSpec::Rollback { target } => {
             return choose(*target, rng).into_iter().map(|node| Fault::Rollback { node }).collect();
         }
-        Spec::Renew {} => return vec![Fault::Renew],
-        Spec::LoseBlobs { target } => {
+        FaultSpec::Renew {} => return vec![Fault::Renew],
+        FaultSpec::LoseBlobs { target } => {
             let nodes = choose(*target, rng).into_iter();
             return nodes.map(|node| Fault::LoseBlobs { node }).collect();
         }
-        Spec::LoseDisk { target } => {
+        FaultSpec::LoseDisk { target } => {
             let nodes = choose(*target, rng).into_iter();
             return nodes.map(|node| Fault::LoseDisk { node }).collect();
         }
-        Spec::Join {} => {
-            let node = field.nodes + 1;
-            field.newcomer = Some(node);
+        FaultSpec::Join {} => {
+            let node = picker.nodes + 1;
+            picker.joined = Some(node);
             return vec![Fault::Join { node }];
         }
-        Spec::Leave { target } => {
+        FaultSpec::Leave { target } => {
             return choose(*target, rng).into_iter().map(|node| Fault::Leave { node }).collect();
         }
-        Spec::Damage { target, how } => {
+        FaultSpec::Damage { target, how } => {
             let seed = rng.random();
-            let damage = |node| Fault::Damage { node, how: *how, seed };
-            return choose(*target, rng).into_iter().map(damage).collect();
+            let corrupt = |node| Fault::Damage { node, how: *how, seed };
+            return choose(*target, rng).into_iter().map(corrupt).collect();
         }
-        Spec::Upgrade { build } => {
+        FaultSpec::Upgrade { build } => {
             let upgrade = |node| Fault::Upgrade { node, build: *build };
-            return (1..=field.nodes).map(upgrade).collect();
+            return (1..=picker.nodes).map(upgrade).collect();
         }
-        Spec::Restore {} => {
-            let nodes = (1..=field.nodes).collect();
+        FaultSpec::Restore {} => {
+            let nodes = (1..=picker.nodes).collect();
             return vec![Fault::Backup, Fault::Restore { nodes }];
         }
-        Spec::Partition { shape } => return partitions(*shape, field, rng),
-        Spec::Links { links } => return vec![Fault::Links { links: *links }],
-        Spec::Overload { senders } => return vec![Fault::Overload { senders: *senders }],
-        Spec::Storm { clients } => return vec![Fault::Storm { clients: *clients }],
+        FaultSpec::Partition { shape } => return partition_faults(*shape, picker, rng),
+        FaultSpec::Links { links } => return vec![Fault::Links { links: *links }],
+        FaultSpec::Overload { senders } => return vec![Fault::Overload { senders: *senders }],
+        FaultSpec::Storm { clients } => return vec![Fault::Storm { clients: *clients }],
     };
     if fault.nodes().is_empty() { Vec::new() } else { vec![fault] }
 }
 
 /// In which order faults are ended: as they came, but who left comes back before who joined leaves;
 /// the others need one of them, and all that runs.
-pub(super) fn in_order(mut remedies: Vec<Fault>) -> Vec<Fault> {
-    remedies.sort_by_key(|remedy| match remedy {
+pub(super) fn order_recoveries(mut recoveries: Vec<Fault>) -> Vec<Fault> {
+    recoveries.sort_by_key(|recovery| match recovery {
         Fault::Join { .. } => 1,
         Fault::Leave { .. } => 2,
         // Nodes that were stopped in the same step start while their clocks are still wrong.
-        Fault::ClocksRight { .. } => 3,
+        Fault::ResetClocks { .. } => 3,
         _ => 0,
     });
-    remedies
+    recoveries
 }
 
 /// Whether a step ends by itself.
-pub(super) fn remedy(fault: &Fault) -> Option<Fault> {
+pub(super) fn recovery_for(fault: &Fault) -> Option<Fault> {
     match fault {
         Fault::Kill { nodes } | Fault::PowerCut { nodes, .. } | Fault::Restore { nodes } => {
             Some(Fault::Restart { nodes: nodes.clone() })
@@ -186,88 +190,105 @@ pub(super) fn remedy(fault: &Fault) -> Option<Fault> {
             Some(Fault::Resume { nodes: nodes.clone() })
         }
         Fault::Partition { .. } => Some(Fault::Heal),
-        Fault::Links { .. } => Some(Fault::Calm),
+        Fault::Links { .. } => Some(Fault::ResetLinks),
         Fault::Clock { nodes, .. } | Fault::Strobe { nodes, .. } => {
-            Some(Fault::ClocksRight { nodes: nodes.clone() })
+            Some(Fault::ResetClocks { nodes: nodes.clone() })
         }
-        Fault::Disk { nodes, .. } => Some(Fault::Repair { nodes: nodes.clone() }),
-        Fault::Overload { .. } | Fault::Storm { .. } => Some(Fault::LoadEnds),
+        Fault::Disk { nodes, .. } => Some(Fault::RepairDisk { nodes: nodes.clone() }),
+        Fault::Overload { .. } | Fault::Storm { .. } => Some(Fault::StopLoad),
         _ => None,
     }
 }
 
 /// Whether a step's faults can do without the pause that a step is held for.
 pub(super) fn is_rolling(step: &Step) -> bool {
-    step.faults
-        .iter()
-        .all(|spec| matches!(spec, Spec::Upgrade { .. } | Spec::Drain { .. } | Spec::Restore {}))
+    step.faults.iter().all(|spec| {
+        matches!(spec, FaultSpec::Upgrade { .. } | FaultSpec::Drain { .. } | FaultSpec::Restore {})
+    })
 }
 
-fn partitions(shape: Shape, field: &mut Field, rng: &mut SmallRng) -> Vec<Fault> {
-    let all: Vec<u16> = (1..=field.nodes).collect();
-    let word = match shape {
-        Shape::Single => "single",
-        Shape::Leader => "leader",
-        Shape::Halves => "halves",
-        Shape::Bridge => "bridge",
-        Shape::Ring => "ring",
-        Shape::OneWay => "one-way",
-        Shape::Clients => "clients",
-        Shape::Swizzle => "swizzle",
+fn partition_faults(
+    shape: PartitionShape,
+    picker: &mut NodePicker,
+    rng: &mut SmallRng,
+) -> Vec<Fault> {
+    let nodes: Vec<u16> = (1..=picker.nodes).collect();
+    let name = match shape {
+        PartitionShape::Single => "single",
+        PartitionShape::Leader => "leader",
+        PartitionShape::Halves => "halves",
+        PartitionShape::Bridge => "bridge",
+        PartitionShape::Ring => "ring",
+        PartitionShape::OneWay => "one-way",
+        PartitionShape::Clients => "clients",
+        PartitionShape::Swizzle => "swizzle",
     };
-    let cut = |cuts: Vec<(u16, u16)>, clients: Vec<u16>| Fault::Partition {
-        shape: word.to_owned(),
+    let partition = |cuts: Vec<(u16, u16)>, clients: Vec<u16>| Fault::Partition {
+        shape: name.to_owned(),
         cuts,
         clients,
     };
-    let from_all = |apart: &[u16]| {
-        let others = all.iter().filter(|node| !apart.contains(node));
-        others.flat_map(|other| apart.iter().flat_map(|node| both(*node, *other))).collect()
+    let split_off = |isolated: &[u16]| {
+        let others = nodes.iter().filter(|node| !isolated.contains(node));
+        others
+            .flat_map(|other| isolated.iter().flat_map(|node| both_directions(*node, *other)))
+            .collect()
     };
     // Each from everybody, the others that are cut off too.
-    let alone = |apart: &[u16]| -> Vec<(u16, u16)> {
-        let is_cut = |a: &u16, b: &u16| a != b && (apart.contains(a) || apart.contains(b));
-        let pairs = all.iter().flat_map(|a| all.iter().map(move |b| (*a, *b)));
+    let isolate_each = |isolated: &[u16]| -> Vec<(u16, u16)> {
+        let is_cut = |a: &u16, b: &u16| a != b && (isolated.contains(a) || isolated.contains(b));
+        let pairs = nodes.iter().flat_map(|a| nodes.iter().map(move |b| (*a, *b)));
         pairs.filter(|(a, b)| is_cut(a, b)).collect()
     };
-    let mut one = |target, rng: &mut SmallRng| field.choose(target, rng);
+    let mut choose = |target, rng: &mut SmallRng| picker.choose(target, rng);
     match shape {
-        Shape::Single => vec![cut(from_all(&one(Target::One, rng)), Vec::new())],
-        Shape::Leader => vec![cut(from_all(&one(Target::Leader, rng)), Vec::new())],
-        Shape::Halves => vec![cut(from_all(&one(Target::Minority, rng)), Vec::new())],
-        Shape::OneWay => {
-            let mut cuts: Vec<(u16, u16)> = from_all(&one(Target::One, rng));
-            let silent = field.taken.last().copied().unwrap_or(1);
-            cuts.retain(|(from, _)| *from == silent);
-            vec![cut(cuts, Vec::new())]
+        PartitionShape::Single => {
+            vec![partition(split_off(&choose(NodeSelector::One, rng)), Vec::new())]
         }
-        Shape::Clients => {
-            let nodes = one(Target::One, rng);
-            vec![cut(Vec::new(), nodes)]
+        PartitionShape::Leader => {
+            vec![partition(split_off(&choose(NodeSelector::Leader, rng)), Vec::new())]
         }
-        Shape::Bridge => {
-            let mut order = all.clone();
+        PartitionShape::Halves => {
+            vec![partition(split_off(&choose(NodeSelector::Minority, rng)), Vec::new())]
+        }
+        PartitionShape::OneWay => {
+            let mut cuts: Vec<(u16, u16)> = split_off(&choose(NodeSelector::One, rng));
+            let muted = picker.targeted.last().copied().unwrap_or(1);
+            cuts.retain(|(from, _)| *from == muted);
+            vec![partition(cuts, Vec::new())]
+        }
+        PartitionShape::Clients => {
+            let nodes = choose(NodeSelector::One, rng);
+            vec![partition(Vec::new(), nodes)]
+        }
+        PartitionShape::Bridge => {
+            let mut order = nodes.clone();
             order.shuffle(rng);
             let (bridge, rest) = order.split_first().expect("there are nodes");
             let (left, right) = rest.split_at(rest.len() / 2);
             debug_assert!(!left.contains(bridge));
-            let pairs = left.iter().flat_map(|a| right.iter().flat_map(|b| both(*a, *b)));
-            vec![cut(pairs.collect(), Vec::new())]
+            let pairs =
+                left.iter().flat_map(|a| right.iter().flat_map(|b| both_directions(*a, *b)));
+            vec![partition(pairs.collect(), Vec::new())]
         }
-        Shape::Ring => {
-            let mut order = all.clone();
+        PartitionShape::Ring => {
+            let mut order = nodes.clone();
             order.shuffle(rng);
-            vec![cut(all_but_neighbours(&order), Vec::new())]
+            vec![partition(ring_cuts(&order), Vec::new())]
         }
-        Shape::Swizzle => {
-            let mut order = one(Target::Minority, rng);
+        PartitionShape::Swizzle => {
+            let mut order = choose(NodeSelector::Minority, rng);
             if order.len() == 1 {
-                order.extend(one(Target::One, rng));
+                order.extend(choose(NodeSelector::One, rng));
             }
-            let mut steps: Vec<Fault> =
-                (1..=order.len()).map(|count| cut(alone(&order[..count]), Vec::new())).collect();
+            let mut steps: Vec<Fault> = (1..=order.len())
+                .map(|count| partition(isolate_each(&order[..count]), Vec::new()))
+                .collect();
             order.shuffle(rng);
-            steps.extend((1..order.len()).map(|back| cut(alone(&order[back..]), Vec::new())));
+            steps.extend(
+                (1..order.len())
+                    .map(|healed| partition(isolate_each(&order[healed..]), Vec::new())),
+            );
             steps
         }
     }
@@ -275,18 +296,18 @@ fn partitions(shape: Shape, field: &mut Field, rng: &mut SmallRng) -> Vec<Fault>
 
 /// Each node from all but its neighbours in this order; of three each is the neighbour of both, so
 /// there a ring is a chain.
-fn all_but_neighbours(order: &[u16]) -> Vec<(u16, u16)> {
+fn ring_cuts(order: &[u16]) -> Vec<(u16, u16)> {
     let count = order.len();
-    let is_near = |i: usize, j: usize| {
-        let apart = i.abs_diff(j);
-        apart == 1 || count > 3 && apart == count - 1
+    let is_adjacent = |i: usize, j: usize| {
+        let distance = i.abs_diff(j);
+        distance == 1 || count > 3 && distance == count - 1
     };
     let pairs = (0..count).flat_map(|i| (0..count).map(move |j| (i, j)));
-    let far = pairs.filter(|(i, j)| i != j && !is_near(*i, *j));
-    far.map(|(i, j)| (order[i], order[j])).collect()
+    let non_adjacent = pairs.filter(|(i, j)| i != j && !is_adjacent(*i, *j));
+    non_adjacent.map(|(i, j)| (order[i], order[j])).collect()
 }
 
-fn both(a: u16, b: u16) -> [(u16, u16); 2] {
+fn both_directions(a: u16, b: u16) -> [(u16, u16); 2] {
     [(a, b), (b, a)]
 }
 

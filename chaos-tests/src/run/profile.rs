@@ -6,20 +6,20 @@ use anyhow::{Context as _, Result, bail, ensure};
 use serde::{Deserialize, Deserializer};
 
 use crate::{
-    checker::{Demand, Expectation, MEMORY_MORE},
-    cluster::Wiring,
-    faults::{Damage, Impairment, Unsynced},
-    workload::Config,
+    checker::{DEFAULT_MEMORY_SLACK, Expectation, RequiredFault},
+    cluster::PeerNetwork,
+    faults::{CorruptionKind, Impairment, UnsyncedWrites},
+    workload::WorkloadConfig,
 };
 
 /// How many replicas a group has.
-const REPLICAS: u16 = 3;
+const REPLICATION_FACTOR: u16 = 3;
 
 /// How many pictures wait all the time, each in a shard of its own as a rule.
-const PICTURES: u32 = 8;
+const PARKED_BLOBS: u32 = 8;
 
 /// The profiles that come with the program.
-pub const BUILT_IN: [(&str, &str); 11] = [
+pub const BUILT_IN_PROFILES: [(&str, &str); 11] = [
     ("smoke", include_str!("../../profiles/smoke.toml")),
     ("standard", include_str!("../../profiles/standard.toml")),
     ("disk", include_str!("../../profiles/disk.toml")),
@@ -42,7 +42,7 @@ pub struct Profile {
     /// What it is for.
     pub about: String,
     /// How many nodes: 3 or 5.
-    #[serde(default = "three")]
+    #[serde(default = "default_nodes")]
     pub nodes: u16,
     /// In how many zones they stand, by turns.
     #[serde(default)]
@@ -50,20 +50,20 @@ pub struct Profile {
     /// For how long faults are inflicted; each step is done once in any case.
     pub minutes: f64,
     /// How long a fault lasts where its step does not say.
-    #[serde(deserialize_with = "duration")]
+    #[serde(deserialize_with = "deserialize_duration")]
     pub hold: Duration,
     /// How long traffic flows between two steps.
-    #[serde(deserialize_with = "duration")]
+    #[serde(deserialize_with = "deserialize_duration")]
     pub quiet: Duration,
     /// How long after a fault a pause is looked for.
-    #[serde(deserialize_with = "duration")]
+    #[serde(deserialize_with = "deserialize_duration")]
     pub window: Duration,
     /// The longest pause in any mailbox while a majority is there.
-    #[serde(deserialize_with = "duration")]
+    #[serde(deserialize_with = "deserialize_duration")]
     pub pause_max: Duration,
     /// How many MiB a node may use in the end beside twice what it used before the first fault: what
     /// its caches, the ids of an hour and whatever else fills by and by take.
-    #[serde(default = "memory_more_mib")]
+    #[serde(default = "default_memory_slack_mib")]
     pub memory_more_mib: u32,
     /// Whether disks can fail.
     #[serde(default)]
@@ -78,7 +78,7 @@ pub struct Profile {
     #[serde(default)]
     pub disk_rules: String,
     /// The traffic.
-    pub workload: Traffic,
+    pub workload: WorkloadProfile,
     /// Configuration of the nodes, as variables of their environment.
     #[serde(default)]
     pub settings: BTreeMap<String, String>,
@@ -92,13 +92,13 @@ pub struct Profile {
 /// The traffic of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
-pub struct Traffic {
+pub struct WorkloadProfile {
     /// Mailboxes; of each manner of receiving a fourth.
     pub mailboxes: u32,
     /// Senders to each.
     pub senders: u32,
     /// Between two messages of a sender.
-    #[serde(deserialize_with = "duration")]
+    #[serde(deserialize_with = "deserialize_duration")]
     pub pace: Duration,
     /// After how many messages a client moves to another node.
     pub moves_every: u32,
@@ -123,47 +123,47 @@ pub struct ExpectedError {
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Step {
     /// One after the other, each on nodes that the ones before it left alone.
-    pub faults: Vec<Spec>,
+    pub faults: Vec<FaultSpec>,
     /// How long they last.
-    #[serde(default, deserialize_with = "some_duration")]
+    #[serde(default, deserialize_with = "deserialize_optional_duration")]
     pub hold: Option<Duration>,
     /// How often each must have happened for the run to have shown anything; 0 where a machine may
     /// not be able to.
-    #[serde(default = "once")]
+    #[serde(default = "default_times")]
     pub times: u32,
 }
 
 /// A fault whose nodes are not chosen yet.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(tag = "kind", deny_unknown_fields, rename_all = "kebab-case")]
-pub enum Spec {
+pub enum FaultSpec {
     /// `kill -9`.
     Kill {
         /// Whom.
-        target: Target,
+        target: NodeSelector,
     },
     /// SIGTERM.
     Stop {
         /// Whom; one node.
-        target: Target,
+        target: NodeSelector,
     },
     /// SIGSTOP.
     Pause {
         /// Whom.
-        target: Target,
+        target: NodeSelector,
     },
     /// Stopped for a part of each tenth of a second.
     #[serde(rename_all = "kebab-case")]
     Slow {
         /// Whom.
-        target: Target,
+        target: NodeSelector,
         /// For how much of it.
         stopped_percent: u8,
     },
     /// Packets are dropped.
     Partition {
         /// Between whom.
-        shape: Shape,
+        shape: PartitionShape,
     },
     /// Links are impaired.
     Links {
@@ -173,14 +173,14 @@ pub enum Spec {
     /// Wall clocks are wrong.
     Clock {
         /// Whose.
-        target: Target,
+        target: NodeSelector,
         /// By how much.
         seconds: i64,
     },
     /// Wall clocks jump there and back.
     Strobe {
         /// Whose.
-        target: Target,
+        target: NodeSelector,
         /// How far.
         seconds: i64,
     },
@@ -188,46 +188,46 @@ pub enum Spec {
     #[serde(rename_all = "kebab-case")]
     PowerCut {
         /// Whose.
-        target: Target,
+        target: NodeSelector,
         /// What is left of what was not synced; any when not given.
-        unsynced: Option<Unsynced>,
+        unsynced: Option<UnsyncedWrites>,
     },
     /// Disks fail.
     Disk {
         /// Whose.
-        target: Target,
+        target: NodeSelector,
         /// How.
         rules: String,
     },
     /// A file of a node is damaged while it is down.
     Damage {
         /// Whose; one node.
-        target: Target,
+        target: NodeSelector,
         /// How.
-        how: Damage,
+        how: CorruptionKind,
     },
     /// The blob files of running nodes are deleted, on one node after the other.
     LoseBlobs {
         /// The nodes.
-        target: Target,
+        target: NodeSelector,
     },
     /// A node's disk is lost, and it is replaced.
     #[serde(rename_all = "kebab-case")]
     LoseDisk {
         /// Whose; one node.
-        target: Target,
+        target: NodeSelector,
     },
     /// A node's data directory is restored from a copy that is a few seconds old.
     Rollback {
         /// The node to roll back.
-        target: Target,
+        target: NodeSelector,
     },
     /// A node joins; it leaves again when the step ends.
     Join {},
     /// A member leaves; it joins again when the step ends.
     Leave {
         /// Who; one node.
-        target: Target,
+        target: NodeSelector,
     },
     /// More traffic than the cluster takes.
     Overload {
@@ -247,7 +247,7 @@ pub enum Spec {
     /// Nodes are drained and restarted, one after the other.
     Drain {
         /// Which.
-        target: Target,
+        target: NodeSelector,
     },
     /// The certificates of all nodes become due, and the cluster renews them.
     Renew {},
@@ -258,7 +258,7 @@ pub enum Spec {
 /// Whom a fault hits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Target {
+pub enum NodeSelector {
     /// Any one node.
     One,
     /// Who leads the registry (and a part of the shards).
@@ -276,7 +276,7 @@ pub enum Target {
 /// Between whom packets are dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Shape {
+pub enum PartitionShape {
     /// One node from all others.
     Single,
     /// Who leads the registry from all others.
@@ -301,18 +301,18 @@ impl Profile {
     /// # Errors
     /// When there is none, or it is not as agreed.
     pub fn load(name: &str) -> Result<Self> {
-        let built_in = BUILT_IN.iter().find(|(built_in, _)| *built_in == name);
+        let built_in = BUILT_IN_PROFILES.iter().find(|(built_in, _)| *built_in == name);
         let profile: Self = match built_in {
             Some((_, text)) => toml::from_str(text).context("a built-in profile")?,
             None => {
                 let text = std::fs::read_to_string(Path::new(name)).with_context(|| {
-                    let known = BUILT_IN.map(|(name, _)| name).join(", ");
-                    format!("{name} is neither a file nor one of {known}")
+                    let names = BUILT_IN_PROFILES.map(|(name, _)| name).join(", ");
+                    format!("{name} is neither a file nor one of {names}")
                 })?;
                 toml::from_str(&text).with_context(|| format!("{name} is not as agreed"))?
             }
         };
-        profile.check()?;
+        profile.validate()?;
         Ok(profile)
     }
 
@@ -320,30 +320,30 @@ impl Profile {
     ///
     /// # Errors
     /// What is wrong.
-    pub fn check(&self) -> Result<()> {
+    pub fn validate(&self) -> Result<()> {
         ensure!(matches!(self.nodes, 3 | 5), "nodes is {}; 3 or 5 are tested", self.nodes);
         ensure!(!self.step.is_empty(), "a profile without a step tests nothing");
         let minutes = 0.1..=7.0 * 24.0 * 60.0;
         ensure!(minutes.contains(&self.minutes), "minutes is {}, beyond a week", self.minutes);
         for spec in self.step.iter().flat_map(|step| &step.faults) {
-            let needs_disk = matches!(spec, Spec::PowerCut { .. } | Spec::Disk { .. });
+            let needs_disk = matches!(spec, FaultSpec::PowerCut { .. } | FaultSpec::Disk { .. });
             ensure!(self.faulty_disks || !needs_disk, "{spec:?} needs faulty-disks = true");
-            let needs_clock = matches!(spec, Spec::Clock { .. } | Spec::Strobe { .. });
+            let needs_clock = matches!(spec, FaultSpec::Clock { .. } | FaultSpec::Strobe { .. });
             ensure!(self.faulty_clocks || !needs_clock, "{spec:?} needs faulty-clocks = true");
-            let needs_links = matches!(spec, Spec::Links { .. });
+            let needs_links = matches!(spec, FaultSpec::Links { .. });
             ensure!(self.proxied_links || !needs_links, "{spec:?} needs proxied-links = true");
         }
         for step in &self.step {
             let mut members = self.nodes;
             for spec in &step.faults {
                 match spec {
-                    Spec::Join {} if members > self.nodes => bail!("one node joins at a time"),
-                    Spec::Join {} => members += 1,
+                    FaultSpec::Join {} if members > self.nodes => bail!("one node joins at a time"),
+                    FaultSpec::Join {} => members += 1,
                     // With fewer nodes than replicas nothing can move.
-                    Spec::Leave { .. } if members <= REPLICAS => {
+                    FaultSpec::Leave { .. } if members <= REPLICATION_FACTOR => {
                         bail!("of {members} nodes none can leave: let one join before")
                     }
-                    Spec::Leave { .. } => members -= 1,
+                    FaultSpec::Leave { .. } => members -= 1,
                     _ => {}
                 }
             }
@@ -353,52 +353,70 @@ impl Profile {
 
     /// What its runs are judged by.
     pub fn expectation(&self) -> Expectation {
-        let mut demands: BTreeMap<&'static str, u32> = BTreeMap::new();
+        let mut required_faults: BTreeMap<&'static str, u32> = BTreeMap::new();
         for step in &self.step {
             for spec in &step.faults {
-                let times = demands.entry(spec.kind()).or_default();
-                *times = (*times).max(step.times);
+                let count = required_faults.entry(spec.kind()).or_default();
+                *count = (*count).max(step.times);
             }
         }
-        let demand = |(kind, times): (&str, u32)| Demand { kind: kind.to_owned(), times };
+        let to_requirement =
+            |(kind, count): (&str, u32)| RequiredFault { kind: kind.to_owned(), min_count: count };
         Expectation {
             nodes: usize::from(self.nodes),
             window: self.window,
-            pause_max: self.pause_max,
-            memory_more: u64::from(self.memory_more_mib) << 20,
-            is_whole: true,
-            demands: demands.into_iter().map(demand).collect(),
+            max_downtime: self.pause_max,
+            memory_slack: u64::from(self.memory_more_mib) << 20,
+            require_all_checks: true,
+            required_faults: required_faults.into_iter().map(to_requirement).collect(),
         }
     }
 
     /// Its traffic.
-    pub fn config(&self) -> Config {
-        let Traffic { mailboxes, senders, pace, moves_every, streams, registrations } =
-            self.workload;
-        let pictures = PICTURES;
-        Config { mailboxes, senders, pace, moves_every, streams, registrations, pictures }
+    pub fn workload_config(&self) -> WorkloadConfig {
+        let WorkloadProfile {
+            mailboxes,
+            senders,
+            pace: send_interval,
+            moves_every: messages_per_node,
+            streams,
+            registrations,
+        } = self.workload;
+        let parked_blobs = PARKED_BLOBS;
+        WorkloadConfig {
+            mailboxes,
+            senders,
+            send_interval,
+            messages_per_node,
+            streams,
+            registrations,
+            parked_blobs,
+        }
     }
 
     /// Whether files are damaged.
-    pub fn damages_files(&self) -> bool {
+    pub fn corrupts_files(&self) -> bool {
         self.step
             .iter()
             .flat_map(|step| &step.faults)
-            .any(|spec| matches!(spec, Spec::Damage { .. }))
+            .any(|spec| matches!(spec, FaultSpec::Damage { .. }))
     }
 
     /// Whether nodes join.
-    pub fn has_newcomers(&self) -> bool {
-        self.step.iter().flat_map(|step| &step.faults).any(|spec| matches!(spec, Spec::Join {}))
+    pub fn has_joins(&self) -> bool {
+        self.step
+            .iter()
+            .flat_map(|step| &step.faults)
+            .any(|spec| matches!(spec, FaultSpec::Join {}))
     }
 
     /// How its nodes reach each other.
-    pub fn wiring(&self) -> Wiring {
-        if self.proxied_links { Wiring::Proxied } else { Wiring::Direct }
+    pub fn wiring(&self) -> PeerNetwork {
+        if self.proxied_links { PeerNetwork::Proxied } else { PeerNetwork::Direct }
     }
 }
 
-impl Spec {
+impl FaultSpec {
     /// The kind of the fault that it becomes.
     pub fn kind(&self) -> &'static str {
         match self {
@@ -428,31 +446,33 @@ impl Spec {
     }
 }
 
-fn memory_more_mib() -> u32 {
-    u32::try_from(MEMORY_MORE >> 20).expect("some megabytes")
+fn default_memory_slack_mib() -> u32 {
+    u32::try_from(DEFAULT_MEMORY_SLACK >> 20).expect("some megabytes")
 }
 
-fn three() -> u16 {
+fn default_nodes() -> u16 {
     3
 }
 
-fn once() -> u32 {
+fn default_times() -> u32 {
     1
 }
 
-fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
+fn deserialize_duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
     let text = String::deserialize(deserializer)?;
     let (number, unit) = match text.strip_suffix("ms") {
         Some(number) => (number, 0.001),
         None => (text.strip_suffix('s').unwrap_or(""), 1.0),
     };
     let seconds = number.parse::<f64>().ok().filter(|number| (0.0..1e6).contains(number));
-    let wrong = || serde::de::Error::custom(format!("{text:?} is no duration like \"5s\""));
-    seconds.map(|number| Duration::from_secs_f64(number * unit)).ok_or_else(wrong)
+    let invalid = || serde::de::Error::custom(format!("{text:?} is no duration like \"5s\""));
+    seconds.map(|number| Duration::from_secs_f64(number * unit)).ok_or_else(invalid)
 }
 
-fn some_duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
-    duration(deserializer).map(Some)
+fn deserialize_optional_duration<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Duration>, D::Error> {
+    deserialize_duration(deserializer).map(Some)
 }
 
 #[cfg(test)]
@@ -460,34 +480,42 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_built_in_profiles_are_as_agreed_and_say_what_they_are_for() {
-        for (name, _) in BUILT_IN {
+    fn built_in_profiles_are_valid_and_described() {
+        for (name, _) in BUILT_IN_PROFILES {
             let profile = Profile::load(name).unwrap();
             assert_eq!(profile.name, name);
-            assert!(profile.about.len() > 20 && profile.expectation().is_whole, "{name}");
-            assert!(profile.expectation().demands.iter().any(|demand| demand.times > 0), "{name}");
+            assert!(profile.about.len() > 20 && profile.expectation().require_all_checks, "{name}");
+            assert!(
+                profile
+                    .expectation()
+                    .required_faults
+                    .iter()
+                    .any(|to_requirement| to_requirement.min_count > 0),
+                "{name}"
+            );
         }
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
-        let refusal = |change: &dyn Fn(&str) -> String| {
+    fn invalid_profile_error_names_problem() {
+        let load_error = |edit: &dyn Fn(&str) -> String| {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("own.toml");
-            std::fs::write(&path, change(BUILT_IN[0].1)).unwrap();
+            std::fs::write(&path, edit(BUILT_IN_PROFILES[0].1)).unwrap();
             format!("{:#}", Profile::load(path.to_str().unwrap()).unwrap_err())
         };
         assert!(format!("{:#}", Profile::load("smoky").unwrap_err()).contains("smoke, standard"));
-        let text = refusal(&|text| text.replace("kind = \"kill\"", "kind = \"murder\""));
+        let text = load_error(&|text| text.replace("kind = \"kill\"", "kind = \"murder\""));
         assert!(text.contains("murder"), "{text}");
-        let text = refusal(&|text| text.replace("faulty-disks = true", "faulty-disks = false"));
+        let text = load_error(&|text| text.replace("faulty-disks = true", "faulty-disks = false"));
         assert!(text.contains("needs faulty-disks"), "{text}");
-        let text = refusal(&|text| text.replace("nodes = 3", "nodes = 4"));
+        let text = load_error(&|text| text.replace("nodes = 3", "nodes = 4"));
         assert!(text.contains("3 or 5"), "{text}");
-        let leaves = "kind = \"leave\", target = \"one\"";
-        let text = refusal(&|text| text.replace("kind = \"kill\", target = \"leader\"", leaves));
+        let leave_spec = "kind = \"leave\", target = \"one\"";
+        let text =
+            load_error(&|text| text.replace("kind = \"kill\", target = \"leader\"", leave_spec));
         assert!(text.contains("let one join before"), "{text}");
-        let text = refusal(&|text| text.replace("hold = \"", "hold = \"x"));
+        let text = load_error(&|text| text.replace("hold = \"", "hold = \"x"));
         assert!(text.contains("is no duration"), "{text}");
     }
 }

@@ -7,7 +7,7 @@ use ed25519_dalek::{Signer as _, SigningKey};
 use hyper::StatusCode;
 use serde_json::json;
 
-use super::{Rest, WireError};
+use super::{RestClient, WireError};
 
 /// A registered device.
 #[derive(Clone, Debug)]
@@ -15,15 +15,19 @@ pub struct Device {
     /// Its id.
     pub id: String,
     /// Its API key.
-    pub key: String,
+    pub api_key: String,
 }
 
 /// Registers `id` with a fresh key pair, signed, so that it works in open and in signed mode.
 ///
 /// # Errors
 /// When the node does not answer within `deadline`, or refuses.
-pub async fn register(rest: &mut Rest, id: &str, deadline: Duration) -> Result<Device, WireError> {
-    register_with(rest, id, &rand::random(), deadline).await
+pub async fn register(
+    rest: &mut RestClient,
+    id: &str,
+    timeout: Duration,
+) -> Result<Device, WireError> {
+    register_with_secret(rest, id, &rand::random(), timeout).await
 }
 
 /// As [`register`], with the key pair of `secret`. Who tries again needs the same one: an attempt
@@ -31,37 +35,38 @@ pub async fn register(rest: &mut Rest, id: &str, deadline: Duration) -> Result<D
 ///
 /// # Errors
 /// When the node does not answer within `deadline`, or refuses.
-pub async fn register_with(
-    rest: &mut Rest,
+pub async fn register_with_secret(
+    rest: &mut RestClient,
     id: &str,
     secret: &[u8; 32],
-    deadline: Duration,
+    timeout: Duration,
 ) -> Result<Device, WireError> {
-    let pair = SigningKey::from_bytes(secret);
+    let signing_key = SigningKey::from_bytes(secret);
     let mut body = json!({
         "device_id": id,
-        "public_key": BASE64.encode(pair.verifying_key().as_bytes()),
+        "public_key": BASE64.encode(signing_key.verifying_key().as_bytes()),
     });
     // Builds to compare with may know no challenges; they let a new device in without.
-    let asked = rest.get(&format!("/api/v1/auth/challenge?device_id={id}"), deadline).await?;
+    let challenge_response =
+        rest.get(&format!("/api/v1/auth/challenge?device_id={id}"), timeout).await?;
     if let (Some(text), Some(challenge)) =
-        (asked.body["text"].as_str(), asked.body.get("challenge"))
+        (challenge_response.body["text"].as_str(), challenge_response.body.get("challenge"))
     {
-        body["signature"] = BASE64.encode(pair.sign(text.as_bytes()).to_bytes()).into();
+        body["signature"] = BASE64.encode(signing_key.sign(text.as_bytes()).to_bytes()).into();
         body["challenge"] = challenge.clone();
     }
-    let reply = rest.post("/api/v1/auth/register", &body, deadline).await?;
+    let reply = rest.post("/api/v1/auth/register", &body, timeout).await?;
     match (reply.status, reply.body["api_key"].as_str()) {
-        (StatusCode::OK | StatusCode::CREATED, Some(key)) => {
-            Ok(Device { id: id.to_owned(), key: key.to_owned() })
+        (StatusCode::OK | StatusCode::CREATED, Some(api_key)) => {
+            Ok(Device { id: id.to_owned(), api_key: api_key.to_owned() })
         }
-        _ => Err(reply.unexpected()),
+        _ => Err(reply.into_error()),
     }
 }
 
 impl Device {
     /// A REST client of this device.
-    pub fn rest(&self, node: SocketAddr) -> Rest {
-        Rest::new(node, Some(&self.key))
+    pub fn rest_client(&self, node: SocketAddr) -> RestClient {
+        RestClient::new(node, Some(&self.api_key))
     }
 }

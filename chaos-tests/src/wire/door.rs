@@ -2,30 +2,30 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use super::{Dial, Rest, Security};
+use super::{DialOptions, RestClient, TlsMode};
 
 /// The client port of a node.
 #[derive(Clone, Debug)]
-pub struct Door {
+pub struct ClientEndpoint {
     /// Its address.
-    pub node: SocketAddr,
+    pub addr: SocketAddr,
     /// What it speaks.
-    pub security: Security,
+    pub tls: TlsMode,
 }
 
-impl Door {
+impl ClientEndpoint {
     /// One without TLS.
-    pub fn plain(node: SocketAddr) -> Self {
-        Self { node, security: Security::Plain }
+    pub fn plain(addr: SocketAddr) -> Self {
+        Self { addr, tls: TlsMode::Plain }
     }
 
     /// A REST client, with the API key of a device where there is one.
-    pub fn rest(&self, key: Option<&str>) -> Rest {
-        Rest::new(self.node, key).secured(self.security.clone())
+    pub fn rest_client(&self, api_key: Option<&str>) -> RestClient {
+        RestClient::new(self.addr, api_key).with_tls(self.tls.clone())
     }
 
     /// A way to connect a WebSocket, from the system's choice of source address.
-    pub fn dial(&self, deadline: Duration) -> Dial {
-        Dial { security: self.security.clone(), ..Dial::to(self.node, deadline) }
+    pub fn dial_options(&self, timeout: Duration) -> DialOptions {
+        DialOptions { tls: self.tls.clone(), ..DialOptions::new(self.addr, timeout) }
     }
 }

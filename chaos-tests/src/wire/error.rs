@@ -9,10 +9,10 @@ pub enum WireError {
     NotConnected(#[source] std::io::Error),
     /// The request was sent, perhaps in part, and the answer did not come: *unknown*.
     #[error("the connection broke: {0}")]
-    Broken(#[source] hyper::Error),
+    Http(#[source] hyper::Error),
     /// The WebSocket broke: *unknown*.
     #[error("the WebSocket broke: {0}")]
-    Socket(#[source] Box<tokio_tungstenite::tungstenite::Error>),
+    WebSocket(#[source] Box<tokio_tungstenite::tungstenite::Error>),
     /// The server closed the WebSocket.
     #[error("closed with {code:?}")]
     Closed {
@@ -24,7 +24,7 @@ pub enum WireError {
     Timeout,
     /// The server answered something that the contract does not know here.
     #[error("unexpected answer: {status} {body}")]
-    Unexpected {
+    UnexpectedResponse {
         /// HTTP status, 0 on a WebSocket.
         status: u16,
         /// What came.
@@ -32,7 +32,7 @@ pub enum WireError {
     },
     /// An answer that is not JSON.
     #[error("an answer that is not JSON: {0}")]
-    NotJson(#[source] serde_json::Error),
+    InvalidJson(#[source] serde_json::Error),
 }
 
 impl From<tokio_tungstenite::tungstenite::Error> for WireError {
@@ -40,7 +40,7 @@ impl From<tokio_tungstenite::tungstenite::Error> for WireError {
         use tokio_tungstenite::tungstenite::Error;
         match error {
             Error::ConnectionClosed | Error::AlreadyClosed => Self::Closed { code: None },
-            other => Self::Socket(Box::new(other)),
+            other => Self::WebSocket(Box::new(other)),
         }
     }
 }

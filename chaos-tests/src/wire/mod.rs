@@ -14,11 +14,11 @@ mod security;
 mod socket;
 
 pub use self::{
-    device::{Device, register, register_with},
-    door::Door,
+    device::{Device, register, register_with_secret},
+    door::ClientEndpoint,
     error::WireError,
-    radio::Radio,
-    rest::{Answer, Reply, Rest},
-    security::Security,
-    socket::{AckMode, Dial, Frame, Received, Socket, SocketReader, SocketWriter},
+    radio::RadioClient,
+    rest::{JsonResponse, RawResponse, RestClient},
+    security::TlsMode,
+    socket::{AckMode, DeliveredMessage, DialOptions, ServerFrame, WsClient, WsReader, WsWriter},
 };

@@ -21,14 +21,14 @@ use tokio_rustls::{
 
 /// Whether a client port speaks TLS.
 #[derive(Clone)]
-pub enum Security {
+pub enum TlsMode {
     /// It does not.
     Plain,
     /// It does, with a certificate of an authority that is trusted.
     Tls(TlsConnector),
 }
 
-impl fmt::Debug for Security {
+impl fmt::Debug for TlsMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Plain => "Plain",
@@ -37,12 +37,12 @@ impl fmt::Debug for Security {
     }
 }
 
-impl Security {
+impl TlsMode {
     /// TLS 1.2 or 1.3 with the certificate authorities of a PEM text alone.
     ///
     /// # Errors
     /// When it holds something that is no authority's certificate.
-    pub fn trusting(pem: &[u8]) -> anyhow::Result<Self> {
+    pub fn from_ca_pem(pem: &[u8]) -> anyhow::Result<Self> {
         let mut roots = RootCertStore::empty();
         for certificate in CertificateDer::pem_slice_iter(pem) {
             roots.add(certificate?)?;
@@ -60,8 +60,8 @@ impl Security {
         &self,
         node: SocketAddr,
         source: Option<IpAddr>,
-    ) -> std::io::Result<Line> {
-        let tcp = tcp(node, source).await?;
+    ) -> std::io::Result<BoxedStream> {
+        let tcp = connect_tcp(node, source).await?;
         // What is timed is the relay, not Nagle's algorithm.
         tcp.set_nodelay(true)?;
         Ok(match self {
@@ -75,17 +75,17 @@ impl Security {
 }
 
 /// A connection, encrypted or not.
-pub(super) type Line = Box<dyn Transport>;
+pub(super) type BoxedStream = Box<dyn AsyncStream>;
 
 /// What a connection can do.
-pub(super) trait Transport:
+pub(super) trait AsyncStream:
     AsyncRead + AsyncWrite + fmt::Debug + Send + Sync + Unpin
 {
 }
 
-impl<T: AsyncRead + AsyncWrite + fmt::Debug + Send + Sync + Unpin> Transport for T {}
+impl<T: AsyncRead + AsyncWrite + fmt::Debug + Send + Sync + Unpin> AsyncStream for T {}
 
-async fn tcp(node: SocketAddr, source: Option<IpAddr>) -> std::io::Result<TcpStream> {
+async fn connect_tcp(node: SocketAddr, source: Option<IpAddr>) -> std::io::Result<TcpStream> {
     let Some(source) = source else { return TcpStream::connect(node).await };
     let socket = match node {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,

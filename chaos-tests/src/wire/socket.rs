@@ -17,12 +17,12 @@ use tokio_tungstenite::{
     tungstenite::{Message, Utf8Bytes, protocol::WebSocketConfig},
 };
 
-use super::{Security, WireError, security::Line};
+use super::{TlsMode, WireError, security::BoxedStream};
 
 /// Read buffer of a socket. The library's default of 128 KiB a socket would be what a measurement
 /// with 10,000 of them shows; a frame of the workload has less than 4 KiB.
 pub(super) const READ_BUFFER_BYTES: usize = 4 * 1024;
-/// What [`Socket::feed_text`] may hold back; the library takes the memory only when it is needed.
+/// What [`WsClient::feed_text`] may hold back; the library takes the memory only when it is needed.
 const WRITE_BUFFER_BYTES: usize = 32 * 1024;
 
 /// How a device acknowledges.
@@ -36,28 +36,28 @@ pub enum AckMode {
 
 /// Where to connect.
 #[derive(Clone, Debug)]
-pub struct Dial {
+pub struct DialOptions {
     /// The node.
     pub node: SocketAddr,
     /// The source address, `None` for the system's choice: more than 28,000 connections to one
     /// port need several.
     pub source: Option<IpAddr>,
     /// Whether the node speaks TLS there.
-    pub security: Security,
+    pub tls: TlsMode,
     /// For connecting and authenticating together.
-    pub deadline: Duration,
+    pub timeout: Duration,
 }
 
-impl Dial {
+impl DialOptions {
     /// Without TLS, from the system's choice of source address.
-    pub fn to(node: SocketAddr, deadline: Duration) -> Self {
-        Self { node, source: None, security: Security::Plain, deadline }
+    pub fn new(node: SocketAddr, timeout: Duration) -> Self {
+        Self { node, source: None, tls: TlsMode::Plain, timeout }
     }
 }
 
 /// A message as it comes out of a mailbox, over REST or WebSocket.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct Received {
+pub struct DeliveredMessage {
     /// The sender's id for it.
     pub message_id: String,
     /// Who sent it.
@@ -70,19 +70,19 @@ pub struct Received {
     pub seq: u64,
 }
 
-impl Received {
+impl DeliveredMessage {
     /// The priority as 0 to 3, `None` when it is none.
-    pub fn level(&self) -> Option<u8> {
-        level(&self.priority)
+    pub fn priority_level(&self) -> Option<u8> {
+        parse_priority(&self.priority)
     }
 }
 
 /// A priority as 0 to 3, from its word or number.
-fn level(priority: &Value) -> Option<u8> {
+fn parse_priority(priority: &Value) -> Option<u8> {
     match priority {
-        Value::String(word) => ["low", "normal", "high", "urgent"]
+        Value::String(text) => ["low", "normal", "high", "urgent"]
             .iter()
-            .position(|name| name == word)?
+            .position(|name| name == text)?
             .try_into()
             .ok(),
         other => u8::try_from(other.as_u64()?).ok().filter(|level| *level < 4),
@@ -92,9 +92,9 @@ fn level(priority: &Value) -> Option<u8> {
 /// What the server says.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Frame {
+pub enum ServerFrame {
     /// A message for this device.
-    Message(Received),
+    Message(DeliveredMessage),
     /// A message of this device was accepted.
     Accepted {
         /// Its id.
@@ -113,13 +113,13 @@ pub enum Frame {
     Other(Value),
 }
 
-impl Frame {
+impl ServerFrame {
     fn parse(text: &str) -> Result<Self, WireError> {
-        let value: Value = serde_json::from_str(text).map_err(WireError::NotJson)?;
-        let unexpected = |body| WireError::Unexpected { status: 0, body };
+        let value: Value = serde_json::from_str(text).map_err(WireError::InvalidJson)?;
+        let unexpected = |body| WireError::UnexpectedResponse { status: 0, body };
         match value["type"].as_str() {
             Some("message") => {
-                let message = serde_json::from_value(value).map_err(WireError::NotJson)?;
+                let message = serde_json::from_value(value).map_err(WireError::InvalidJson)?;
                 Ok(Self::Message(message))
             }
             Some("accepted") => match value["message_id"].as_str() {
@@ -128,7 +128,7 @@ impl Frame {
             },
             Some("skipped") => {
                 let range = (value["from"].as_u64(), value["to"].as_u64());
-                match (level(&value["priority"]), range) {
+                match (parse_priority(&value["priority"]), range) {
                     (Some(priority), (Some(from), Some(to))) => {
                         Ok(Self::Skipped { priority, from, to })
                     }
@@ -142,50 +142,54 @@ impl Frame {
 
 /// An authenticated WebSocket.
 #[derive(Debug)]
-pub struct Socket {
-    stream: WebSocketStream<Line>,
+pub struct WsClient {
+    stream: WebSocketStream<BoxedStream>,
 }
 
-impl Socket {
+impl WsClient {
     /// Connects and authenticates.
     ///
     /// # Errors
     /// When that does not succeed before the deadline; a refused key is
-    /// [`WireError::Unexpected`] with the `auth_error`.
-    pub async fn connect(dial: Dial, key: &str, mode: AckMode) -> Result<Self, WireError> {
-        let deadline = dial.deadline;
+    /// [`WireError::UnexpectedResponse`] with the `auth_error`.
+    pub async fn connect(
+        dial: DialOptions,
+        api_key: &str,
+        mode: AckMode,
+    ) -> Result<Self, WireError> {
+        let connect_timeout = dial.timeout;
         let connect = async {
-            let mut socket = Self::open(dial).await?;
-            let mut auth = json!({"type": "auth", "token": key});
+            let mut socket = Self::connect_unauthenticated(dial).await?;
+            let mut auth = json!({"type": "auth", "token": api_key});
             if mode == AckMode::Explicit {
                 auth["ack"] = json!("explicit");
             }
             socket.send(&auth).await?;
             match socket.next().await? {
-                Frame::Other(answer) if answer["type"] == "auth_success" => Ok(socket),
-                Frame::Other(body) => Err(WireError::Unexpected { status: 0, body }),
+                ServerFrame::Other(response) if response["type"] == "auth_success" => Ok(socket),
+                ServerFrame::Other(body) => Err(WireError::UnexpectedResponse { status: 0, body }),
                 frame => {
                     let body = json!(format!("{frame:?}"));
-                    Err(WireError::Unexpected { status: 0, body })
+                    Err(WireError::UnexpectedResponse { status: 0, body })
                 }
             }
         };
-        timeout(deadline, connect).await.map_err(|_| WireError::Timeout)?
+        timeout(connect_timeout, connect).await.map_err(|_| WireError::Timeout)?
     }
 
     /// Connects without authenticating. The caller has the deadline.
     ///
     /// # Errors
     /// When there is no connection or the upgrade is refused.
-    pub async fn open(dial: Dial) -> Result<Self, WireError> {
-        let line = dial.security.connect(dial.node, dial.source).await;
-        let line = line.map_err(WireError::NotConnected)?;
+    pub async fn connect_unauthenticated(dial: DialOptions) -> Result<Self, WireError> {
+        let transport = dial.tls.connect(dial.node, dial.source).await;
+        let transport = transport.map_err(WireError::NotConnected)?;
         let config = WebSocketConfig::default()
             .read_buffer_size(READ_BUFFER_BYTES)
             .write_buffer_size(WRITE_BUFFER_BYTES);
         // The connection is made: what the address says of TLS does not matter any more.
         let uri = format!("ws://{}/ws", dial.node);
-        let (stream, _) = client_async_with_config(uri, line, Some(config)).await?;
+        let (stream, _) = client_async_with_config(uri, transport, Some(config)).await?;
         Ok(Self { stream })
     }
 
@@ -225,8 +229,8 @@ impl Socket {
     ///
     /// # Errors
     /// When the connection is gone or closed, or the frame is not as agreed.
-    pub async fn next(&mut self) -> Result<Frame, WireError> {
-        Frame::parse(&self.next_text().await?)
+    pub async fn next(&mut self) -> Result<ServerFrame, WireError> {
+        ServerFrame::parse(&self.next_text().await?)
     }
 
     /// The next text frame as it is. Safe to drop.
@@ -238,20 +242,20 @@ impl Socket {
     }
 
     /// Takes both directions apart. A Ping is then answered when the reader reads.
-    pub fn split(self) -> (SocketWriter, SocketReader) {
+    pub fn split(self) -> (WsWriter, WsReader) {
         let (sink, stream) = self.stream.split();
-        (SocketWriter { sink }, SocketReader { stream })
+        (WsWriter { sink }, WsReader { stream })
     }
 }
 
 /// The sending half.
 #[derive(Debug)]
-pub struct SocketWriter {
-    sink: SplitSink<WebSocketStream<Line>, Message>,
+pub struct WsWriter {
+    sink: SplitSink<WebSocketStream<BoxedStream>, Message>,
 }
 
-impl SocketWriter {
-    /// As [`Socket::feed_text`].
+impl WsWriter {
+    /// As [`WsClient::feed_text`].
     ///
     /// # Errors
     /// When the connection is gone.
@@ -259,7 +263,7 @@ impl SocketWriter {
         Ok(self.sink.feed(Message::text(text)).await?)
     }
 
-    /// As [`Socket::flush`].
+    /// As [`WsClient::flush`].
     ///
     /// # Errors
     /// When the connection is gone.
@@ -270,15 +274,15 @@ impl SocketWriter {
 
 /// The receiving half.
 #[derive(Debug)]
-pub struct SocketReader {
-    stream: SplitStream<WebSocketStream<Line>>,
+pub struct WsReader {
+    stream: SplitStream<WebSocketStream<BoxedStream>>,
 }
 
-impl SocketReader {
-    /// As [`Socket::next_text`].
+impl WsReader {
+    /// As [`WsClient::next_text`].
     ///
     /// # Errors
-    /// As [`Socket::next_text`].
+    /// As [`WsClient::next_text`].
     pub async fn next_text(&mut self) -> Result<Utf8Bytes, WireError> {
         next_text(&mut self.stream).await
     }
@@ -306,17 +310,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_of_the_contract_are_read() {
+    fn valid_frames_are_parsed() {
         let text = r#"{"type":"message","message_id":"m","sender_id":"a","recipient_id":"b",
             "content":"AA==","priority":"urgent","timestamp":1,"seq":9}"#;
-        let Ok(Frame::Message(message)) = Frame::parse(text) else { panic!("a message") };
-        assert_eq!((message.seq, message.level()), (9, Some(3)));
+        let Ok(ServerFrame::Message(message)) = ServerFrame::parse(text) else {
+            panic!("a message")
+        };
+        assert_eq!((message.seq, message.priority_level()), (9, Some(3)));
         let skipped = r#"{"type":"skipped","priority":2,"from":3,"to":4,"reason":"expired"}"#;
-        let Ok(Frame::Skipped { priority: 2, from: 3, to: 4 }) = Frame::parse(skipped) else {
+        let Ok(ServerFrame::Skipped { priority: 2, from: 3, to: 4 }) = ServerFrame::parse(skipped)
+        else {
             panic!("a range");
         };
-        let Ok(Frame::Accepted { message_id }) =
-            Frame::parse(r#"{"type":"accepted","message_id":"x"}"#)
+        let Ok(ServerFrame::Accepted { message_id }) =
+            ServerFrame::parse(r#"{"type":"accepted","message_id":"x"}"#)
         else {
             panic!("accepted");
         };
@@ -324,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_that_break_the_contract_are_errors() {
+    fn malformed_frames_are_rejected() {
         for text in [
             "",
             "{",
@@ -332,17 +339,17 @@ mod tests {
             r#"{"type":"accepted"}"#,
             r#"{"type":"skipped","priority":9,"from":1,"to":2}"#,
         ] {
-            assert!(Frame::parse(text).is_err(), "{text}");
+            assert!(ServerFrame::parse(text).is_err(), "{text}");
         }
-        assert!(matches!(Frame::parse(r#"{"type":"error"}"#), Ok(Frame::Other(_))));
+        assert!(matches!(ServerFrame::parse(r#"{"type":"error"}"#), Ok(ServerFrame::Other(_))));
     }
 
     #[test]
-    fn priorities_are_words_or_numbers() {
-        assert_eq!(level(&json!("low")), Some(0));
-        assert_eq!(level(&json!(3)), Some(3));
-        for wrong in [json!("loud"), json!(4), json!(-1), json!(null)] {
-            assert_eq!(level(&wrong), None);
+    fn priority_parses_from_name_or_number() {
+        assert_eq!(parse_priority(&json!("low")), Some(0));
+        assert_eq!(parse_priority(&json!(3)), Some(3));
+        for invalid in [json!("loud"), json!(4), json!(-1), json!(null)] {
+            assert_eq!(parse_priority(&invalid), None);
         }
     }
 }

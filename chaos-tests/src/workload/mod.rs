@@ -21,12 +21,12 @@ mod spenders;
 mod typed;
 mod web_user;
 
-pub(crate) use self::spenders::PLANS;
+pub(crate) use self::spenders::PLANS_SETTING;
 pub use self::{
-    inviter::Inviter,
-    letter::Letters,
-    progress::Resumed,
-    queue::{Config, Report, Workload},
-    spenders::Spenders,
-    web_user::{WebUser, refusal},
+    inviter::InvitationWorkload,
+    letter::MessageGenerator,
+    progress::ResumeCounts,
+    queue::{Workload, WorkloadConfig, WorkloadReport},
+    spenders::BankWorkload,
+    web_user::{WebUser, terminal_error},
 };

@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Result, bail};
-use heliograph_client::Entry;
+use heliograph_client::AuthMethod;
 use tokio::{
     sync::Notify,
     time::{Instant, timeout_at},
@@ -25,17 +25,17 @@ pub(super) struct Progress {
 #[derive(Debug, Default)]
 struct State {
     accepted: u64,
-    seen: HashSet<MessageNumber>,
+    delivered: HashSet<MessageNumber>,
     /// Accepted and not seen.
-    waiting: HashSet<MessageNumber>,
+    undelivered: HashSet<MessageNumber>,
     /// Answers that a correct relay never gives to a correct client.
-    refused: Vec<String>,
-    resumed: Resumed,
+    rejections: Vec<String>,
+    resumed: ResumeCounts,
 }
 
 /// How often connections of the product's own client went on at another node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Resumed {
+pub struct ResumeCounts {
     /// By the ticket their former node gave them.
     pub by_ticket: u64,
     /// By their API key.
@@ -43,71 +43,71 @@ pub struct Resumed {
 }
 
 /// How many refusals are kept in full.
-const REFUSED_KEPT_MAX: usize = 20;
+const MAX_RECORDED_REJECTIONS: usize = 20;
 
 impl Progress {
-    fn with<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let result = change(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner));
+    fn update<T>(&self, f: impl FnOnce(&mut State) -> T) -> T {
+        let result = f(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner));
         self.changed.notify_waiters();
         result
     }
 
-    pub(super) fn accepted(&self, message: MessageNumber) {
-        self.with(|state| {
+    pub(super) fn record_accepted(&self, message: MessageNumber) {
+        self.update(|state| {
             state.accepted += 1;
-            if !state.seen.contains(&message) {
-                state.waiting.insert(message);
+            if !state.delivered.contains(&message) {
+                state.undelivered.insert(message);
             }
         });
     }
 
-    pub(super) fn seen(&self, message: MessageNumber) {
-        self.with(|state| {
-            state.seen.insert(message);
-            state.waiting.remove(&message);
+    pub(super) fn record_delivered(&self, message: MessageNumber) {
+        self.update(|state| {
+            state.delivered.insert(message);
+            state.undelivered.remove(&message);
         });
     }
 
     /// Returns whether the recipient has seen the message.
-    pub(super) fn was_seen(&self, message: MessageNumber) -> bool {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).seen.contains(&message)
+    pub(super) fn is_delivered(&self, message: MessageNumber) -> bool {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).delivered.contains(&message)
     }
 
-    pub(super) fn refused(&self, answer: String) {
-        self.with(|state| {
-            if state.refused.len() < REFUSED_KEPT_MAX {
-                state.refused.push(answer);
+    pub(super) fn record_rejection(&self, response: String) {
+        self.update(|state| {
+            if state.rejections.len() < MAX_RECORDED_REJECTIONS {
+                state.rejections.push(response);
             }
         });
     }
 
-    pub(super) fn refusals(&self) -> Vec<String> {
-        self.with(|state| state.refused.clone())
+    pub(super) fn rejections(&self) -> Vec<String> {
+        self.update(|state| state.rejections.clone())
     }
 
-    pub(super) fn resumed(&self, entry: Entry) {
-        self.with(|state| match entry {
-            Entry::Ticket => state.resumed.by_ticket += 1,
-            Entry::Key => state.resumed.by_key += 1,
+    pub(super) fn record_resume(&self, method: AuthMethod) {
+        self.update(|state| match method {
+            AuthMethod::Ticket => state.resumed.by_ticket += 1,
+            AuthMethod::ApiKey => state.resumed.by_key += 1,
         });
     }
 
-    pub(super) fn resumptions(&self) -> Resumed {
-        self.with(|state| state.resumed)
+    pub(super) fn resume_counts(&self) -> ResumeCounts {
+        self.update(|state| state.resumed)
     }
 
     pub(super) fn accepted_total(&self) -> u64 {
-        self.with(|state| state.accepted)
+        self.update(|state| state.accepted)
     }
 
-    fn waiting(&self) -> usize {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).waiting.len()
+    fn undelivered_count(&self) -> usize {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).undelivered.len()
     }
 
     /// Waits until `count` messages more than now are accepted.
-    pub(super) async fn more_accepted(&self, count: u64, deadline: Duration) -> Result<()> {
+    pub(super) async fn wait_for_accepted(&self, count: u64, timeout: Duration) -> Result<()> {
         let goal = self.accepted_total() + count;
-        let until = Instant::now() + deadline;
+        let deadline = Instant::now() + timeout;
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
@@ -116,9 +116,9 @@ impl Progress {
             if accepted >= goal {
                 return Ok(());
             }
-            if timeout_at(until, changed).await.is_err() {
+            if timeout_at(deadline, changed).await.is_err() {
                 bail!(
-                    "{} of {count} messages accepted within {deadline:?}",
+                    "{} of {count} messages accepted within {timeout:?}",
                     accepted + count - goal
                 );
             }
@@ -127,21 +127,21 @@ impl Progress {
 
     /// Waits until everything accepted was seen, or until nothing missing has arrived for
     /// `patience`; the answer is how much is missing. What it means is the checker's business.
-    pub(super) async fn drained(&self, patience: Duration) -> usize {
-        let mut least = usize::MAX;
-        let mut until = Instant::now() + patience;
+    pub(super) async fn wait_until_drained(&self, idle_timeout: Duration) -> usize {
+        let mut min_undelivered = usize::MAX;
+        let mut deadline = Instant::now() + idle_timeout;
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
-            let waiting = self.waiting();
-            if waiting < least {
+            let undelivered = self.undelivered_count();
+            if undelivered < min_undelivered {
                 // What is seen again is no progress.
-                least = waiting;
-                until = Instant::now() + patience;
+                min_undelivered = undelivered;
+                deadline = Instant::now() + idle_timeout;
             }
-            if waiting == 0 || timeout_at(until, changed).await.is_err() {
-                return waiting;
+            if undelivered == 0 || timeout_at(deadline, changed).await.is_err() {
+                return undelivered;
             }
         }
     }
@@ -151,45 +151,47 @@ impl Progress {
 mod tests {
     use super::*;
 
-    const SOON: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
 
     #[tokio::test]
-    async fn drained_when_everything_accepted_was_seen_in_either_order() {
+    async fn drain_completes_whether_accept_or_delivery_comes_first() {
         let progress = Progress::default();
         let [a, b] = [MessageNumber(1), MessageNumber(2)];
-        progress.seen(a);
-        progress.accepted(a);
-        assert_eq!(progress.drained(SOON).await, 0);
-        progress.accepted(b);
-        assert_eq!(progress.drained(Duration::from_millis(20)).await, 1);
-        let (waiting, ()) = tokio::join!(progress.drained(SOON), async { progress.seen(b) });
-        assert_eq!(waiting, 0);
+        progress.record_delivered(a);
+        progress.record_accepted(a);
+        assert_eq!(progress.wait_until_drained(TIMEOUT).await, 0);
+        progress.record_accepted(b);
+        assert_eq!(progress.wait_until_drained(Duration::from_millis(20)).await, 1);
+        let (undelivered, ()) = tokio::join!(progress.wait_until_drained(TIMEOUT), async {
+            progress.record_delivered(b)
+        });
+        assert_eq!(undelivered, 0);
     }
 
     #[tokio::test]
-    async fn what_is_seen_again_and_again_is_no_progress() {
+    async fn redeliveries_do_not_extend_drain_timeout() {
         let progress = Progress::default();
-        progress.accepted(MessageNumber(1));
-        let again = async {
+        progress.record_accepted(MessageNumber(1));
+        let redeliver = async {
             loop {
-                progress.seen(MessageNumber(2));
+                progress.record_delivered(MessageNumber(2));
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
         tokio::select! {
-            waiting = progress.drained(Duration::from_millis(20)) => assert_eq!(waiting, 1),
-            () = again => unreachable!("it goes on for ever"),
+            undelivered = progress.wait_until_drained(Duration::from_millis(20)) => assert_eq!(undelivered, 1),
+            () = redeliver => unreachable!("it goes on for ever"),
         }
     }
 
     #[tokio::test]
-    async fn accepted_messages_are_waited_for() {
+    async fn wait_for_accepted_succeeds_at_count_or_times_out() {
         let progress = Progress::default();
-        assert!(progress.more_accepted(1, Duration::from_millis(20)).await.is_err());
-        let (waited, ()) = tokio::join!(progress.more_accepted(2, SOON), async {
-            progress.accepted(MessageNumber(1));
-            progress.accepted(MessageNumber(2));
+        assert!(progress.wait_for_accepted(1, Duration::from_millis(20)).await.is_err());
+        let (result, ()) = tokio::join!(progress.wait_for_accepted(2, TIMEOUT), async {
+            progress.record_accepted(MessageNumber(1));
+            progress.record_accepted(MessageNumber(2));
         });
-        waited.unwrap();
+        result.unwrap();
     }
 }

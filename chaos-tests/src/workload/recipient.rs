@@ -14,52 +14,55 @@ use serde_json::json;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{letter::Letters, progress::Progress};
+use super::{letter::MessageGenerator, progress::Progress};
 use crate::{
-    history::{Intact, MailboxNumber, MessageNumber, Operation, Phase, Reading, Recorder},
-    wire::{AckMode, Device, Dial, Frame, Received, Rest, Socket, WireError},
+    history::{Integrity, MailboxNumber, MessageNumber, Operation, Phase, ReadId, Recorder},
+    wire::{
+        AckMode, DeliveredMessage, Device, DialOptions, RestClient, ServerFrame, WireError,
+        WsClient,
+    },
 };
 
 /// How long connecting, or an answer, may take.
-pub(super) const DEADLINE: Duration = Duration::from_secs(5);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a poll waits for a message at the server.
 const POLL_WAIT_SECONDS: u64 = 2;
 /// How many messages a poll takes.
 const POLL_LIMIT: usize = 100;
 /// How long a burst may pause before it is acknowledged.
-pub(super) const BURST_PAUSE: Duration = Duration::from_millis(5);
+pub(super) const ACK_DELAY: Duration = Duration::from_millis(5);
 /// How many messages are acknowledged at once at most.
-const ACK_BATCH_MAX: u32 = 16;
+const MAX_ACK_BATCH: u32 = 16;
 /// How long a socket may be silent before the recipient tries another node: a stock client's
 /// patience with a half-open connection.
-pub(super) const SILENCE: Duration = Duration::from_secs(10);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Before the next node is tried.
-const BACK_OFF: Duration = Duration::from_millis(30);
+const RECONNECT_BACKOFF: Duration = Duration::from_millis(30);
 /// The interval at which a stock client acknowledges its retained messages. It is long enough for
 /// faults to hit retained messages, and short enough not to delay the end of a run.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How a recipient reads and acknowledges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Manner {
+pub(super) enum ReceiveMode {
     /// WebSocket, `ack` frames.
-    Explicit,
+    ExplicitAck,
     /// WebSocket, a stock client that only answers Pings, and acknowledges retained messages over
     /// REST.
-    Stock,
+    PongAck,
     /// REST: receive, acknowledge, again.
     Polling,
     /// WebSocket with the product's own client, which acknowledges by number.
-    Typed,
+    Sdk,
 }
 
 /// Numbers the readings of a run.
 #[derive(Debug, Default)]
-pub(super) struct Readings(AtomicU64);
+pub(super) struct ReadIdAllocator(AtomicU64);
 
-impl Readings {
-    fn next(&self) -> Reading {
-        Reading(self.0.fetch_add(1, Ordering::Relaxed))
+impl ReadIdAllocator {
+    fn next(&self) -> ReadId {
+        ReadId(self.0.fetch_add(1, Ordering::Relaxed))
     }
 }
 
@@ -69,22 +72,22 @@ pub(super) struct Recipient {
     pub(super) process: u32,
     pub(super) device: Device,
     pub(super) mailbox: MailboxNumber,
-    pub(super) manner: Manner,
+    pub(super) mode: ReceiveMode,
     pub(super) nodes: Vec<SocketAddr>,
-    pub(super) moves_every: u32,
-    pub(super) letters: Letters,
+    pub(super) messages_per_node: u32,
+    pub(super) generator: MessageGenerator,
     pub(super) recorder: Recorder,
-    pub(super) readings: Arc<Readings>,
+    pub(super) read_ids: Arc<ReadIdAllocator>,
     pub(super) progress: Arc<Progress>,
 }
 
 impl Recipient {
     /// Reads until told to stop.
     pub(super) async fn run(self, stop: CancellationToken) {
-        if self.manner == Manner::Stock {
-            tokio::join!(self.read(&stop), stop.run_until_cancelled(self.sweep_retained()));
+        if self.mode == ReceiveMode::PongAck {
+            tokio::join!(self.read_loop(&stop), stop.run_until_cancelled(self.sweep_retained()));
         } else {
-            self.read(&stop).await;
+            self.read_loop(&stop).await;
         }
     }
 
@@ -95,13 +98,13 @@ impl Recipient {
     async fn sweep_retained(&self) {
         for node in self.nodes.iter().cycle() {
             sleep(SWEEP_INTERVAL).await;
-            let mut rest = self.device.rest(*node);
+            let mut rest = self.device.rest_client(*node);
             // After a failure, the next round uses the next node.
-            while let Ok(mut messages) = pending(&mut rest, &self.device.id, 0).await {
+            while let Ok(mut messages) = fetch_pending(&mut rest, &self.device.id, 0).await {
                 let is_last_page = messages.len() < POLL_LIMIT;
                 messages.retain(|message| {
-                    let number = self.letters.number(&message.message_id);
-                    number.is_some_and(|number| self.progress.was_seen(number))
+                    let number = self.generator.parse_id(&message.message_id);
+                    number.is_some_and(|number| self.progress.is_delivered(number))
                 });
                 if messages.is_empty()
                     || self.acknowledge_rest(&mut rest, &messages).await.is_err()
@@ -113,93 +116,94 @@ impl Recipient {
         }
     }
 
-    async fn read(&self, stop: &CancellationToken) {
+    async fn read_loop(&self, stop: &CancellationToken) {
         let start = self.process as usize;
-        for at in start.. {
-            let node = self.nodes[at % self.nodes.len()];
-            let reading = async {
+        for node_index in start.. {
+            let node = self.nodes[node_index % self.nodes.len()];
+            let session = async {
                 // Whatever ends a reading, the next node is tried; what was lost by it, or came
                 // twice, is the checker's business.
-                let _ended: Result<(), WireError> = match self.manner {
-                    Manner::Polling => self.poll(node).await,
-                    Manner::Explicit => self.listen(node, AckMode::Explicit).await,
-                    Manner::Typed => self.listen_typed(node).await,
-                    Manner::Stock => self.listen(node, AckMode::Pong).await,
+                let _result: Result<(), WireError> = match self.mode {
+                    ReceiveMode::Polling => self.poll(node).await,
+                    ReceiveMode::ExplicitAck => self.receive_ws(node, AckMode::Explicit).await,
+                    ReceiveMode::Sdk => self.receive_with_sdk(node).await,
+                    ReceiveMode::PongAck => self.receive_ws(node, AckMode::Pong).await,
                 };
-                sleep(BACK_OFF).await;
+                sleep(RECONNECT_BACKOFF).await;
             };
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
-                () = reading => {}
+                () = session => {}
             }
         }
     }
 
     /// After how many messages it acknowledges: before it moves on, so that a backlog shrinks however
     /// long it is and however restless the recipient.
-    pub(super) fn ack_batch(&self) -> usize {
-        (self.moves_every / 2).clamp(1, ACK_BATCH_MAX) as usize
+    pub(super) fn ack_batch_size(&self) -> usize {
+        (self.messages_per_node / 2).clamp(1, MAX_ACK_BATCH) as usize
     }
 
-    pub(super) fn begin(&self) -> Reading {
-        let reading = self.readings.next();
-        let operation = Operation::Read { mailbox: self.mailbox, reading };
+    pub(super) fn start_read(&self) -> ReadId {
+        let read_id = self.read_ids.next();
+        let operation = Operation::Read { mailbox: self.mailbox, read_id };
         self.recorder.record(self.process, Phase::Invoke, operation);
-        reading
+        read_id
     }
 
-    async fn listen(&self, node: SocketAddr, mode: AckMode) -> Result<(), WireError> {
-        let reading = self.begin();
-        let mut socket = Socket::connect(Dial::to(node, DEADLINE), &self.device.key, mode)
-            .await
-            .inspect_err(|error| self.note_refusal(error))?;
+    async fn receive_ws(&self, node: SocketAddr, mode: AckMode) -> Result<(), WireError> {
+        let read_id = self.start_read();
+        let mut socket =
+            WsClient::connect(DialOptions::new(node, REQUEST_TIMEOUT), &self.device.api_key, mode)
+                .await
+                .inspect_err(|error| self.record_rejection(error))?;
         let mut unacknowledged: Vec<String> = Vec::new();
-        let mut taken = 0;
+        let mut received = 0;
         loop {
-            let leaves = taken >= self.moves_every;
-            let waits = unacknowledged.is_empty() && !leaves;
-            let patience = if waits { SILENCE } else { BURST_PAUSE };
-            let frame = timeout(patience, socket.next()).await;
+            let should_switch = received >= self.messages_per_node;
+            let is_idle = unacknowledged.is_empty() && !should_switch;
+            let read_timeout = if is_idle { IDLE_TIMEOUT } else { ACK_DELAY };
+            let frame = timeout(read_timeout, socket.next()).await;
             match frame {
-                Ok(Ok(Frame::Message(message))) => {
-                    self.note(reading, &message);
-                    taken += 1;
+                Ok(Ok(ServerFrame::Message(message))) => {
+                    self.record_delivery(read_id, &message);
+                    received += 1;
                     if mode == AckMode::Explicit {
                         unacknowledged.push(message.message_id);
                     }
                 }
-                Ok(Ok(Frame::Skipped { priority, from, to })) => {
+                Ok(Ok(ServerFrame::Skipped { priority, from, to })) => {
                     let mailbox = self.mailbox;
-                    let skipped = Operation::Skipped { mailbox, reading, priority, from, to };
+                    let skipped = Operation::Skipped { mailbox, read_id, priority, from, to };
                     self.recorder.record(self.process, Phase::Ok, skipped);
                 }
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => return Err(error),
                 // Everything before the pause was answered for by Pongs.
-                Err(_) if mode == AckMode::Pong && leaves => return Ok(()),
+                Err(_) if mode == AckMode::Pong && should_switch => return Ok(()),
                 Err(_) if unacknowledged.is_empty() => return Err(WireError::Timeout),
                 Err(_) => {
-                    self.acknowledge(&mut socket, &mut unacknowledged).await?;
+                    self.acknowledge_ws(&mut socket, &mut unacknowledged).await?;
                     continue;
                 }
             }
-            if unacknowledged.len() >= self.ack_batch() {
-                self.acknowledge(&mut socket, &mut unacknowledged).await?;
+            if unacknowledged.len() >= self.ack_batch_size() {
+                self.acknowledge_ws(&mut socket, &mut unacknowledged).await?;
             }
-            if taken >= self.moves_every && mode == AckMode::Explicit {
+            if received >= self.messages_per_node && mode == AckMode::Explicit {
                 // Away in the middle of things: what is not acknowledged comes again elsewhere.
                 return Ok(());
             }
         }
     }
 
-    async fn acknowledge(
+    async fn acknowledge_ws(
         &self,
-        socket: &mut Socket,
+        socket: &mut WsClient,
         ids: &mut Vec<String>,
     ) -> Result<(), WireError> {
-        let messages = ids.iter().filter_map(|id| self.letters.number(id)).collect();
+        let messages = ids.iter().filter_map(|id| self.generator.parse_id(id)).collect();
         // There is no answer to the frame: the operation stays open.
         let operation = Operation::Acknowledge { mailbox: self.mailbox, messages };
         self.recorder.record(self.process, Phase::Invoke, operation);
@@ -208,16 +212,16 @@ impl Recipient {
     }
 
     async fn poll(&self, node: SocketAddr) -> Result<(), WireError> {
-        let mut rest = self.device.rest(node);
-        let mut taken = 0;
-        while taken < self.moves_every {
-            let reading = self.begin();
-            let messages = pending(&mut rest, &self.device.id, POLL_WAIT_SECONDS)
+        let mut rest = self.device.rest_client(node);
+        let mut received = 0;
+        while received < self.messages_per_node {
+            let read_id = self.start_read();
+            let messages = fetch_pending(&mut rest, &self.device.id, POLL_WAIT_SECONDS)
                 .await
-                .inspect_err(|error| self.note_refusal(error))?;
-            taken += u32::try_from(messages.len()).unwrap_or(u32::MAX);
+                .inspect_err(|error| self.record_rejection(error))?;
+            received += u32::try_from(messages.len()).unwrap_or(u32::MAX);
             for message in &messages {
-                self.note(reading, message);
+                self.record_delivery(read_id, message);
             }
             if !messages.is_empty() {
                 self.acknowledge_rest(&mut rest, &messages).await?;
@@ -228,75 +232,79 @@ impl Recipient {
 
     async fn acknowledge_rest(
         &self,
-        rest: &mut Rest,
-        messages: &[Received],
+        rest: &mut RestClient,
+        messages: &[DeliveredMessage],
     ) -> Result<(), WireError> {
         let ids: Vec<&str> = messages.iter().map(|message| message.message_id.as_str()).collect();
-        let numbers = ids.iter().filter_map(|id| self.letters.number(id)).collect();
+        let numbers = ids.iter().filter_map(|id| self.generator.parse_id(id)).collect();
         let operation = Operation::Acknowledge { mailbox: self.mailbox, messages: numbers };
         self.recorder.record(self.process, Phase::Invoke, operation.clone());
         let body = json!({"message_ids": ids});
-        let reply = rest.post("/api/v1/messages/acknowledge", &body, DEADLINE).await;
-        let done = matches!(&reply, Ok(reply) if reply.status == StatusCode::OK);
-        let phase = if done { Phase::Ok } else { Phase::Unknown };
+        let reply = rest.post("/api/v1/messages/acknowledge", &body, REQUEST_TIMEOUT).await;
+        let is_ok = matches!(&reply, Ok(reply) if reply.status == StatusCode::OK);
+        let phase = if is_ok { Phase::Ok } else { Phase::Unknown };
         self.recorder.record(self.process, phase, operation);
         let reply = reply?;
         if reply.status.is_client_error() {
-            self.progress.refused(format!("acknowledge: {} {}", reply.status, reply.body));
+            self.progress.record_rejection(format!("acknowledge: {} {}", reply.status, reply.body));
         }
-        if done { Ok(()) } else { Err(reply.unexpected()) }
+        if is_ok { Ok(()) } else { Err(reply.into_error()) }
     }
 
-    pub(super) fn note(&self, reading: Reading, received: &Received) {
-        let message = self.letters.number(&received.message_id);
+    pub(super) fn record_delivery(&self, read_id: ReadId, received: &DeliveredMessage) {
+        let message = self.generator.parse_id(&received.message_id);
         let delivery = Operation::Deliver {
             mailbox: self.mailbox,
-            reading,
+            read_id,
             // A priority that is none is as wrong as can be: the checker finds it misdelivered.
-            priority: received.level().unwrap_or(u8::MAX),
+            priority: received.priority_level().unwrap_or(u8::MAX),
             seq: received.seq,
             message,
-            intact: self.intact(message, received),
+            integrity: self.check_integrity(message, received),
         };
         self.recorder.record(self.process, Phase::Ok, delivery);
         if let Some(message) = message {
-            self.progress.seen(message);
+            self.progress.record_delivered(message);
         }
     }
 
-    fn intact(&self, message: Option<MessageNumber>, received: &Received) -> Intact {
-        let Some(message) = message else { return Intact::No };
+    fn check_integrity(
+        &self,
+        message: Option<MessageNumber>,
+        received: &DeliveredMessage,
+    ) -> Integrity {
+        let Some(message) = message else { return Integrity::Corrupt };
         let sender = (message.0 >> 32) as u32;
-        if received.sender_id == self.letters.device("from", sender)
-            && received.content == self.letters.content(message)
+        if received.sender_id == self.generator.device_id("from", sender)
+            && received.content == self.generator.content(message)
         {
-            Intact::Yes
+            Integrity::Intact
         } else {
-            Intact::No
+            Integrity::Corrupt
         }
     }
 
-    fn note_refusal(&self, error: &WireError) {
-        if let WireError::Unexpected { status, body } = error {
-            let refused = (400..500).contains(status) && *status != 429;
+    fn record_rejection(&self, error: &WireError) {
+        if let WireError::UnexpectedResponse { status, body } = error {
+            let is_rejection = (400..500).contains(status) && *status != 429;
             // An authentication that could not be checked for want of a quorum is no refusal.
-            if refused || body["type"] == "auth_error" && body["code"] != "unavailable" {
-                self.progress.refused(format!("read: {status} {body}"));
+            if is_rejection || body["type"] == "auth_error" && body["code"] != "unavailable" {
+                self.progress.record_rejection(format!("read: {status} {body}"));
             }
         }
     }
 }
 
 /// What is pending in a mailbox, over REST.
-pub(super) async fn pending(
-    rest: &mut Rest,
+pub(super) async fn fetch_pending(
+    rest: &mut RestClient,
     device: &str,
     wait_seconds: u64,
-) -> Result<Vec<Received>, WireError> {
+) -> Result<Vec<DeliveredMessage>, WireError> {
     let path = format!("/api/v1/messages/receive/{device}?limit={POLL_LIMIT}&wait={wait_seconds}");
-    let reply = rest.get(&path, DEADLINE + Duration::from_secs(wait_seconds)).await?;
+    let reply = rest.get(&path, REQUEST_TIMEOUT + Duration::from_secs(wait_seconds)).await?;
     if reply.status != StatusCode::OK {
-        return Err(reply.unexpected());
+        return Err(reply.into_error());
     }
-    serde_json::from_value(reply.body).map_err(WireError::NotJson)
+    serde_json::from_value(reply.body).map_err(WireError::InvalidJson)
 }

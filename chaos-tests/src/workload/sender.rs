@@ -8,41 +8,41 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{letter::Letters, progress::Progress};
+use super::{letter::MessageGenerator, progress::Progress};
 use crate::{
     history::{MailboxNumber, MessageNumber, Operation, Phase, Recorder},
-    wire::{AckMode, Device, Dial, Frame, Rest, Socket, WireError},
+    wire::{AckMode, Device, DialOptions, RestClient, ServerFrame, WireError, WsClient},
 };
 
 /// How long one attempt may take before the sender asks another node: longer than the pause that
 /// is allowed after a fault, so that a hanging answer shows as the pause it is.
-const ATTEMPT: Duration = Duration::from_secs(5);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a message is repeated before the sender gives up and its fate stays unknown.
-pub(super) const PERSISTENCE: Duration = Duration::from_secs(60);
+pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Between two attempts, at most; a client that retries without a pause is a load test.
-const BACK_OFF_MS_MAX: u64 = 60;
+const MAX_BACKOFF_MS: u64 = 60;
 
 /// How a sender talks to the relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Transport {
+pub(super) enum SendMode {
     /// `POST /api/v1/messages/send`.
     Rest,
     /// `message` frames.
-    Socket,
+    WebSocket,
     /// The product's own client, which repeats and moves by itself.
-    Typed,
+    Sdk,
 }
 
 /// What one attempt showed.
 #[derive(Debug)]
-enum Attempt {
+enum AttemptOutcome {
     Accepted,
     /// Certainly not done; may work elsewhere or later.
-    NotDone,
+    Retryable,
     /// Perhaps done.
-    Unknown,
+    Indeterminate,
     /// Refused for good: never the answer to a correct request.
-    Refused(String),
+    Rejected(String),
 }
 
 /// A sender and all it needs.
@@ -52,11 +52,11 @@ pub(super) struct Sender {
     pub(super) device: Device,
     pub(super) mailbox: MailboxNumber,
     pub(super) recipient: String,
-    pub(super) transport: Transport,
+    pub(super) mode: SendMode,
     pub(super) nodes: Vec<SocketAddr>,
-    pub(super) pace: Duration,
-    pub(super) moves_every: u32,
-    pub(super) letters: Letters,
+    pub(super) send_interval: Duration,
+    pub(super) messages_per_node: u32,
+    pub(super) generator: MessageGenerator,
     pub(super) recorder: Recorder,
     pub(super) progress: Arc<Progress>,
 }
@@ -64,8 +64,8 @@ pub(super) struct Sender {
 impl Sender {
     /// Sends until told to stop; the message that is under way then is still seen through.
     pub(super) async fn run(self, stop: CancellationToken) {
-        let mut line = Line::new(&self);
-        let mut tick = interval(self.pace);
+        let mut connection = NodeConnection::new(&self);
+        let mut tick = interval(self.send_interval);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         for count in 0u32.. {
             tokio::select! {
@@ -74,117 +74,122 @@ impl Sender {
                 () = stop.cancelled() => return,
                 _ = tick.tick() => {}
             }
-            if count % self.moves_every == self.moves_every - 1 {
-                line.move_on();
+            if count % self.messages_per_node == self.messages_per_node - 1 {
+                connection.switch_node();
             }
             let message = MessageNumber(u64::from(self.process) << 32 | u64::from(count));
-            let priority = self.letters.priority(message);
+            let priority = self.generator.priority(message);
             let operation = Operation::Send { mailbox: self.mailbox, priority, message };
             self.recorder.record(self.process, Phase::Invoke, operation.clone());
-            let typed = match self.transport {
-                Transport::Typed => self.send_typed(line.at, message, priority).await,
+            let sdk_phase = match self.mode {
+                SendMode::Sdk => self.send_with_sdk(connection.node_index, message, priority).await,
                 _ => None,
             };
-            let phase = match typed {
+            let phase = match sdk_phase {
                 Some(phase) => phase,
-                None => self.see_through(&mut line, message, priority).await,
+                None => self.send_with_retry(&mut connection, message, priority).await,
             };
             self.recorder.record(self.process, phase, operation);
             if phase == Phase::Ok {
-                self.progress.accepted(message);
+                self.progress.record_accepted(message);
             }
         }
     }
 
-    async fn see_through(
+    async fn send_with_retry(
         &self,
-        line: &mut Line<'_>,
+        connection: &mut NodeConnection<'_>,
         message: MessageNumber,
         priority: u8,
     ) -> Phase {
         let body = json!({
             "recipient_id": self.recipient,
-            "message_id": self.letters.id(message),
-            "content": self.letters.content(message),
+            "message_id": self.generator.message_id(message),
+            "content": self.generator.content(message),
             "priority": priority,
         });
-        let began = Instant::now();
-        let mut perhaps = false;
-        while began.elapsed() < PERSISTENCE {
-            match line.attempt(&body).await {
-                Attempt::Accepted => return Phase::Ok,
-                Attempt::NotDone => {}
-                Attempt::Unknown => perhaps = true,
-                Attempt::Refused(answer) => {
-                    self.progress.refused(answer);
-                    return if perhaps { Phase::Unknown } else { Phase::Fail };
+        let started = Instant::now();
+        let mut is_indeterminate = false;
+        while started.elapsed() < RETRY_TIMEOUT {
+            match connection.attempt(&body).await {
+                AttemptOutcome::Accepted => return Phase::Ok,
+                AttemptOutcome::Retryable => {}
+                AttemptOutcome::Indeterminate => is_indeterminate = true,
+                AttemptOutcome::Rejected(response) => {
+                    self.progress.record_rejection(response);
+                    return if is_indeterminate { Phase::Unknown } else { Phase::Fail };
                 }
             }
-            line.move_on();
-            let back_off = rand::rng().random_range(0..=BACK_OFF_MS_MAX);
-            sleep(Duration::from_millis(back_off)).await;
+            connection.switch_node();
+            let backoff_ms = rand::rng().random_range(0..=MAX_BACKOFF_MS);
+            sleep(Duration::from_millis(backoff_ms)).await;
         }
-        if perhaps { Phase::Unknown } else { Phase::Fail }
+        if is_indeterminate { Phase::Unknown } else { Phase::Fail }
     }
 }
 
 /// A sender's connection to the node it is at.
-struct Line<'a> {
+struct NodeConnection<'a> {
     sender: &'a Sender,
-    at: usize,
-    rest: Rest,
-    socket: Option<Socket>,
+    node_index: usize,
+    rest: RestClient,
+    socket: Option<WsClient>,
 }
 
-impl<'a> Line<'a> {
+impl<'a> NodeConnection<'a> {
     fn new(sender: &'a Sender) -> Self {
         // Spread over the nodes from the start.
-        let at = sender.process as usize % sender.nodes.len();
-        Self { sender, at, rest: sender.device.rest(sender.nodes[at]), socket: None }
+        let node_index = sender.process as usize % sender.nodes.len();
+        Self {
+            sender,
+            node_index,
+            rest: sender.device.rest_client(sender.nodes[node_index]),
+            socket: None,
+        }
     }
 
-    fn move_on(&mut self) {
-        self.at = (self.at + 1) % self.sender.nodes.len();
-        self.rest.move_to(self.sender.nodes[self.at]);
+    fn switch_node(&mut self) {
+        self.node_index = (self.node_index + 1) % self.sender.nodes.len();
+        self.rest.switch_node(self.sender.nodes[self.node_index]);
         self.socket = None;
     }
 
-    async fn attempt(&mut self, body: &Value) -> Attempt {
-        match self.sender.transport {
-            Transport::Rest | Transport::Typed => self.attempt_rest(body).await,
-            Transport::Socket => match timeout(ATTEMPT, self.attempt_socket(body)).await {
-                Ok(Ok(attempt)) => attempt,
-                Ok(Err(WireError::NotConnected(_))) => Attempt::NotDone,
-                Ok(Err(_)) | Err(_) => Attempt::Unknown,
+    async fn attempt(&mut self, body: &Value) -> AttemptOutcome {
+        match self.sender.mode {
+            SendMode::Rest | SendMode::Sdk => self.attempt_rest(body).await,
+            SendMode::WebSocket => match timeout(ATTEMPT_TIMEOUT, self.attempt_ws(body)).await {
+                Ok(Ok(outcome)) => outcome,
+                Ok(Err(WireError::NotConnected(_))) => AttemptOutcome::Retryable,
+                Ok(Err(_)) | Err(_) => AttemptOutcome::Indeterminate,
             },
         }
     }
 
-    async fn attempt_rest(&mut self, body: &Value) -> Attempt {
-        match self.rest.post("/api/v1/messages/send", body, ATTEMPT).await {
-            Ok(reply) if reply.status == StatusCode::ACCEPTED => Attempt::Accepted,
-            Ok(reply) if reply.status == StatusCode::TOO_MANY_REQUESTS => Attempt::NotDone,
+    async fn attempt_rest(&mut self, body: &Value) -> AttemptOutcome {
+        match self.rest.post("/api/v1/messages/send", body, ATTEMPT_TIMEOUT).await {
+            Ok(reply) if reply.status == StatusCode::ACCEPTED => AttemptOutcome::Accepted,
+            Ok(reply) if reply.status == StatusCode::TOO_MANY_REQUESTS => AttemptOutcome::Retryable,
             Ok(reply) if reply.status.is_server_error() => match reply.code() {
-                "overloaded" | "not_ready" | "connection_limit" => Attempt::NotDone,
-                _ => Attempt::Unknown,
+                "overloaded" | "not_ready" | "connection_limit" => AttemptOutcome::Retryable,
+                _ => AttemptOutcome::Indeterminate,
             },
-            Ok(reply) => Attempt::Refused(format!("{} {}", reply.status, reply.body)),
-            Err(WireError::NotConnected(_)) => Attempt::NotDone,
-            Err(_) => Attempt::Unknown,
+            Ok(reply) => AttemptOutcome::Rejected(format!("{} {}", reply.status, reply.body)),
+            Err(WireError::NotConnected(_)) => AttemptOutcome::Retryable,
+            Err(_) => AttemptOutcome::Indeterminate,
         }
     }
 
-    async fn attempt_socket(&mut self, body: &Value) -> Result<Attempt, WireError> {
+    async fn attempt_ws(&mut self, body: &Value) -> Result<AttemptOutcome, WireError> {
         // Taken out while in use: an attempt that is given up leaves no half-used socket.
         let mut socket = match self.socket.take() {
             Some(socket) => socket,
             None => match self.connect().await {
                 Ok(socket) => socket,
                 // Before the message was sent: certainly not done.
-                Err(WireError::Unexpected { body, .. }) if body["type"] == "auth_error" => {
-                    return Ok(refusal(&body));
+                Err(WireError::UnexpectedResponse { body, .. }) if body["type"] == "auth_error" => {
+                    return Ok(classify_error(&body));
                 }
-                Err(_) => return Ok(Attempt::NotDone),
+                Err(_) => return Ok(AttemptOutcome::Retryable),
             },
         };
         let mut frame = body.clone();
@@ -192,13 +197,13 @@ impl<'a> Line<'a> {
         socket.send(&frame).await?;
         loop {
             match socket.next().await? {
-                Frame::Accepted { message_id } if body["message_id"] == message_id => {
+                ServerFrame::Accepted { message_id } if body["message_id"] == message_id => {
                     self.socket = Some(socket);
-                    return Ok(Attempt::Accepted);
+                    return Ok(AttemptOutcome::Accepted);
                 }
-                Frame::Other(answer) if answer["type"] == "error" => {
+                ServerFrame::Other(response) if response["type"] == "error" => {
                     self.socket = Some(socket);
-                    return Ok(refusal(&answer));
+                    return Ok(classify_error(&response));
                 }
                 // Whatever else comes, this sender waits for its answer.
                 _ => {}
@@ -206,17 +211,19 @@ impl<'a> Line<'a> {
         }
     }
 
-    async fn connect(&self) -> Result<Socket, WireError> {
-        let dial = Dial::to(self.sender.nodes[self.at], ATTEMPT);
-        Socket::connect(dial, &self.sender.device.key, AckMode::Explicit).await
+    async fn connect(&self) -> Result<WsClient, WireError> {
+        let dial = DialOptions::new(self.sender.nodes[self.node_index], ATTEMPT_TIMEOUT);
+        WsClient::connect(dial, &self.sender.device.api_key, AckMode::Explicit).await
     }
 }
 
 /// Sorts an error frame by its code.
-fn refusal(answer: &Value) -> Attempt {
-    match answer["code"].as_str() {
-        Some("overloaded" | "mailbox_full" | "rate_limited" | "not_ready") => Attempt::NotDone,
-        Some("unavailable" | "storage_failed") => Attempt::Unknown,
-        _ => Attempt::Refused(answer.to_string()),
+fn classify_error(response: &Value) -> AttemptOutcome {
+    match response["code"].as_str() {
+        Some("overloaded" | "mailbox_full" | "rate_limited" | "not_ready") => {
+            AttemptOutcome::Retryable
+        }
+        Some("unavailable" | "storage_failed") => AttemptOutcome::Indeterminate,
+        _ => AttemptOutcome::Rejected(response.to_string()),
     }
 }

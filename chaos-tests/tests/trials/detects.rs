@@ -4,81 +4,90 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use heliograph_chaos_tests::{
-    checker::{Expectation, Finding, check},
-    cluster::Options,
+    checker::{Anomaly, Expectation, check},
+    cluster::ClusterOptions,
     history::MailboxNumber,
-    trial::Trial,
-    wire::{Received, Rest, register},
-    workload::Config,
+    trial::Scenario,
+    wire::{DeliveredMessage, RestClient, register},
+    workload::WorkloadConfig,
 };
 use hyper::StatusCode;
 use serde_json::json;
 
-const DEADLINE: Duration = Duration::from_secs(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What is lost never comes, so this is waited out: longer than a recipient needs to give a node up for another.
-const PATIENCE: Duration = Duration::from_secs(15);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(15);
 
 const EXPECTATION: Expectation =
-    Expectation::of_three(Duration::from_secs(5), Duration::from_secs(10));
+    Expectation::three_nodes(Duration::from_secs(5), Duration::from_secs(10));
 
 /// Somebody with the recipient's key takes messages away before it reads, and somebody slips in a
 /// message that is not of the run. The relay does nothing wrong; what the recipient sees is what
 /// it would see of a relay that loses and invents messages.
 #[tokio::test(flavor = "multi_thread")]
-async fn lost_and_invented_messages_are_found_in_a_real_run() -> Result<()> {
+async fn checker_detects_lost_and_forged_messages() -> Result<()> {
     // So many messages that each priority of the victim has some behind what is taken: else no gap shows. One
     // recipient of each manner is enough.
-    let busy = Config { mailboxes: 4, pace: Duration::from_millis(125), ..Config::modest() };
-    let mut trial = Trial::start(Options::three("detects"), busy).await?;
-    let nodes = trial.cluster.addresses();
-    trial.flow(Duration::from_secs(4)).await?;
-    let (_, victim) = trial.workload.mailboxes()[0].clone();
-    let mut thief = victim.rest(nodes[1]);
-    let stolen = steal(&mut thief, &victim.id).await?;
-    let stranger = register(&mut Rest::new(nodes[2], None), "stranger", DEADLINE).await?;
-    let body = json!({"recipient_id": trial.workload.mailboxes()[1].1.id, "message_id": "forged",
+    let config = WorkloadConfig {
+        mailboxes: 4,
+        send_interval: Duration::from_millis(125),
+        ..WorkloadConfig::light()
+    };
+    let mut scenario = Scenario::start(ClusterOptions::three_nodes("detects"), config).await?;
+    let nodes = scenario.cluster.client_addresses();
+    scenario.run_traffic(Duration::from_secs(4)).await?;
+    let (_, victim) = scenario.workload.mailboxes()[0].clone();
+    let mut attacker = victim.rest_client(nodes[1]);
+    let stolen = steal_messages(&mut attacker, &victim.id).await?;
+    let outsider =
+        register(&mut RestClient::new(nodes[2], None), "stranger", REQUEST_TIMEOUT).await?;
+    let body = json!({"recipient_id": scenario.workload.mailboxes()[1].1.id, "message_id": "forged",
         "content": "AA=="});
-    let sent = stranger.rest(nodes[0]).post("/api/v1/messages/send", &body, DEADLINE).await?;
+    let sent = outsider
+        .rest_client(nodes[0])
+        .post("/api/v1/messages/send", &body, REQUEST_TIMEOUT)
+        .await?;
     ensure!(sent.status == StatusCode::ACCEPTED, "{sent:?}");
-    trial.workload.start_reading();
+    scenario.workload.start_recipients();
 
-    let Trial { mut cluster, recorder, workload, .. } = trial;
-    let report = workload.finish_within(PATIENCE).await?;
+    let Scenario { mut cluster, recorder, workload, .. } = scenario;
+    let report = workload.finish_with_timeout(DELIVERY_TIMEOUT).await?;
     cluster.stop().await?;
     ensure!(report.missing == stolen, "{report:?}, stolen {stolen}");
     let verdict = check(&recorder.history(), &EXPECTATION);
     ensure!(!verdict.passed(), "{verdict}");
     let lost = verdict
-        .findings()
-        .filter(|finding| matches!(finding, Finding::Lost { mailbox: MailboxNumber(0), .. }));
+        .anomalies()
+        .filter(|finding| matches!(finding, Anomaly::Lost { mailbox: MailboxNumber(0), .. }));
     ensure!(lost.count() == stolen, "{verdict}");
-    let gap = |finding: &Finding| matches!(finding, Finding::Gap { mailbox: MailboxNumber(0), .. });
-    ensure!(verdict.findings().any(gap), "{verdict}");
-    let invented = |finding: &Finding| {
-        matches!(finding, Finding::Unexpected { mailbox: MailboxNumber(1), .. })
+    let is_gap =
+        |finding: &Anomaly| matches!(finding, Anomaly::Gap { mailbox: MailboxNumber(0), .. });
+    ensure!(verdict.anomalies().any(is_gap), "{verdict}");
+    let is_forged = |finding: &Anomaly| {
+        matches!(finding, Anomaly::Unexpected { mailbox: MailboxNumber(1), .. })
     };
-    ensure!(verdict.findings().any(invented), "{verdict}");
+    ensure!(verdict.anomalies().any(is_forged), "{verdict}");
     // Nobody else was touched.
-    let untouched = verdict.findings().all(|finding| {
-        !matches!(finding, Finding::Lost { mailbox: MailboxNumber(number), .. } if *number > 0)
+    let untouched = verdict.anomalies().all(|finding| {
+        !matches!(finding, Anomaly::Lost { mailbox: MailboxNumber(number), .. } if *number > 0)
     });
     ensure!(untouched, "{verdict}");
     Ok(())
 }
 
 /// How many messages are taken.
-const STOLEN_MAX: usize = 3;
+const MAX_STOLEN_MESSAGES: usize = 3;
 
-async fn steal(thief: &mut Rest, victim: &str) -> Result<usize> {
-    let path = format!("/api/v1/messages/receive/{victim}?limit={STOLEN_MAX}&wait=10");
-    let reply = thief.get(&path, DEADLINE).await?;
-    let messages: Vec<Received> = serde_json::from_value(reply.body)?;
+async fn steal_messages(attacker: &mut RestClient, victim: &str) -> Result<usize> {
+    let path = format!("/api/v1/messages/receive/{victim}?limit={MAX_STOLEN_MESSAGES}&wait=10");
+    let reply = attacker.get(&path, REQUEST_TIMEOUT).await?;
+    let messages: Vec<DeliveredMessage> = serde_json::from_value(reply.body)?;
     let ids: Vec<_> = messages.iter().map(|message| message.message_id.clone()).collect();
     ensure!(!ids.is_empty(), "there is nothing to steal");
     let body = json!({"message_ids": ids});
-    let reply = thief.post("/api/v1/messages/acknowledge", &body, DEADLINE).await?;
-    let taken = reply.body["acknowledged"].as_u64().context("no count")?;
-    ensure!(taken == ids.len() as u64, "{reply:?}");
+    let reply = attacker.post("/api/v1/messages/acknowledge", &body, REQUEST_TIMEOUT).await?;
+    let acked = reply.body["acknowledged"].as_u64().context("no count")?;
+    ensure!(acked == ids.len() as u64, "{reply:?}");
     Ok(ids.len())
 }

@@ -13,8 +13,8 @@ use anyhow::{Context as _, Result, ensure};
 use futures_util::future::try_join_all;
 use heliograph_chaos_tests::{
     clock::unix_seconds,
-    cluster::{LocalCluster, Options, heliograph_binary, run_directory},
-    wire::{AckMode, Device, Dial, Frame, Rest, Socket, register},
+    cluster::{ClusterOptions, LocalCluster, heliograph_binary, run_directory},
+    wire::{AckMode, Device, DialOptions, RestClient, ServerFrame, WsClient, register},
 };
 use hyper::StatusCode;
 use serde_json::json;
@@ -25,163 +25,175 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use crate::support::metric;
+use crate::support::read_metric;
 
 /// Far longer than anything here takes.
-const DEADLINE: Duration = Duration::from_secs(90);
-const QUESTION: Duration = Duration::from_secs(10);
-const POLL: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_secs(90);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const NODES: [u16; 3] = [1, 2, 3];
 
 /// Open files that a node may have, and silent sockets that want to stay at each.
-const FILES_MAX: usize = 768;
-const SILENT: usize = 700;
+const MAX_OPEN_FILES: usize = 768;
+const IDLE_SOCKETS: usize = 700;
 /// Until one of them comes back when it was closed.
-const PAUSE: Duration = Duration::from_secs(10);
+const RECONNECT_DELAY: Duration = Duration::from_secs(10);
 /// Of a message's content, in Base64.
 const CONTENT_BYTES: usize = 60_000;
 
-const REFUSED: &str = "heliograph_server_connections_refused_total";
-const PANICS: &str = "heliograph_server_panics_total";
-const FAIL_SAFE: &str = "heliograph_cluster_fail_safe";
+const REJECTED_CONNECTIONS_METRIC: &str = "heliograph_server_connections_refused_total";
+const PANICS_METRIC: &str = "heliograph_server_panics_total";
+const FAIL_SAFE_METRIC: &str = "heliograph_cluster_fail_safe";
 
 /// A program that runs the product's with few open files.
-fn binary() -> Result<PathBuf> {
+fn write_ulimit_wrapper() -> Result<PathBuf> {
     let path = run_directory()?.join(format!("few-files-{}", std::process::id()));
     let text =
-        format!("#!/bin/sh\nulimit -n {FILES_MAX}\nexec {:?} \"$@\"\n", heliograph_binary()?);
+        format!("#!/bin/sh\nulimit -n {MAX_OPEN_FILES}\nexec {:?} \"$@\"\n", heliograph_binary()?);
     fs::write(&path, text)?;
     fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
     Ok(path)
 }
 
 /// Opens a socket again and again that says `text` and nothing more.
-async fn sit(node: SocketAddr, text: &'static str) {
+async fn hold_idle_connection(node: SocketAddr, text: &'static str) {
     loop {
         if let Ok(mut stream) = TcpStream::connect(node).await
             && stream.write_all(text.as_bytes()).await.is_ok()
         {
-            let mut answer = [0; 1024];
-            while matches!(stream.read(&mut answer).await, Ok(read) if read > 0) {}
+            let mut buf = [0; 1024];
+            while matches!(stream.read(&mut buf).await, Ok(read) if read > 0) {}
         }
-        sleep(PAUSE).await;
+        sleep(RECONNECT_DELAY).await;
     }
 }
 
 /// Asks until there is an answer: a probe may meet a crowd at the door.
-async fn probe(node: SocketAddr, path: &str, wanted: StatusCode) -> Result<()> {
-    let until = Instant::now() + DEADLINE;
+async fn wait_for_status(node: SocketAddr, path: &str, expected: StatusCode) -> Result<()> {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        let reply = Rest::new(node, None).get(path, QUESTION).await;
-        if reply.as_ref().is_ok_and(|reply| reply.status == wanted) {
+        let reply = RestClient::new(node, None).get(path, REQUEST_TIMEOUT).await;
+        if reply.as_ref().is_ok_and(|reply| reply.status == expected) {
             return Ok(());
         }
-        ensure!(Instant::now() < until, "{path} is answered {reply:?}, not {wanted}");
-        sleep(POLL).await;
+        ensure!(Instant::now() < deadline, "{path} is answered {reply:?}, not {expected}");
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// A metric, asked for in the same way.
-async fn measured(cluster: &LocalCluster, node: u16, name: &str) -> Result<f64> {
-    let until = Instant::now() + DEADLINE;
+async fn read_metric_with_retry(cluster: &LocalCluster, node: u16, name: &str) -> Result<f64> {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        match metric(cluster, node, name, "").await {
+        match read_metric(cluster, node, name, "").await {
             Ok(value) => return Ok(value),
-            Err(error) => ensure!(Instant::now() < until, "{name} of node {node}: {error:#}"),
+            Err(error) => ensure!(Instant::now() < deadline, "{name} of node {node}: {error:#}"),
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Sends messages over a connection that is there, each once the one before is accepted.
-async fn send(socket: &mut Socket, who: &str, count: usize) -> Result<()> {
+async fn send(socket: &mut WsClient, prefix: &str, count: usize) -> Result<()> {
     let content = "A".repeat(CONTENT_BYTES);
     for number in 0..count {
-        let (id, to) = (format!("{who}-{number}"), format!("box-{who}-{}", number % 16));
+        let (id, to) = (format!("{prefix}-{number}"), format!("box-{prefix}-{}", number % 16));
         let frame = json!({"type": "message", "recipient_id": to, "message_id": id,
             "content": content});
         socket.send(&frame).await?;
-        let answer = timeout(DEADLINE, socket.next()).await??;
-        ensure!(answer == Frame::Accepted { message_id: id }, "{answer:?}");
+        let response = timeout(TIMEOUT, socket.next()).await??;
+        ensure!(response == ServerFrame::Accepted { message_id: id }, "{response:?}");
     }
     Ok(())
 }
 
 /// The newest file of a node's log.
-fn newest(data: &Path) -> Result<String> {
-    let names = fs::read_dir(data.join("log"))?.map(|entry| Ok(entry?.file_name()));
+fn newest_segment(data_dir: &Path) -> Result<String> {
+    let names = fs::read_dir(data_dir.join("log"))?.map(|entry| Ok(entry?.file_name()));
     let names: Vec<_> = names.collect::<Result<_>>()?;
     let names = names.into_iter().filter_map(|name| name.into_string().ok());
     names.filter(|name| name.ends_with(".log")).max().context("a log has a file")
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_crowd_of_sockets_takes_no_file_from_the_log() -> Result<()> {
-    let mut options = Options::three("few-files");
-    options.binary = Some(binary()?);
+async fn connection_flood_leaves_file_descriptors_for_log() -> Result<()> {
+    let mut options = ClusterOptions::three_nodes("few-files");
+    options.binary = Some(write_ulimit_wrapper()?);
     options.settings = vec![("HELIOGRAPH_STORAGE__LOG_SEGMENT_SIZE".into(), "1MiB".into())];
     let mut cluster = LocalCluster::start(options).await?;
-    let shown = crowd(&mut cluster).await;
-    if shown.is_err() {
+    let result = run_connection_flood(&mut cluster).await;
+    if result.is_err() {
         cluster.keep_logs();
     }
-    shown
+    result
 }
 
-async fn crowd(cluster: &mut LocalCluster) -> Result<()> {
-    let nodes = cluster.addresses();
-    let device = register(&mut Rest::new(nodes[0], None), "early", DEADLINE).await?;
-    let early = nodes
-        .iter()
-        .map(|node| Socket::connect(Dial::to(*node, DEADLINE), &device.key, AckMode::Explicit));
-    let mut early = try_join_all(early).await?;
-    let mut sitting = JoinSet::new();
+async fn run_connection_flood(cluster: &mut LocalCluster) -> Result<()> {
+    let nodes = cluster.client_addresses();
+    let device = register(&mut RestClient::new(nodes[0], None), "early", TIMEOUT).await?;
+    let established = nodes.iter().map(|node| {
+        WsClient::connect(DialOptions::new(*node, TIMEOUT), &device.api_key, AckMode::Explicit)
+    });
+    let mut established = try_join_all(established).await?;
+    let mut idle_tasks = JoinSet::new();
     for node in &nodes {
-        for number in 0..SILENT {
-            sitting.spawn(sit(*node, ["", "GET /api/v1/gat"][number % 2]));
+        for number in 0..IDLE_SOCKETS {
+            idle_tasks.spawn(hold_idle_connection(*node, ["", "GET /api/v1/gat"][number % 2]));
         }
     }
     // All places are taken: whoever comes is told so, and how the node does is told all the same.
     for node in &nodes {
-        probe(*node, "/api/v1/gateway/status", StatusCode::SERVICE_UNAVAILABLE).await?;
-        probe(*node, "/readyz", StatusCode::OK).await?;
+        wait_for_status(*node, "/api/v1/gateway/status", StatusCode::SERVICE_UNAVAILABLE).await?;
+        wait_for_status(*node, "/readyz", StatusCode::OK).await?;
     }
     let files = |cluster: &LocalCluster| {
-        NODES.into_iter().map(|id| newest(&cluster.node(id)?.data_dir)).collect::<Result<Vec<_>>>()
+        NODES
+            .into_iter()
+            .map(|id| newest_segment(&cluster.node(id)?.data_dir))
+            .collect::<Result<Vec<_>>>()
     };
     let before = files(cluster)?;
-    let sends = early.iter_mut().zip(["a", "b", "c"]).map(|(socket, who)| send(socket, who, 60));
+    let sends = established
+        .iter_mut()
+        .zip(["a", "b", "c"])
+        .map(|(socket, prefix)| send(socket, prefix, 60));
     try_join_all(sends).await?;
     for (before, after) in before.iter().zip(files(cluster)?) {
         ensure!(*before < after, "the log goes on in a new file: {before}, {after}");
     }
-    cluster.standing().await.context("operators are answered")?;
+    cluster.status().await.context("operators are answered")?;
     for id in NODES {
-        ensure!(measured(cluster, id, FAIL_SAFE).await? == 0.0, "node {id} took it for its disk");
-        ensure!(measured(cluster, id, REFUSED).await? > 0.0, "node {id} was not crowded");
-        let files = cluster.usage(id)?.descriptors as usize;
-        eprintln!("node {id} has {files} files open, of {FILES_MAX}");
-        ensure!(files < FILES_MAX, "node {id} has nothing left");
+        ensure!(
+            read_metric_with_retry(cluster, id, FAIL_SAFE_METRIC).await? == 0.0,
+            "node {id} took it for its disk"
+        );
+        ensure!(
+            read_metric_with_retry(cluster, id, REJECTED_CONNECTIONS_METRIC).await? > 0.0,
+            "node {id} was not crowded"
+        );
+        let files = cluster.usage(id)?.open_fds as usize;
+        eprintln!("node {id} has {files} files open, of {MAX_OPEN_FILES}");
+        ensure!(files < MAX_OPEN_FILES, "node {id} has nothing left");
     }
-    drop(sitting);
+    drop(idle_tasks);
     // With room again everybody is let in.
     for node in &nodes {
-        probe(*node, "/api/v1/gateway/status", StatusCode::OK).await?;
+        wait_for_status(*node, "/api/v1/gateway/status", StatusCode::OK).await?;
     }
     Ok(())
 }
 
 /// What clients may hold together, and those who want much of it.
-const MEMORY: &str = "16MiB";
-const GREEDY: usize = 400;
+const CLIENT_MEMORY_LIMIT: &str = "16MiB";
+const GREEDY_CLIENTS: usize = 400;
 /// What a node's heap may grow by: what clients hold, and what 800 connections cost in an unoptimised
 /// build. Without a bound the bodies and frames alone are 150 MB.
-const GROWTH_MAX: u64 = 64 << 20;
+const MAX_HEAP_GROWTH_BYTES: u64 = 64 << 20;
 const BODY_BYTES: usize = 250_000;
 const FRAME_BYTES: usize = 125_000;
 
 /// Sends most of a body, and holds on.
-async fn half_body(node: SocketAddr, path: &str, key: &str) -> Result<TcpStream> {
+async fn send_partial_body(node: SocketAddr, path: &str, key: &str) -> Result<TcpStream> {
     let head = format!(
         "POST {path} HTTP/1.1\r\nhost: x\r\nx-mosa-timestamp: {}\r\nauthorization: Bearer {key}\r\n\
          content-type: application/json\r\ncontent-length: {BODY_BYTES}\r\n\r\n",
@@ -190,12 +202,12 @@ async fn half_body(node: SocketAddr, path: &str, key: &str) -> Result<TcpStream>
     let mut stream = TcpStream::connect(node).await?;
     stream.write_all(head.as_bytes()).await?;
     // The node may have heard enough at any time.
-    let _ = timeout(QUESTION, stream.write_all(&vec![b' '; BODY_BYTES - 1])).await;
+    let _ = timeout(REQUEST_TIMEOUT, stream.write_all(&vec![b' '; BODY_BYTES - 1])).await;
     Ok(stream)
 }
 
 /// Sends most of a WebSocket message, and holds on.
-async fn half_frame(node: SocketAddr, key: &str) -> Result<TcpStream> {
+async fn send_partial_frame(node: SocketAddr, key: &str) -> Result<TcpStream> {
     let upgrade = "GET /ws HTTP/1.1\r\nhost: x\r\nupgrade: websocket\r\nconnection: upgrade\r\n\
         sec-websocket-version: 13\r\nsec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
     let mut stream = TcpStream::connect(node).await?;
@@ -210,49 +222,54 @@ async fn half_frame(node: SocketAddr, key: &str) -> Result<TcpStream> {
     frames.extend_from_slice(&(FRAME_BYTES as u64).to_be_bytes());
     frames.extend_from_slice(&[0; 4]);
     frames.resize(frames.len() + FRAME_BYTES - 1, b' ');
-    let _ = timeout(QUESTION, stream.write_all(&frames)).await;
+    let _ = timeout(REQUEST_TIMEOUT, stream.write_all(&frames)).await;
     Ok(stream)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn greedy_clients_get_no_more_than_their_share_of_memory() -> Result<()> {
-    let mut options = Options { nodes: 1, ..Options::three("little-memory") };
-    options.settings = vec![("HELIOGRAPH_CLIENT__MEMORY_MAX".into(), MEMORY.into())];
+async fn greedy_clients_cannot_exceed_client_memory_limit() -> Result<()> {
+    let mut options = ClusterOptions { nodes: 1, ..ClusterOptions::three_nodes("little-memory") };
+    options.settings = vec![("HELIOGRAPH_CLIENT__MEMORY_MAX".into(), CLIENT_MEMORY_LIMIT.into())];
     let cluster = LocalCluster::start(options).await?;
-    let node = cluster.addresses()[0];
-    let device = register(&mut Rest::new(node, None), "early", DEADLINE).await?;
-    let mut early =
-        Socket::connect(Dial::to(node, DEADLINE), &device.key, AckMode::Explicit).await?;
-    send(&mut early, "before", 20).await?;
+    let node = cluster.client_addresses()[0];
+    let device = register(&mut RestClient::new(node, None), "early", TIMEOUT).await?;
+    let mut established =
+        WsClient::connect(DialOptions::new(node, TIMEOUT), &device.api_key, AckMode::Explicit)
+            .await?;
+    send(&mut established, "before", 20).await?;
     let before = cluster.usage(1)?.anonymous_bytes;
-    let held = greed(node, &device).await?;
+    let held = open_greedy_connections(node, &device).await?;
     let after = cluster.usage(1)?.anonymous_bytes;
-    let refused = metric(&cluster, 1, "heliograph_server_client_memory_refusals_total", "").await?;
-    let used = metric(&cluster, 1, "heliograph_server_client_memory_bytes", "").await?;
-    eprintln!("heap {before} to {after}, {used} bytes held, {refused} refusals");
-    ensure!(after < before + GROWTH_MAX, "the heap grew from {before} to {after}");
-    ensure!(refused > 0.0 && used <= (16 << 20) as f64, "{refused} refusals, {used} bytes");
+    let rejections =
+        read_metric(&cluster, 1, "heliograph_server_client_memory_refusals_total", "").await?;
+    let used = read_metric(&cluster, 1, "heliograph_server_client_memory_bytes", "").await?;
+    eprintln!("heap {before} to {after}, {used} bytes held, {rejections} refusals");
+    ensure!(after < before + MAX_HEAP_GROWTH_BYTES, "the heap grew from {before} to {after}");
+    ensure!(rejections > 0.0 && used <= (16 << 20) as f64, "{rejections} refusals, {used} bytes");
     // Those who were there, and those who come, are served while the others hold on.
-    send(&mut early, "after", 20).await?;
-    let late = register(&mut Rest::new(node, None), "late", DEADLINE).await?;
+    send(&mut established, "after", 20).await?;
+    let new_device = register(&mut RestClient::new(node, None), "late", TIMEOUT).await?;
     let body = json!({"recipient_id": "early", "message_id": "late",
         "content": "A".repeat(CONTENT_BYTES / 4)});
-    let reply = late.rest(node).post("/api/v1/messages/send", &body, QUESTION).await?;
+    let reply =
+        new_device.rest_client(node).post("/api/v1/messages/send", &body, REQUEST_TIMEOUT).await?;
     ensure!(reply.status == StatusCode::ACCEPTED, "{reply:?}");
-    ensure!(metric(&cluster, 1, PANICS, "").await? == 0.0, "nothing panics for it");
+    ensure!(read_metric(&cluster, 1, PANICS_METRIC, "").await? == 0.0, "nothing panics for it");
     drop(held);
     Ok(())
 }
 
 /// Everybody takes what is to be had; answers what they hold on with.
-async fn greed(node: SocketAddr, device: &Device) -> Result<Vec<TcpStream>> {
+async fn open_greedy_connections(node: SocketAddr, device: &Device) -> Result<Vec<TcpStream>> {
     let mut held = Vec::new();
-    let send = "/api/v1/messages/send";
-    for (path, key) in [("/api/v1/auth/register", "none"), (send, "none"), (send, &device.key)] {
-        let bodies = (0..GREEDY / 4).map(|_| half_body(node, path, key));
+    let send_path = "/api/v1/messages/send";
+    for (path, key) in
+        [("/api/v1/auth/register", "none"), (send_path, "none"), (send_path, &device.api_key)]
+    {
+        let bodies = (0..GREEDY_CLIENTS / 4).map(|_| send_partial_body(node, path, key));
         held.extend(try_join_all(bodies).await.context(path)?);
     }
-    let frames = (0..GREEDY).map(|_| half_frame(node, &device.key));
+    let frames = (0..GREEDY_CLIENTS).map(|_| send_partial_frame(node, &device.api_key));
     held.extend(try_join_all(frames).await.context("frames")?);
     Ok(held)
 }

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use heliograph_chaos_tests::{
-    cluster::ClientPort,
+    cluster::ClientProtocol,
     load::{
         closed, open,
         report::LoadReport,
         stored,
-        target::{Fresh, Target},
-        traffic::{Over, Traffic},
+        target::{ClusterSpec, TargetCluster},
+        traffic::{ClientTransport, TrafficConfig},
     },
 };
 
@@ -18,65 +18,88 @@ use heliograph_chaos_tests::{
 const IN_FLIGHT: u32 = 7;
 const SENDERS: u32 = 3;
 /// Messages a second: an unoptimised cluster on a busy machine carries them.
-const RATE: u32 = 20;
+const MESSAGES_PER_SECOND: u32 = 20;
 
-fn traffic(over: Over) -> Traffic {
-    Traffic {
-        over,
+fn traffic(protocol: ClientTransport) -> TrafficConfig {
+    TrafficConfig {
+        transport: protocol,
         mailboxes: 5,
         content_bytes: 256,
         warm_up: Duration::from_secs(1),
-        time: Duration::from_secs(3),
+        duration: Duration::from_secs(3),
     }
 }
 
 /// The run itself fails when something accepted is not delivered or a mailbox not emptied.
-fn assert_good(report: &LoadReport) -> Result<()> {
+fn assert_report_valid(report: &LoadReport) -> Result<()> {
     ensure!(report.accepted > 0 && report.accept.count == report.accepted, "{report:?}");
     ensure!(report.refused.is_empty() && report.out_of_order == 0, "{report:?}");
     ensure!(report.deliver.count > 0 && report.written_bytes_per_message > 0.0, "{report:?}");
     Ok(())
 }
 
-async fn both_loops(client: ClientPort, closed_over: Over, open_over: Over) -> Result<()> {
-    let target =
-        Target::fresh(&Fresh { nodes: 3, shards: 4, client, radios: false, apart_ms: 0 }).await?;
-    let plan =
-        closed::Plan { in_flight: IN_FLIGHT, senders: SENDERS, traffic: traffic(closed_over) };
-    assert_good(&closed::run(&target, plan).await?)?;
-    let plan = open::Plan { rate: RATE, traffic: traffic(open_over) };
+async fn run_closed_and_open_loop(
+    client: ClientProtocol,
+    closed_loop_protocol: ClientTransport,
+    open_loop_protocol: ClientTransport,
+) -> Result<()> {
+    let target = TargetCluster::start(&ClusterSpec {
+        nodes: 3,
+        shards: 4,
+        client,
+        radios: false,
+        link_delay_ms: 0,
+    })
+    .await?;
+    let plan = closed::Params {
+        in_flight: IN_FLIGHT,
+        senders: SENDERS,
+        traffic: traffic(closed_loop_protocol),
+    };
+    assert_report_valid(&closed::run(&target, plan).await?)?;
+    let plan = open::Params { rate: MESSAGES_PER_SECOND, traffic: traffic(open_loop_protocol) };
     let report = open::run(&target, plan).await?;
-    assert_good(&report)?;
+    assert_report_valid(&report)?;
     // Every message is sent, whatever the answers: at most those under way at the end of the measured
     // time are not counted.
-    ensure!(report.accepted <= u64::from(RATE * 3) + 1, "{report:?}");
+    ensure!(report.accepted <= u64::from(MESSAGES_PER_SECOND * 3) + 1, "{report:?}");
     Ok(())
 }
 
 /// Together they have each loop over each way, and each way by each port.
 #[tokio::test(flavor = "multi_thread")]
-async fn both_loops_are_accounted_for() -> Result<()> {
-    both_loops(ClientPort::Plain, Over::Ws, Over::Rest).await
+async fn closed_and_open_loop_account_for_all_messages() -> Result<()> {
+    run_closed_and_open_loop(ClientProtocol::Plain, ClientTransport::Ws, ClientTransport::Rest)
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn both_loops_are_accounted_for_with_tls() -> Result<()> {
-    both_loops(ClientPort::Tls, Over::Rest, Over::Ws).await
+async fn closed_and_open_loop_account_for_all_messages_over_tls() -> Result<()> {
+    run_closed_and_open_loop(ClientProtocol::Tls, ClientTransport::Rest, ClientTransport::Ws).await
 }
 
 /// More than may wait for an id that nobody has registered.
 #[tokio::test(flavor = "multi_thread")]
-async fn mailboxes_can_be_filled() -> Result<()> {
-    let fresh =
-        Fresh { nodes: 1, shards: 1, client: ClientPort::Plain, radios: false, apart_ms: 0 };
-    let load = closed::Plan { in_flight: IN_FLIGHT, senders: SENDERS, traffic: traffic(Over::Ws) };
-    let plan = stored::Plan {
+async fn stored_benchmark_fills_mailboxes_beyond_unregistered_quota() -> Result<()> {
+    let spec = ClusterSpec {
+        nodes: 1,
+        shards: 1,
+        client: ClientProtocol::Plain,
+        radios: false,
+        link_delay_ms: 0,
+    };
+    let load = closed::Params {
+        in_flight: IN_FLIGHT,
+        senders: SENDERS,
+        traffic: traffic(ClientTransport::Ws),
+    };
+    let plan = stored::Params {
         baseline: 1,
         messages: 400,
         mailboxes: 2,
-        settle: Duration::ZERO,
+        settle_delay: Duration::ZERO,
         runs: 0,
         load,
     };
-    stored::run(&Target::fresh(&fresh).await?, plan).await.map(drop)
+    stored::run(&TargetCluster::start(&spec).await?, plan).await.map(drop)
 }

@@ -4,30 +4,30 @@ use std::{ops::Range, process::Command, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use heliograph_chaos_tests::{
-    cluster::{LocalCluster, Options},
-    wire::{Device, Rest, register},
+    cluster::{ClusterOptions, LocalCluster},
+    wire::{Device, RestClient, register},
 };
 use hyper::StatusCode;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::support::metric;
+use crate::support::read_metric;
 
 /// Far longer than any step takes on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-struct Scenario {
+struct Fixture {
     cluster: LocalCluster,
     alice: Device,
     bob: Device,
 }
 
-impl Scenario {
+impl Fixture {
     async fn start(name: &'static str) -> Result<Self> {
-        let mut cluster = LocalCluster::start(Options::three(name)).await?;
-        cluster.whole(TIMEOUT).await?;
-        let mut rest = Rest::new(cluster.node(1)?.http, None);
+        let mut cluster = LocalCluster::start(ClusterOptions::three_nodes(name)).await?;
+        cluster.wait_healthy(TIMEOUT).await?;
+        let mut rest = RestClient::new(cluster.node(1)?.http, None);
         let alice = register(&mut rest, "alice", TIMEOUT).await?;
         let bob = register(&mut rest, "bob", TIMEOUT).await?;
         Ok(Self { cluster, alice, bob })
@@ -36,7 +36,7 @@ impl Scenario {
     /// Sends messages from Alice to Bob, retrying each until it is accepted.
     async fn send(&self, node: u16, numbers: Range<u32>) -> Result<()> {
         let deadline = Instant::now() + TIMEOUT;
-        let mut rest = self.alice.rest(self.cluster.node(node)?.http);
+        let mut rest = self.alice.rest_client(self.cluster.node(node)?.http);
         for number in numbers {
             let id = format!("m-{number}");
             let body = json!({ "recipient_id": "bob", "message_id": id, "content": "aGVsbG8=" });
@@ -46,7 +46,7 @@ impl Scenario {
                     break;
                 }
                 ensure!(Instant::now() < deadline, "{id} was not accepted: {reply:?}");
-                sleep(POLL).await;
+                sleep(POLL_INTERVAL).await;
             }
         }
         Ok(())
@@ -64,23 +64,23 @@ impl Scenario {
     async fn wait_for_alarm(&self, node: u16, kind: &str) -> Result<()> {
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            let count = metric(&self.cluster, node, "heliograph_cluster_alarms", kind).await;
+            let count = read_metric(&self.cluster, node, "heliograph_cluster_alarms", kind).await;
             if count.is_ok_and(|count| count > 0.0) {
                 return Ok(());
             }
             ensure!(Instant::now() < deadline, "node {node} raised no {kind} alarm");
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Follows the runbook for node 1, and checks that Bob receives each of the 42 messages once.
     async fn salvage_and_receive(&mut self) -> Result<()> {
         for _ in 0..2 {
-            self.cluster.operate(&["salvage", "1"]).await?;
+            self.cluster.run_cluster_command(&["salvage", "1"]).await?;
         }
-        self.cluster.operate(&["salvage", "1", "--discard"]).await?;
-        self.cluster.whole(TIMEOUT).await?;
-        let mut rest = self.bob.rest(self.cluster.node(3)?.http);
+        self.cluster.run_cluster_command(&["salvage", "1", "--discard"]).await?;
+        self.cluster.wait_healthy(TIMEOUT).await?;
+        let mut rest = self.bob.rest_client(self.cluster.node(3)?.http);
         let reply = rest.get("/api/v1/messages/receive/bob?limit=100", TIMEOUT).await?;
         let messages = reply.body.as_array().with_context(|| format!("{reply:?}"))?;
         let ids = messages.iter().filter_map(|message| message["message_id"].as_str());
@@ -92,55 +92,55 @@ impl Scenario {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn restored_node_does_not_vote_if_a_peer_saw_it_run_later() -> Result<()> {
-    let mut scenario = Scenario::start("rollback-prevented").await?;
-    scenario.cluster.stop_node(2).await?;
-    scenario.cluster.snapshot_disk(2)?;
-    scenario.cluster.restart(&[2])?;
-    scenario.cluster.whole(TIMEOUT).await?;
-    scenario.cluster.stop_node(3).await?;
-    scenario.accept_and_roll_back().await?;
+async fn rolled_back_node_detected_by_peer_does_not_vote() -> Result<()> {
+    let mut fixture = Fixture::start("rollback-prevented").await?;
+    fixture.cluster.stop_node(2).await?;
+    fixture.cluster.snapshot_disk(2)?;
+    fixture.cluster.restart(&[2])?;
+    fixture.cluster.wait_healthy(TIMEOUT).await?;
+    fixture.cluster.stop_node(3).await?;
+    fixture.accept_and_roll_back().await?;
 
-    scenario.wait_for_alarm(2, "disk-rollback").await?;
-    let early = tokio::time::timeout(Duration::from_secs(4), scenario.send(3, 30..42)).await;
+    fixture.wait_for_alarm(2, "disk-rollback").await?;
+    let early = tokio::time::timeout(Duration::from_secs(4), fixture.send(3, 30..42)).await;
     ensure!(early.is_err(), "nodes 2 and 3 accepted messages without node 1");
-    scenario.cluster.restart(&[1])?;
-    scenario.send(3, 30..42).await?;
-    scenario.cluster.whole(TIMEOUT).await?;
-    scenario.salvage_and_receive().await
+    fixture.cluster.restart(&[1])?;
+    fixture.send(3, 30..42).await?;
+    fixture.cluster.wait_healthy(TIMEOUT).await?;
+    fixture.salvage_and_receive().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn messages_lost_to_a_stale_majority_are_salvaged() -> Result<()> {
-    let mut scenario = Scenario::start("rollback-salvaged").await?;
-    salvage_after_divergence(&mut scenario).await.inspect_err(|_| scenario.cluster.keep_logs())
+async fn messages_lost_to_stale_majority_are_salvaged() -> Result<()> {
+    let mut fixture = Fixture::start("rollback-salvaged").await?;
+    salvage_after_divergence(&mut fixture).await.inspect_err(|_| fixture.cluster.keep_logs())
 }
 
-async fn salvage_after_divergence(scenario: &mut Scenario) -> Result<()> {
+async fn salvage_after_divergence(fixture: &mut Fixture) -> Result<()> {
     // Node 3 stops first, so it never sees node 2 run after the copy.
-    scenario.cluster.stop_node(3).await?;
-    scenario.cluster.kill(&[2]).await?;
-    scenario.cluster.snapshot_disk(2)?;
-    scenario.cluster.restart(&[2])?;
-    scenario.accept_and_roll_back().await?;
+    fixture.cluster.stop_node(3).await?;
+    fixture.cluster.kill(&[2]).await?;
+    fixture.cluster.snapshot_disk(2)?;
+    fixture.cluster.restart(&[2])?;
+    fixture.accept_and_roll_back().await?;
 
-    scenario.send(3, 30..42).await?;
+    fixture.send(3, 30..42).await?;
     for node in [2, 3] {
-        scenario.cluster.ready(node).await?;
+        fixture.cluster.wait_ready(node).await?;
     }
-    scenario.cluster.restart(&[1])?;
-    scenario.wait_for_alarm(1, "replica-diverged").await?;
-    scenario.cluster.ready(1).await?;
-    ensure!(scenario.cluster.standing().await?.health != "healthy");
+    fixture.cluster.restart(&[1])?;
+    fixture.wait_for_alarm(1, "replica-diverged").await?;
+    fixture.cluster.wait_ready(1).await?;
+    ensure!(fixture.cluster.status().await?.health != "healthy");
 
     // The copy passes verification and survives a restart.
-    scenario.cluster.stop_node(1).await?;
-    let mut verify = Command::new(scenario.cluster.first_build()?);
-    let verified = verify.arg("verify").arg(&scenario.cluster.node(1)?.data_dir).output()?;
+    fixture.cluster.stop_node(1).await?;
+    let mut verify = Command::new(fixture.cluster.initial_binary()?);
+    let verified = verify.arg("verify").arg(&fixture.cluster.node(1)?.data_dir).output()?;
     ensure!(verified.status.success(), "{verified:?}");
-    scenario.cluster.restart(&[1])?;
-    scenario.cluster.ready(1).await?;
-    let premature = scenario.cluster.operate(&["salvage", "1", "--discard"]).await;
+    fixture.cluster.restart(&[1])?;
+    fixture.cluster.wait_ready(1).await?;
+    let premature = fixture.cluster.run_cluster_command(&["salvage", "1", "--discard"]).await;
     ensure!(premature.is_err_and(|error| error.to_string().contains("--yes-lose-data")));
-    scenario.salvage_and_receive().await
+    fixture.salvage_and_receive().await
 }

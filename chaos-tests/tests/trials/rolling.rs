@@ -7,63 +7,68 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use heliograph_chaos_tests::{
     checker::{Expectation, patience},
-    cluster::Options,
+    cluster::ClusterOptions,
     history::{Fault, Operation},
-    trial::Trial,
-    workload::Config,
+    trial::Scenario,
+    workload::WorkloadConfig,
 };
 use tokio::time::Instant;
 
-use crate::support::{Run, assert_good, metric};
+use crate::support::{RunParams, assert_passed, read_metric};
 
 /// How long traffic flows between two steps.
-const PAUSE: Duration = Duration::from_secs(2);
+const STEP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A request waits less than 1 s on a machine of its own: that is measured and reported
 /// (`docs/guarantees.md`). What fails the test is far more than other builds on the machine add.
-const PATIENCE: Duration = Duration::from_secs(10);
+const MAX_LATENCY: Duration = Duration::from_secs(10);
 
 /// What a sync takes: checkpoints, every two seconds, are under way when a node stops.
-const SLOW: &str = "sync * delay=15";
+const SLOW_SYNC_RULE: &str = "sync * delay=15";
 
 /// Counts replicas that were found damaged.
-const DAMAGED_REPLICAS: &str = "heliograph_cluster_damaged_replicas_total";
+const CORRUPT_REPLICAS_METRIC: &str = "heliograph_cluster_damaged_replicas_total";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rolling_restart_loses_nothing_and_repeats_nothing() -> Result<()> {
+async fn rolling_restart_causes_no_loss_or_duplicates() -> Result<()> {
     // Nobody moves by itself: who changes nodes does so because its node went away.
-    let config = Config { moves_every: u32::MAX, ..Config::modest() };
-    let options = Options::three_faulty("rolling", Run::begin(1).seed);
-    let mut trial = Trial::start(options, config).await?;
+    let config = WorkloadConfig { messages_per_node: u32::MAX, ..WorkloadConfig::light() };
+    let options =
+        ClusterOptions::three_nodes_with_faulty_disks("rolling", RunParams::from_env(1).seed);
+    let mut scenario = Scenario::start(options, config).await?;
     for node in [1, 2, 3] {
-        trial.cluster.disk(node)?.fail(SLOW)?;
+        scenario.cluster.disk(node)?.set_rules(SLOW_SYNC_RULE)?;
     }
-    trial.workload.start_reading();
-    trial.flow(PAUSE).await?;
+    scenario.workload.start_recipients();
+    scenario.run_traffic(STEP_INTERVAL).await?;
     for node in [1, 2, 3] {
-        let begun = Instant::now();
+        let started = Instant::now();
         // Fails unless it ends in time, with 0.
-        trial.inflict(Fault::Stop { node }).await?;
-        let stopped = begun.elapsed();
-        trial.inflict(Fault::Restart { nodes: vec![node] }).await?;
-        eprintln!("node {node}: stopped in {stopped:?}, back after {:?}", begun.elapsed());
-        trial.flow(PAUSE).await?;
-        let damaged = metric(&trial.cluster, node, DAMAGED_REPLICAS, "").await?;
-        ensure!(damaged == 0.0, "{damaged} replicas of node {node} were sound and are not");
+        scenario.inject(Fault::Stop { node }).await?;
+        let stopped = started.elapsed();
+        scenario.inject(Fault::Restart { nodes: vec![node] }).await?;
+        eprintln!("node {node}: stopped in {stopped:?}, back after {:?}", started.elapsed());
+        scenario.run_traffic(STEP_INTERVAL).await?;
+        let corrupt_replicas =
+            read_metric(&scenario.cluster, node, CORRUPT_REPLICAS_METRIC, "").await?;
+        ensure!(
+            corrupt_replicas == 0.0,
+            "{corrupt_replicas} replicas of node {node} were sound and are not"
+        );
     }
-    let recorder = trial.recorder.clone();
-    let expectation = Expectation::of_three(PATIENCE, PATIENCE);
-    let (verdict, report) = trial.judge(&expectation).await?;
+    let recorder = scenario.recorder.clone();
+    let expectation = Expectation::three_nodes(MAX_LATENCY, MAX_LATENCY);
+    let (verdict, report) = scenario.finish(&expectation).await?;
     let history = recorder.history();
     let stops = history.events.iter().filter_map(|event| match event.operation {
         Operation::Fault { fault: Fault::Stop { .. }, .. } => Some(event.at),
         _ => None,
     });
-    let from = stops.min().unwrap_or_default();
-    let waits = patience::waits(&history, from);
-    eprintln!("from the first stop on, {waits}");
-    assert_good(&verdict, &report)?;
-    ensure!(waits.count > 0 && waits.longest < PATIENCE, "{waits}");
+    let first_stop = stops.min().unwrap_or_default();
+    let latencies = patience::accept_latency(&history, first_stop);
+    eprintln!("from the first stop on, {latencies}");
+    assert_passed(&verdict, &report)?;
+    ensure!(latencies.count > 0 && latencies.max < MAX_LATENCY, "{latencies}");
     // Three recipients use the product's client, each at one node: each had to go on somewhere.
     ensure!(report.resumed.by_ticket > 0, "nobody resumed by ticket: {report:?}");
     Ok(())

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use crate::{
     BoxFuture,
     entities::EntityId,
-    model::{Blob, Uploaded},
+    model::{Blob, UploadedBlob},
 };
 
 /// A blob that is being written. What nobody holds a day after it was begun is gone.
@@ -66,38 +66,38 @@ impl BlobError {
 }
 
 /// The cluster's blobs. `holder` is the entity that is to hold the blob, or holds it.
-pub trait Blobs: Send + Sync + 'static {
+pub trait BlobService: Send + Sync + 'static {
     /// Begins a blob.
     ///
     /// # Errors
     /// [`BlobError::Unavailable`] while the cluster knows no blobs yet.
-    fn begin(&self, holder: &EntityId) -> Result<Upload, BlobError>;
+    fn start_upload(&self, owner: &EntityId) -> Result<Upload, BlobError>;
 
     /// Writes a piece; answers once it is on disk on a majority. All pieces but the last have
     /// [`PIECE_BYTES`](crate::model::PIECE_BYTES). Writing one again replaces it.
-    fn write<'a>(
+    fn write_chunk<'a>(
         &'a self,
-        holder: &'a EntityId,
+        owner: &'a EntityId,
         upload: &'a Upload,
         index: u32,
-        piece: Bytes,
+        chunk: Bytes,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<(), BlobError>>;
 
     /// Makes sure that a majority has all pieces of a blob of so many bytes, which can be held then.
-    fn finish<'a>(
+    fn finish_upload<'a>(
         &'a self,
-        holder: &'a EntityId,
+        owner: &'a EntityId,
         upload: &'a Upload,
         bytes: u64,
         deadline: Instant,
-    ) -> BoxFuture<'a, Result<Uploaded, BlobError>>;
+    ) -> BoxFuture<'a, Result<UploadedBlob, BlobError>>;
 
     /// Lets go what was written of a blob that nobody holds, and certainly nobody will: not where it is unknown whether
     /// a change held it. What this misses goes when the time of the upload is over.
-    fn abandon<'a>(
+    fn abort_upload<'a>(
         &'a self,
-        holder: &'a EntityId,
+        owner: &'a EntityId,
         upload: &'a Upload,
         bytes: u64,
         deadline: Instant,
@@ -107,7 +107,7 @@ pub trait Blobs: Send + Sync + 'static {
     /// that nobody ever has much of a blob in memory. Empty at the blob's end.
     fn read<'a>(
         &'a self,
-        holder: &'a EntityId,
+        owner: &'a EntityId,
         blob: &'a Blob,
         range: Range<u64>,
         deadline: Instant,

@@ -3,9 +3,9 @@
 use std::{fmt, sync::Arc};
 
 use crate::{
-    Relay, Surroundings,
+    Env, Relay,
     admin::{Alarms, ClusterAdmin},
-    blobs::Blobs,
+    blobs::BlobService,
     entities::Entities,
 };
 
@@ -17,13 +17,13 @@ pub struct Cluster {
     /// Everything else that is replicated.
     pub entities: Entities,
     /// What is too large for rows.
-    pub blobs: Arc<dyn Blobs>,
+    pub blobs: Arc<dyn BlobService>,
     /// What operators see and ask.
     pub admin: Arc<dyn ClusterAdmin>,
     /// This node's alarms.
     pub alarms: Alarms,
     /// Clock and randomness.
-    pub surroundings: Surroundings,
+    pub env: Env,
 }
 
 impl fmt::Debug for Cluster {

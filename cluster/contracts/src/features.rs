@@ -5,27 +5,27 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Feature {
     /// Beats tell how far their sender has applied the registry.
-    BeatsTellRegistry,
+    HeartbeatMetadataIndex,
     /// Beats tell that their sender is short of disk space.
-    BeatsTellSpace,
+    HeartbeatDiskSpace,
     /// Entities: the log tells of them.
     Entities,
     /// Blobs: nodes keep pieces for each other, and the log tells who holds them.
     Blobs,
     /// Messages have more than a content: what doors say of it beside it.
-    Annexes,
+    MessageMetadata,
     /// Who registered without a proof of their key may do so again until they used what they got.
-    FirstUse,
+    ReregisterUntilFirstUse,
     /// Devices say from whom they take messages, senders have a share of a mailbox, and take messages back.
-    Senders,
+    SenderControls,
     /// Operators shape what clients may do while the cluster runs, down to single devices.
-    Shaping,
+    RuntimeSettings,
     /// A change of an entity tells those who follow its index several things.
-    SeveralNews,
+    MultipleFeedEntries,
     /// An id that passes to a new owner keeps nothing that the one before said.
-    NewOwners,
+    OwnerChangeReset,
     /// Files for an id that nobody registered are counted together.
-    AwaitedFiles,
+    UnregisteredFileQuota,
     /// The sender shares of a mailbox also apply while its id is not registered.
     UnregisteredShares,
     /// Shards retain messages that were confirmed only by an early WebSocket Pong.
@@ -44,17 +44,17 @@ impl Feature {
     /// Its bit.
     pub const fn bit(self) -> u64 {
         match self {
-            Self::BeatsTellRegistry => 1,
-            Self::BeatsTellSpace => 2,
+            Self::HeartbeatMetadataIndex => 1,
+            Self::HeartbeatDiskSpace => 2,
             Self::Entities => 4,
             Self::Blobs => 8,
-            Self::Annexes => 16,
-            Self::FirstUse => 32,
-            Self::Senders => 64,
-            Self::Shaping => 1024,
-            Self::SeveralNews => 2048,
-            Self::NewOwners => 4096,
-            Self::AwaitedFiles => 8192,
+            Self::MessageMetadata => 16,
+            Self::ReregisterUntilFirstUse => 32,
+            Self::SenderControls => 64,
+            Self::RuntimeSettings => 1024,
+            Self::MultipleFeedEntries => 2048,
+            Self::OwnerChangeReset => 4096,
+            Self::UnregisteredFileQuota => 8192,
             Self::RetainedMessages => 1 << 22,
             Self::UnregisteredShares => 1 << 23,
             Self::MosaicExpiry => 1 << 24,
@@ -66,20 +66,20 @@ impl Feature {
 }
 
 /// All that this release knows: what its processes announce.
-pub const FEATURES_KNOWN: u64 = Feature::BeatsTellRegistry.bit()
-    | Feature::BeatsTellSpace.bit()
+pub const SUPPORTED_FEATURES: u64 = Feature::HeartbeatMetadataIndex.bit()
+    | Feature::HeartbeatDiskSpace.bit()
     | Feature::ClockJumps.bit()
     | Feature::Entities.bit()
     | Feature::Blobs.bit()
     | Feature::LostBlobs.bit()
-    | Feature::Annexes.bit()
-    | Feature::FirstUse.bit()
-    | Feature::Senders.bit()
-    | Feature::Shaping.bit()
-    | Feature::SeveralNews.bit()
-    | Feature::NewOwners.bit()
+    | Feature::MessageMetadata.bit()
+    | Feature::ReregisterUntilFirstUse.bit()
+    | Feature::SenderControls.bit()
+    | Feature::RuntimeSettings.bit()
+    | Feature::MultipleFeedEntries.bit()
+    | Feature::OwnerChangeReset.bit()
     | Feature::RetainedMessages.bit()
     | Feature::UnregisteredShares.bit()
     | Feature::MosaicExpiry.bit()
     | Feature::RollbackDetection.bit()
-    | Feature::AwaitedFiles.bit();
+    | Feature::UnregisteredFileQuota.bit();

@@ -19,7 +19,7 @@ pub struct JoinToken(String);
 /// A text is no token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("this is not a join token: one begins with {PREFIX} and is a line of 48 characters")]
-pub struct NotAToken;
+pub struct ParseJoinTokenError;
 
 impl fmt::Debug for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -47,15 +47,15 @@ impl JoinToken {
 }
 
 impl FromStr for JoinToken {
-    type Err = NotAToken;
+    type Err = ParseJoinTokenError;
 
-    fn from_str(text: &str) -> Result<Self, NotAToken> {
+    fn from_str(text: &str) -> Result<Self, ParseJoinTokenError> {
         let text = text.trim();
-        let secret = text.strip_prefix(PREFIX).ok_or(NotAToken)?;
-        let secret = URL_SAFE_NO_PAD.decode(secret).map_err(|_| NotAToken)?;
+        let secret = text.strip_prefix(PREFIX).ok_or(ParseJoinTokenError)?;
+        let secret = URL_SAFE_NO_PAD.decode(secret).map_err(|_| ParseJoinTokenError)?;
         match secret.len() == SECRET_BYTES {
             true => Ok(Self(text.to_owned())),
-            false => Err(NotAToken),
+            false => Err(ParseJoinTokenError),
         }
     }
 }
@@ -64,23 +64,24 @@ impl FromStr for JoinToken {
 mod tests {
     use super::*;
 
-    struct Fixed;
+    struct FixedEntropy;
 
-    impl Entropy for Fixed {
+    impl Entropy for FixedEntropy {
         fn fill(&self, bytes: &mut [u8]) {
             bytes.fill(0xAB);
         }
     }
 
     #[test]
-    fn a_token_reads_back_and_shows_no_secret() {
-        let token = JoinToken::new(&Fixed);
+    fn token_round_trips_and_debug_hides_secret() {
+        let token = JoinToken::new(&FixedEntropy);
         let text = token.expose().to_owned();
         assert_eq!(text, "hgj1_q6urq6urq6urq6urq6urq6urq6urq6urq6urq6urq6s");
         assert_eq!(format!(" {text}\n").parse(), Ok(token.clone()));
         assert!(!format!("{token:?}").contains("q6ur"));
-        for wrong in ["", "hgj1_", &text[1..], &text[..text.len() - 1], &text.replace('q', "é")] {
-            assert_eq!(wrong.parse::<JoinToken>(), Err(NotAToken), "{wrong}");
+        for invalid in ["", "hgj1_", &text[1..], &text[..text.len() - 1], &text.replace('q', "é")]
+        {
+            assert_eq!(invalid.parse::<JoinToken>(), Err(ParseJoinTokenError), "{invalid}");
         }
     }
 }

@@ -30,17 +30,17 @@ pub mod twins;
 
 pub use futures_util::future::BoxFuture;
 
-pub use features::{FEATURES_KNOWN, Feature};
+pub use features::{Feature, SUPPORTED_FEATURES};
 
 pub use cluster::Cluster;
-pub use join_token::{JoinToken, NotAToken};
-pub use link::Link;
+pub use join_token::{JoinToken, ParseJoinTokenError};
+pub use link::DeviceLink;
 pub use quota::Quota;
-pub use recovery::{CodeRefused, RecoveryCode, RecoveryCodes, RecoveryRight};
+pub use recovery::{RecoveryCode, RecoveryCodes, RecoveryProof, SetCodeError};
 pub use relay::*;
-pub use settings::{Acknowledgement, Admission, Setting, SettingError};
+pub use settings::{Acknowledgement, RegistrationPolicy, Setting, SettingError};
 pub use size::{Size, SizeError};
-pub use subnet::{NotASubnet, Subnet};
-pub use surroundings::{Clock, Entropy, Surroundings};
-pub use terms::Terms;
-pub use traces::{Fact, Part, Span, TraceSink};
+pub use subnet::{ParseSubnetError, Subnet};
+pub use surroundings::{Clock, Entropy, Env};
+pub use terms::ClientPolicy;
+pub use traces::{AttributeValue, Span, TraceSink, TraceStage};

@@ -6,13 +6,13 @@ use crate::model::DeviceId;
 
 /// A device's side of a link: the other device gets a copy of each message that this one gets. It takes both sides.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Link {
+pub struct DeviceLink {
     /// The number that both sides have. Random.
     pub id: u64,
     /// The other device.
     pub device: DeviceId,
     /// What stands before the content of each copy. Short.
-    pub preface: Bytes,
+    pub content_prefix: Bytes,
     /// What the other one told this one when they were linked. Opaque, and short.
-    pub told: Bytes,
+    pub peer_data: Bytes,
 }

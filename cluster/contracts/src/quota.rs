@@ -23,7 +23,7 @@ pub struct Quota {
 
 impl Quota {
     /// Whether the device has what all have.
-    pub fn is_none(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 }

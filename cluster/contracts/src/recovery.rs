@@ -4,19 +4,19 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Surroundings;
+use crate::Env;
 
 /// Digits that a code has at least: 128 bits are beyond guessing, so that a quick hash of them says nothing.
-const DIGITS_MIN: usize = 32;
+const MIN_DIGITS: usize = 32;
 /// And at most: more add nothing.
-const DIGITS_MAX: usize = 128;
+const MAX_DIGITS: usize = 128;
 /// Different ones among them. Of ten million drawn codes not one has fewer; what somebody made up often does.
-const DIFFERENT_MIN: usize = 8;
+const MIN_DISTINCT_DIGITS: usize = 8;
 /// How long a code counts after a signature put another one in its place: two weeks. Else a thief with the phone would
 /// void at once what its owner has on paper; who is on a journey is home by then, and an old paper is not good for ever.
-const FORMER_MS: u64 = 14 * 24 * 60 * 60 * 1000;
+const REPLACED_CODE_GRACE_PERIOD_MS: u64 = 14 * 24 * 60 * 60 * 1000;
 /// Codes of a device, those that end included: nobody has more papers, and all are in the device's row.
-const CODES_MAX: usize = 5;
+const MAX_CODES: usize = 5;
 
 /// A recovery code: at least 32 hexadecimal digits that were drawn at random. Never logged.
 #[derive(Clone, PartialEq, Eq)]
@@ -24,26 +24,26 @@ pub struct RecoveryCode(String);
 
 impl RecoveryCode {
     /// A fresh one.
-    pub fn draw(surroundings: &Surroundings) -> Self {
-        let mut drawn = [0; 16];
-        surroundings.entropy.fill(&mut drawn);
-        Self(format!("{:032x}", u128::from_be_bytes(drawn)))
+    pub fn generate(env: &Env) -> Self {
+        let mut random = [0; 16];
+        env.entropy.fill(&mut random);
+        Self(format!("{:032x}", u128::from_be_bytes(random)))
     }
 
     /// Reads one as somebody typed it in: in capitals, in groups or not, with the letters O, I and L for digits. `None`
     /// for what cannot have been drawn.
     pub fn from_text(text: &str) -> Option<Self> {
-        let digit = |letter: char| match letter.to_ascii_lowercase() {
+        let digit = |c: char| match c.to_ascii_lowercase() {
             'o' => Some('0'),
             'i' | 'l' => Some('1'),
             digit => digit.is_ascii_hexdigit().then_some(digit),
         };
-        let written = text.chars().filter(|one| one.is_alphanumeric());
-        let digits: String = written.take(DIGITS_MAX + 1).map(digit).collect::<Option<_>>()?;
-        let different = ('0'..='9').chain('a'..='f').filter(|one| digits.contains(*one)).count();
-        let is_one =
-            (DIGITS_MIN..=DIGITS_MAX).contains(&digits.len()) && different >= DIFFERENT_MIN;
-        is_one.then_some(Self(digits))
+        let chars = text.chars().filter(|c| c.is_alphanumeric());
+        let digits: String = chars.take(MAX_DIGITS + 1).map(digit).collect::<Option<_>>()?;
+        let distinct = ('0'..='9').chain('a'..='f').filter(|c| digits.contains(*c)).count();
+        let is_valid =
+            (MIN_DIGITS..=MAX_DIGITS).contains(&digits.len()) && distinct >= MIN_DISTINCT_DIGITS;
+        is_valid.then_some(Self(digits))
     }
 
     /// The digits, which are hashed.
@@ -53,8 +53,10 @@ impl RecoveryCode {
 
     /// The text, to be shown once to its owner: in groups of four.
     pub fn expose(&self) -> String {
-        let groups: Vec<&str> =
-            (0..self.0.len()).step_by(4).map(|at| &self.0[at..self.0.len().min(at + 4)]).collect();
+        let groups: Vec<&str> = (0..self.0.len())
+            .step_by(4)
+            .map(|start| &self.0[start..self.0.len().min(start + 4)])
+            .collect();
         groups.join("-")
     }
 }
@@ -67,7 +69,7 @@ impl fmt::Debug for RecoveryCode {
 
 /// By what right a device gets another recovery code: an API key, which somebody may have had for a moment, is none.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RecoveryRight {
+pub enum RecoveryProof {
     /// Who asks has a code that counts. It ends.
     Code(RecoveryCode),
     /// Who asks proved to have this public key, the device's. The code before goes on to count for two weeks.
@@ -77,19 +79,19 @@ pub enum RecoveryRight {
 /// What a device's row keeps of its codes: their hashes, in the order in which they were set. The last one counts until
 /// another takes its place, those before it until their time is over.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecoveryCodes(Vec<Kept>);
+pub struct RecoveryCodes(Vec<StoredCode>);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Kept {
+struct StoredCode {
     #[serde(with = "serde_bytes")]
     hash: [u8; 32],
     /// Shard time; `None` for the last one as long as it counts.
-    ends_ms: Option<u64>,
+    expires_ms: Option<u64>,
 }
 
 /// Why a device gets no other code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CodeRefused {
+pub enum SetCodeError {
     /// The code that was shown does not count.
     Unknown,
     /// Too many were set by signatures lately.
@@ -103,19 +105,19 @@ impl RecoveryCodes {
     }
 
     /// Whether one counts.
-    pub fn has_any(&self, now_ms: u64) -> bool {
-        self.0.iter().any(|code| code.counts(now_ms))
+    pub fn has_valid_code(&self, now_ms: u64) -> bool {
+        self.0.iter().any(|code| code.is_valid(now_ms))
     }
 
     /// Uses a code up, and ends all that were set after it: whoever set those may have stolen the phone. Those before it
     /// keep their time, since whoever uses this one may be the thief. Answers whether it counted.
-    pub fn take(&mut self, hash: &[u8; 32], now_ms: u64) -> bool {
-        self.0.retain(|code| code.counts(now_ms));
+    pub fn redeem(&mut self, hash: &[u8; 32], now_ms: u64) -> bool {
+        self.0.retain(|code| code.is_valid(now_ms));
         // All are compared, and each in the same time.
-        let same = self.0.iter().enumerate().filter(|(_, code)| code.is(hash));
-        match same.map(|(at, _)| at).next_back() {
-            Some(at) => {
-                self.0.truncate(at);
+        let matching = self.0.iter().enumerate().filter(|(_, code)| code.matches_hash(hash));
+        match matching.map(|(index, _)| index).next_back() {
+            Some(index) => {
+                self.0.truncate(index);
                 true
             }
             None => false,
@@ -125,41 +127,44 @@ impl RecoveryCodes {
     /// Sets another code: by right of one that counts, or of a signature for `None`. Repeating it changes nothing.
     ///
     /// # Errors
-    /// See [`CodeRefused`].
+    /// See [`SetCodeError`].
     pub fn set(
         &mut self,
         hash: &[u8; 32],
-        shown: Option<&[u8; 32]>,
+        presented: Option<&[u8; 32]>,
         now_ms: u64,
-    ) -> Result<(), CodeRefused> {
-        if self.0.last().is_some_and(|last| last.ends_ms.is_none() && last.is(hash)) {
+    ) -> Result<(), SetCodeError> {
+        if self.0.last().is_some_and(|last| last.expires_ms.is_none() && last.matches_hash(hash)) {
             return Ok(());
         }
-        match shown {
-            Some(shown) if !self.take(shown, now_ms) => return Err(CodeRefused::Unknown),
+        match presented {
+            Some(presented) if !self.redeem(presented, now_ms) => {
+                return Err(SetCodeError::Unknown);
+            }
             Some(_) => {}
             None => {
-                self.0.retain(|code| code.counts(now_ms) && !code.is(hash));
-                if self.0.len() >= CODES_MAX {
-                    return Err(CodeRefused::TooMany);
+                self.0.retain(|code| code.is_valid(now_ms) && !code.matches_hash(hash));
+                if self.0.len() >= MAX_CODES {
+                    return Err(SetCodeError::TooMany);
                 }
                 if let Some(last) = self.0.last_mut() {
-                    last.ends_ms.get_or_insert(now_ms.saturating_add(FORMER_MS));
+                    last.expires_ms
+                        .get_or_insert(now_ms.saturating_add(REPLACED_CODE_GRACE_PERIOD_MS));
                 }
             }
         }
-        self.0.push(Kept { hash: *hash, ends_ms: None });
+        self.0.push(StoredCode { hash: *hash, expires_ms: None });
         Ok(())
     }
 }
 
-impl Kept {
-    fn counts(&self, now_ms: u64) -> bool {
-        self.ends_ms.is_none_or(|ends| now_ms < ends)
+impl StoredCode {
+    fn is_valid(&self, now_ms: u64) -> bool {
+        self.expires_ms.is_none_or(|expires_ms| now_ms < expires_ms)
     }
 
     /// Takes the same time for every wrong hash.
-    fn is(&self, hash: &[u8; 32]) -> bool {
+    fn matches_hash(&self, hash: &[u8; 32]) -> bool {
         blake3::Hash::from_bytes(self.hash) == blake3::Hash::from_bytes(*hash)
     }
 }
@@ -169,64 +174,65 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_code_is_read_however_it_is_typed() {
-        let code = RecoveryCode::draw(&Surroundings::system());
-        let shown = code.expose();
-        assert_eq!((shown.len(), shown.matches('-').count()), (39, 7));
-        let typed = shown.to_uppercase().replace('0', "O").replace('1', "l").replace('-', " ");
-        for text in [&shown, &typed, &shown.replace('-', ""), &format!(" {shown}\n")] {
+    fn parsing_ignores_case_separators_and_confusable_letters() {
+        let code = RecoveryCode::generate(&Env::system());
+        let formatted = code.expose();
+        assert_eq!((formatted.len(), formatted.matches('-').count()), (39, 7));
+        let typed = formatted.to_uppercase().replace('0', "O").replace('1', "l").replace('-', " ");
+        for text in [&formatted, &typed, &formatted.replace('-', ""), &format!(" {formatted}\n")] {
             assert_eq!(RecoveryCode::from_text(text).as_ref(), Some(&code), "{text}");
         }
         assert_eq!(format!("{code:?}"), "RecoveryCode(…)");
     }
 
     #[test]
-    fn what_was_not_drawn_is_no_code() {
-        let good = "0123456789abcdef0123456789abcdef";
-        assert!(RecoveryCode::from_text(good).is_some());
-        let (short, long) = (&good[1..], good.repeat(5));
+    fn malformed_or_low_entropy_code_is_rejected() {
+        let valid = "0123456789abcdef0123456789abcdef";
+        assert!(RecoveryCode::from_text(valid).is_some());
+        let (short, long) = (&valid[1..], valid.repeat(5));
         let repeated = "1234".repeat(8);
-        for text in ["", "0", short, &long, &repeated, &"0".repeat(32), &good.replace('a', "x")] {
+        for text in ["", "0", short, &long, &repeated, &"0".repeat(32), &valid.replace('a', "x")] {
             assert!(RecoveryCode::from_text(text).is_none(), "{text}");
         }
     }
 
-    const PAPER: [u8; 32] = [1; 32];
-    const DAY: u64 = 24 * 60 * 60 * 1000;
+    const OWNER_CODE: [u8; 32] = [1; 32];
+    const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-    fn with_paper() -> RecoveryCodes {
+    fn with_owner_code() -> RecoveryCodes {
         let mut codes = RecoveryCodes::default();
-        codes.set(&PAPER, None, 0).unwrap();
+        codes.set(&OWNER_CODE, None, 0).unwrap();
         codes
     }
 
     #[test]
-    fn a_code_works_once_and_until_another_one_takes_its_place() {
-        let mut codes = with_paper();
-        codes.set(&[2; 32], Some(&PAPER), 1).unwrap();
-        assert_eq!(codes.set(&[2; 32], Some(&PAPER), 1), Ok(()), "the answer was lost");
-        assert_eq!(codes.set(&[3; 32], Some(&PAPER), 1), Err(CodeRefused::Unknown));
-        assert!(!codes.take(&PAPER, 2) && codes.take(&[2; 32], 400 * DAY));
-        assert!(!codes.take(&[2; 32], 400 * DAY) && codes.is_empty());
+    fn code_is_valid_until_redeemed_or_replaced() {
+        let mut codes = with_owner_code();
+        codes.set(&[2; 32], Some(&OWNER_CODE), 1).unwrap();
+        assert_eq!(codes.set(&[2; 32], Some(&OWNER_CODE), 1), Ok(()), "the answer was lost");
+        assert_eq!(codes.set(&[3; 32], Some(&OWNER_CODE), 1), Err(SetCodeError::Unknown));
+        assert!(!codes.redeem(&OWNER_CODE, 2) && codes.redeem(&[2; 32], 400 * DAY_MS));
+        assert!(!codes.redeem(&[2; 32], 400 * DAY_MS) && codes.is_empty());
     }
 
     /// He has the phone, and with it the key and API keys.
     #[test]
-    fn a_thief_voids_no_paper_for_two_weeks_whatever_he_does() {
-        let still = |codes: &RecoveryCodes, at| codes.clone().take(&PAPER, at);
-        let mut codes = with_paper();
-        let set = (2..=5).filter(|one| codes.set(&[*one; 32], None, DAY).is_ok());
-        assert_eq!(set.count(), CODES_MAX - 1);
-        assert_eq!(codes.set(&[6; 32], None, DAY), Err(CodeRefused::TooMany));
-        codes.set(&[7; 32], Some(&[5; 32]), DAY).unwrap();
-        assert!(still(&codes, 14 * DAY));
+    fn stolen_key_cannot_invalidate_owner_code_for_two_weeks() {
+        let is_owner_code_valid =
+            |codes: &RecoveryCodes, now_ms| codes.clone().redeem(&OWNER_CODE, now_ms);
+        let mut codes = with_owner_code();
+        let accepted = (2..=5).filter(|byte| codes.set(&[*byte; 32], None, DAY_MS).is_ok());
+        assert_eq!(accepted.count(), MAX_CODES - 1);
+        assert_eq!(codes.set(&[6; 32], None, DAY_MS), Err(SetCodeError::TooMany));
+        codes.set(&[7; 32], Some(&[5; 32]), DAY_MS).unwrap();
+        assert!(is_owner_code_valid(&codes, 14 * DAY_MS));
         // He takes the id over to a key of his own, and goes on from there.
-        assert!(codes.take(&[7; 32], 2 * DAY) && still(&codes, 14 * DAY));
-        codes.set(&[8; 32], Some(&[2; 32]), 3 * DAY).unwrap();
-        assert!(codes.take(&[8; 32], 4 * DAY) && still(&codes, 14 * DAY));
-        codes.set(&[9; 32], None, 5 * DAY).unwrap();
-        assert!(!still(&codes, 15 * DAY), "its time is over");
+        assert!(codes.redeem(&[7; 32], 2 * DAY_MS) && is_owner_code_valid(&codes, 14 * DAY_MS));
+        codes.set(&[8; 32], Some(&[2; 32]), 3 * DAY_MS).unwrap();
+        assert!(codes.redeem(&[8; 32], 4 * DAY_MS) && is_owner_code_valid(&codes, 14 * DAY_MS));
+        codes.set(&[9; 32], None, 5 * DAY_MS).unwrap();
+        assert!(!is_owner_code_valid(&codes, 15 * DAY_MS), "its time is over");
         // The paper ends all that he set.
-        assert!(codes.take(&PAPER, 6 * DAY) && codes.is_empty());
+        assert!(codes.redeem(&OWNER_CODE, 6 * DAY_MS) && codes.is_empty());
     }
 }

@@ -13,10 +13,10 @@ use tokio::time::Instant;
 pub use self::{device::*, message::*};
 use crate::{
     Quota,
-    link::Link,
+    link::DeviceLink,
     model::{DeviceId, Message, Priority},
-    recovery::{RecoveryCode, RecoveryRight},
-    terms::Terms,
+    recovery::{RecoveryCode, RecoveryProof},
+    terms::ClientPolicy,
 };
 
 /// Why the cluster did not do what a front door asked.
@@ -34,17 +34,17 @@ pub enum RelayError {
     DeviceTaken,
     /// The recovery code is not one of the device's, or does not count any more.
     #[error("the recovery code does not fit")]
-    RecoveryInvalid,
+    InvalidRecoveryCode,
     /// Signatures have set as many recovery codes as they may within two weeks.
     #[error("too many recovery codes were set lately")]
-    RecoveryFull,
+    TooManyRecoveryCodes,
     /// The device is linked with as many others as it may be.
     #[error("too many linked devices")]
-    LinksFull,
+    TooManyLinks,
     /// The same message id came before with another content.
     #[error("this message id was used for another content")]
     MessageConflict,
-    /// The content exceeds [`crate::model::CONTENT_BYTES_MAX`].
+    /// The content exceeds [`crate::model::MAX_CONTENT_BYTES`].
     #[error("the content is too large")]
     TooLarge,
     /// The disks have no room for so much at the moment, or none for devices that are new; for small messages of others they
@@ -56,13 +56,13 @@ pub enum RelayError {
     MailboxFull,
     /// As much of the sender waits for others as may, everywhere together. Nothing was done.
     #[error("too much of the sender waits to be read")]
-    SenderFull,
+    SenderQuotaExceeded,
     /// The recipient takes no messages from this sender.
     #[error("the recipient does not accept the message")]
     NotAccepted,
     /// The device names as many others as it may.
     #[error("too many contacts")]
-    ContactsFull,
+    TooManyContacts,
     /// Too much is queued on this node: nothing was done, try again later.
     #[error("overloaded, try again later")]
     Overloaded,
@@ -84,7 +84,7 @@ impl RelayError {
                 | Self::Unavailable
                 | Self::Storage
                 | Self::MailboxFull
-                | Self::SenderFull
+                | Self::SenderQuotaExceeded
                 | Self::NoSpace
         )
     }
@@ -95,7 +95,7 @@ impl RelayError {
 #[non_exhaustive]
 pub enum Push {
     /// Messages, in the order of delivery. Each takes one from the connection's window until the
-    /// connection says [`Session::written`].
+    /// connection says [`Session::mark_delivered`].
     Messages(Vec<Arc<Message>>),
     /// Numbers that will never come, in one range.
     Skipped {
@@ -109,7 +109,7 @@ pub enum Push {
         reason: &'static str,
     },
     /// A live frame, in the sender's front door's encoding.
-    Live(Bytes),
+    Ephemeral(Bytes),
     /// Close the connection.
     Close(CloseReason),
 }
@@ -123,7 +123,7 @@ pub enum CloseReason {
     /// It reads too slowly.
     SlowReader,
     /// The node goes away: reconnect to any other.
-    NodeRestarts,
+    NodeRestarting,
     /// The cluster cannot serve it now.
     TryAgainLater,
 }
@@ -133,8 +133,8 @@ pub trait PushSink: Send + Sync + 'static {
     /// Takes a push without waiting, or hands it back when the connection's queue is full or gone.
     fn push(&self, push: Push) -> Result<(), Push>;
 
-    /// Whether what is handed back is to come again after [`Session::go_on`]. Else the connection is told to close.
-    fn is_patient(&self) -> bool {
+    /// Whether what is handed back is to come again after [`Session::resume_after`]. Else the connection is told to close.
+    fn supports_backpressure(&self) -> bool {
         false
     }
 }
@@ -142,7 +142,7 @@ pub trait PushSink: Send + Sync + 'static {
 /// A connection's side of its mailbox. Dropping it ends the subscription.
 pub trait Session: Send + Sync + 'static {
     /// The connection has written these messages to its socket (*delivered*): frees its window.
-    fn written(&self, items: &[(Priority, u64)]);
+    fn mark_delivered(&self, items: &[(Priority, u64)]);
 
     /// The device has these messages. Returns at once; the session repeats the acknowledgement
     /// until a majority has it. What was not offered to this connection is ignored. The answer is
@@ -161,7 +161,7 @@ pub trait Session: Send + Sync + 'static {
     fn retain(&self, items: &[(Priority, u64)]);
 
     /// After so long the connection has room for what it handed back, and for what follows.
-    fn go_on(&self, pause: Duration);
+    fn resume_after(&self, delay: Duration);
 
     /// Stores a message as [`Relay::send`] does, and keeps order: what a connection sends to one
     /// recipient in one priority is accepted in the order in which these futures were first polled,
@@ -169,7 +169,7 @@ pub trait Session: Send + Sync + 'static {
     /// outcome of nothing is accepted until that is settled.
     fn send(
         self: Arc<Self>,
-        message: Outgoing,
+        message: NewMessage,
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Accepted, RelayError>>;
 }
@@ -177,7 +177,7 @@ pub trait Session: Send + Sync + 'static {
 /// How a node's cluster side does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Condition {
+pub enum RelayHealth {
     /// Every shard has a leader that a quorum follows, as far as this node knows.
     Online,
     /// Some shard has none, or this node's disk failed.
@@ -189,12 +189,12 @@ pub enum Condition {
 /// What `status` tells.
 #[derive(Clone, Debug)]
 pub struct RelayStatus {
-    /// See [`Condition`].
-    pub condition: Condition,
+    /// See [`RelayHealth`].
+    pub health: RelayHealth,
     /// Shards without a leader that a quorum follows.
     pub shards_without_leader: u32,
     /// Why this node is not ready to serve, in words for an operator; `None` when it is.
-    pub not_ready: Option<&'static str>,
+    pub not_ready_reason: Option<&'static str>,
 }
 
 /// The cluster as a front door sees it. Every call has a deadline, passed down and never reset.
@@ -210,7 +210,7 @@ pub trait Relay: Send + Sync + 'static {
 
     /// Lets whoever has this public key register the device, whosever it was. All its keys end. Nothing happens where
     /// it was registered since `since_ms` (Unix epoch), when that was asked for.
-    fn release(
+    fn reassign_device(
         &self,
         device: &DeviceId,
         public_key: [u8; 32],
@@ -221,7 +221,7 @@ pub trait Relay: Send + Sync + 'static {
     /// Has a phone with a public key of its own take a device over by a recovery code: what waits there and what the
     /// device says of others stays, its keys, connections and the code end everywhere. Where it has the device already
     /// the code does nothing, and it is let in as [`Relay::register`] would.
-    fn recover(
+    fn recover_device(
         &self,
         request: Registration,
         code: &RecoveryCode,
@@ -233,7 +233,7 @@ pub trait Relay: Send + Sync + 'static {
         &self,
         device: &DeviceId,
         code: &RecoveryCode,
-        right: &RecoveryRight,
+        proof: &RecoveryProof,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RelayError>>;
 
@@ -242,7 +242,7 @@ pub trait Relay: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`RelayError::DeviceTaken`] where somebody else has it.
-    fn reserve(
+    fn reserve_device(
         &self,
         device: &DeviceId,
         public_key: [u8; 32],
@@ -258,37 +258,37 @@ pub trait Relay: Send + Sync + 'static {
 
     /// Where a connection of `principal` goes on when this node goes away; `None` where no other
     /// node is known to serve, or has an address of its own: then to any other, with its key.
-    fn farewell(&self, principal: &Principal) -> Option<ResumeHint>;
+    fn resume_hint(&self, principal: &Principal) -> Option<ResumeHint>;
 
     /// The WebSocket addresses of nodes that serve, as their operators gave them; this one's first.
-    fn addresses(&self) -> Vec<String>;
+    fn websocket_urls(&self) -> Vec<String>;
 
     /// Takes a ticket, at once and without asking anybody. What the answer names may be shown its
     /// mailbox by [`Relay::connect`], which checks the key; before anything is done in its name
-    /// [`Relay::confirm`] must have succeeded.
+    /// [`Relay::verify_principal`] must have succeeded.
     ///
     /// # Errors
     /// [`RelayError::Unauthenticated`] for a ticket that is not for this node, expired, used or
     /// forged; [`RelayError::Unavailable`] where this node is in no cluster yet.
-    fn resume(&self, ticket: &ResumeTicket) -> Result<Principal, RelayError>;
+    fn redeem_ticket(&self, ticket: &ResumeTicket) -> Result<Principal, RelayError>;
 
     /// Checks that the key behind a ticket still is one, as [`Relay::authenticate`] would.
-    fn confirm(
+    fn verify_principal(
         &self,
         principal: &Principal,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RelayError>>;
 
     /// Another API key for that of `principal`, which counts until the new one is used.
-    fn rotate(
+    fn rotate_key(
         &self,
         principal: &Principal,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<ApiKey, RelayError>>;
 
-    /// Revokes the key of `principal` (all of the device's keys for [`RevokeScope::EveryKey`]), and answers once
+    /// Revokes the key of `principal` (all of the device's keys for [`RevokeScope::AllKeys`]), and answers once
     /// no node honours it any more. Live sockets get [`CloseReason::KeyRevoked`].
-    fn revoke(
+    fn revoke_keys(
         &self,
         principal: &Principal,
         scope: RevokeScope,
@@ -298,7 +298,7 @@ pub trait Relay: Send + Sync + 'static {
     /// Stores a message; answers once it is on disk on a majority.
     fn send(
         &self,
-        message: Outgoing,
+        message: NewMessage,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Accepted, RelayError>>;
 
@@ -307,9 +307,9 @@ pub trait Relay: Send + Sync + 'static {
     ///
     /// # Errors
     /// Those of [`Relay::send`].
-    fn may_keep(
+    fn check_quota(
         &self,
-        deposit: Deposit,
+        request: QuotaCheck,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Duration, RelayError>>;
 
@@ -323,7 +323,7 @@ pub trait Relay: Send + Sync + 'static {
     fn receive(
         &self,
         device: &DeviceId,
-        fetch: Fetch,
+        options: FetchOptions,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Vec<Message>, RelayError>>;
 
@@ -337,7 +337,7 @@ pub trait Relay: Send + Sync + 'static {
 
     /// Changes whom a device takes messages and calls from. With `key_id` only while that API key is the device's, else
     /// [`RelayError::Unauthenticated`]: the id may have passed to another owner since the key was shown.
-    fn change_contacts(
+    fn update_contacts(
         &self,
         device: &DeviceId,
         change: ContactChange,
@@ -349,9 +349,9 @@ pub trait Relay: Send + Sync + 'static {
     fn contact(
         &self,
         device: &DeviceId,
-        of: &DeviceId,
+        contact: &DeviceId,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<(Accepts, Option<ContactState>), RelayError>>;
+    ) -> BoxFuture<'_, Result<(AcceptPolicy, Option<ContactState>), RelayError>>;
 
     /// Gives a device one side of a link; `public_key` is what it has proven. In place of another one to that device.
     /// Safe to repeat.
@@ -359,7 +359,7 @@ pub trait Relay: Send + Sync + 'static {
         &self,
         device: &DeviceId,
         public_key: [u8; 32],
-        link: Link,
+        link: DeviceLink,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RelayError>>;
 
@@ -376,32 +376,32 @@ pub trait Relay: Send + Sync + 'static {
         &self,
         device: &DeviceId,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<Vec<Link>, RelayError>>;
+    ) -> BoxFuture<'_, Result<Vec<DeviceLink>, RelayError>>;
 
     /// What became of a message; `None` where nobody remembers it: it was never accepted, or left its mailbox longer
     /// ago than ids are remembered.
-    fn fate(
+    fn message_status(
         &self,
         message: MessageRef,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<Option<Fate>, RelayError>>;
+    ) -> BoxFuture<'_, Result<Option<MessageStatus>, RelayError>>;
 
-    /// Takes a message back that was not delivered yet. The answer is what has become of it, as [`Relay::fate`] says:
-    /// [`Fate::Cancelled`] where that was in time.
+    /// Takes a message back that was not delivered yet. The answer is what has become of it, as [`Relay::message_status`] says:
+    /// [`MessageStatus::Cancelled`] where that was in time.
     fn cancel(
         &self,
         message: MessageRef,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<Option<Fate>, RelayError>>;
+    ) -> BoxFuture<'_, Result<Option<MessageStatus>, RelayError>>;
 
     /// The next device that wants to be woken: something waits for it, and no connection of it is open. Each is told on
     /// one node, once until it has come or ten minutes have passed.
-    fn next_asleep(&self) -> BoxFuture<'_, DeviceId>;
+    fn next_device_to_wake(&self) -> BoxFuture<'_, DeviceId>;
 
     /// Lists registered devices, some hundred at a time, from a cursor on.
-    fn devices(
+    fn list_devices(
         &self,
-        from: DeviceCursor,
+        cursor: DeviceCursor,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<DevicePage, RelayError>>;
 
@@ -410,18 +410,18 @@ pub trait Relay: Send + Sync + 'static {
         &self,
         device: &DeviceId,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<Option<DeviceFacts>, RelayError>>;
+    ) -> BoxFuture<'_, Result<Option<DeviceInfo>, RelayError>>;
 
     /// What each of these devices has stored for others.
-    fn stored_by(
+    fn sender_usage(
         &self,
         devices: &[DeviceId],
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<Vec<StoredFor>, RelayError>>;
+    ) -> BoxFuture<'_, Result<Vec<SenderUsage>, RelayError>>;
 
     /// Ends all keys of a device and takes its registrations no more, or again. What waits of a banned one for others is
     /// dropped; the answer is how many messages that were.
-    fn ban(
+    fn set_banned(
         &self,
         device: &DeviceId,
         is_banned: bool,
@@ -437,39 +437,39 @@ pub trait Relay: Send + Sync + 'static {
         &self,
         principal: &Principal,
         received: &[(Priority, u64)],
-        window: Window,
+        window: DeliveryWindow,
         sink: Arc<dyn PushSink>,
     ) -> Arc<dyn Session>;
 
     /// Forwards a frame to the recipient's live connections, if there are any.
-    fn live(
+    fn send_ephemeral(
         &self,
-        frame: LiveFrame,
+        frame: EphemeralFrame,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<LiveOutcome, RelayError>>;
+    ) -> BoxFuture<'_, Result<EphemeralOutcome, RelayError>>;
 
     /// How this node does.
     fn status(&self) -> RelayStatus;
 
     /// What clients may do. Asked for every request: it costs next to nothing.
-    fn terms(&self) -> Terms;
+    fn client_policy(&self) -> ClientPolicy;
 
     /// What a device has in place of that.
     fn quota(&self, device: &DeviceId) -> Quota;
 
     /// Whether many people share this address, by what operators say: limits by address are higher for it.
-    fn is_shared(&self, address: IpAddr) -> bool;
+    fn is_shared_address(&self, address: IpAddr) -> bool;
 
     /// By which servers calls get through home routers: those of STUN, and those of TURN.
-    fn call_urls(&self) -> [Vec<String>; 2];
+    fn ice_server_urls(&self) -> [Vec<String>; 2];
 
     /// Whether operators let nobody in from this address.
-    fn is_banned(&self, address: IpAddr) -> bool;
+    fn is_banned_address(&self, address: IpAddr) -> bool;
 }
 
 /// How much may be pushed to a connection and not yet be written by it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Window {
+pub struct DeliveryWindow {
     /// Messages.
     pub messages: u32,
     /// Bytes of content.

@@ -7,7 +7,7 @@ use crate::{Size, Subnet};
 /// Who may register a device.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Admission {
+pub enum RegistrationPolicy {
     /// Everybody; the first key of a device id holds it.
     #[default]
     Open,
@@ -67,7 +67,7 @@ macro_rules! settings {
                 Some(match name {
                     $($name => $unit::read(text)
                         .map(Self::$variant)
-                        .ok_or(SettingError { setting: $name, bounds: $unit::WANTED }),)+
+                        .ok_or(SettingError { setting: $name, bounds: $unit::EXPECTED }),)+
                     _ => return None,
                 })
             }
@@ -92,7 +92,7 @@ settings! {
     /// The same at once
     RequestsBurst(u32) = "requests-burst" in number;
     /// Who may register: open, signed, invite or closed
-    Registration(Admission) = "registration" in admission;
+    Registration(RegistrationPolicy) = "registration" in admission;
     /// Whether the gateway takes files
     Files(bool) = "files" in switch;
     /// Whether it carries calls: live frames that are never stored
@@ -148,7 +148,7 @@ settings! {
 mod size {
     use super::Size;
 
-    pub(super) const WANTED: &str = "a size such as 64KiB or 2MiB";
+    pub(super) const EXPECTED: &str = "a size such as 64KiB or 2MiB";
 
     pub(super) fn read(text: &str) -> Option<u64> {
         text.parse::<Size>().ok().map(Size::bytes)
@@ -165,7 +165,7 @@ const NONE: &str = "none";
 mod size_or_none {
     use super::{NONE, size};
 
-    pub(super) const WANTED: &str = "a size such as 64KiB or 2MiB, or none";
+    pub(super) const EXPECTED: &str = "a size such as 64KiB or 2MiB, or none";
 
     pub(super) fn read(text: &str) -> Option<u64> {
         if text == NONE { Some(0) } else { size::read(text) }
@@ -177,7 +177,7 @@ mod size_or_none {
 }
 
 mod number {
-    pub(super) const WANTED: &str = "a whole number";
+    pub(super) const EXPECTED: &str = "a whole number";
 
     pub(super) fn read<T: std::str::FromStr>(text: &str) -> Option<T> {
         text.parse().ok()
@@ -191,7 +191,7 @@ mod number {
 mod number_or_none {
     use super::{NONE, number};
 
-    pub(super) const WANTED: &str = "a whole number, or none";
+    pub(super) const EXPECTED: &str = "a whole number, or none";
 
     pub(super) fn read(text: &str) -> Option<u32> {
         if text == NONE { Some(0) } else { number::read(text) }
@@ -205,7 +205,7 @@ mod number_or_none {
 mod networks {
     use super::{NONE, Subnet};
 
-    pub(super) const WANTED: &str = "networks such as 203.0.113.0/24,2001:db8::/32, or none";
+    pub(super) const EXPECTED: &str = "networks such as 203.0.113.0/24,2001:db8::/32, or none";
 
     pub(super) fn read(text: &str) -> Option<Vec<Subnet>> {
         match text {
@@ -223,7 +223,7 @@ mod networks {
 mod urls {
     use super::NONE;
 
-    pub(super) const WANTED: &str = "addresses such as stun:a.example:3478, or none";
+    pub(super) const EXPECTED: &str = "addresses such as stun:a.example:3478, or none";
 
     pub(super) fn read(text: &str) -> Option<Vec<String>> {
         let urls = text.split(',').filter(|_| text != NONE);
@@ -238,7 +238,7 @@ mod urls {
 mod acknowledgement {
     use super::Acknowledgement;
 
-    pub(super) const WANTED: &str = "pong or explicit";
+    pub(super) const EXPECTED: &str = "pong or explicit";
 
     pub(super) fn read(text: &str) -> Option<Acknowledgement> {
         match text {
@@ -260,7 +260,7 @@ mod acknowledgement {
 mod time {
     use std::time::Duration;
 
-    pub(super) const WANTED: &str = "a time such as 90s, 12h or 30days";
+    pub(super) const EXPECTED: &str = "a time such as 90s, 12h or 30days";
     const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
     pub(super) fn read(text: &str) -> Option<u64> {
@@ -277,7 +277,7 @@ mod time {
 }
 
 mod switch {
-    pub(super) const WANTED: &str = "on or off";
+    pub(super) const EXPECTED: &str = "on or off";
 
     pub(super) fn read(text: &str) -> Option<bool> {
         match text {
@@ -293,23 +293,23 @@ mod switch {
 }
 
 mod admission {
-    use super::Admission;
+    use super::RegistrationPolicy;
 
-    pub(super) const WANTED: &str = "open, signed, invite or closed";
+    pub(super) const EXPECTED: &str = "open, signed, invite or closed";
 
-    const WORDS: [(&str, Admission); 4] = [
-        ("open", Admission::Open),
-        ("signed", Admission::Signed),
-        ("invite", Admission::Invite),
-        ("closed", Admission::Closed),
+    const NAMES: [(&str, RegistrationPolicy); 4] = [
+        ("open", RegistrationPolicy::Open),
+        ("signed", RegistrationPolicy::Signed),
+        ("invite", RegistrationPolicy::Invite),
+        ("closed", RegistrationPolicy::Closed),
     ];
 
-    pub(super) fn read(text: &str) -> Option<Admission> {
-        WORDS.iter().find(|(word, _)| *word == text).map(|(_, admission)| *admission)
+    pub(super) fn read(text: &str) -> Option<RegistrationPolicy> {
+        NAMES.iter().find(|(name, _)| *name == text).map(|(_, admission)| *admission)
     }
 
-    pub(super) fn write(admission: Admission) -> String {
-        let found = WORDS.iter().find(|(_, known)| *known == admission);
+    pub(super) fn write(admission: RegistrationPolicy) -> String {
+        let found = NAMES.iter().find(|(_, candidate)| *candidate == admission);
         found.expect("each has its word").0.to_owned()
     }
 }
@@ -319,13 +319,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_written_as_they_are_read() {
+    fn values_round_trip_through_text() {
         let network = |text: &str| text.parse::<Subnet>().unwrap();
         let cases = [
             ("message-size", "32KiB", Setting::MessageBytes(32 << 10)),
             ("ttl-default", "1day12h", Setting::TtlDefaultMs(36 * 3_600_000)),
             ("files", "off", Setting::Files(false)),
-            ("registration", "invite", Setting::Registration(Admission::Invite)),
+            ("registration", "invite", Setting::Registration(RegistrationPolicy::Invite)),
             ("device-rate", "none", Setting::DeviceRate(0)),
             ("link-rate", "64KiB", Setting::LinkRate(64 << 10)),
             ("connections-by-address", "none", Setting::ConnectionsByAddress(0)),
@@ -345,13 +345,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_value_is_told_what_one_is() {
-        let refused = |name, text| Setting::parse(name, text).unwrap().unwrap_err().to_string();
-        assert_eq!(refused("files", "maybe"), "`files` must be on or off");
+    fn parse_error_describes_expected_format() {
+        let error_message =
+            |name, text| Setting::parse(name, text).unwrap().unwrap_err().to_string();
+        assert_eq!(error_message("files", "maybe"), "`files` must be on or off");
         assert_eq!(
-            refused("message-size", "32"),
+            error_message("message-size", "32"),
             "`message-size` must be a size such as 64KiB or 2MiB"
         );
-        assert_eq!(refused("sender-share", "256"), "`sender-share` must be a whole number");
+        assert_eq!(error_message("sender-share", "256"), "`sender-share` must be a whole number");
     }
 }

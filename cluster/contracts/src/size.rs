@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_read_and_written_back() {
+    fn sizes_round_trip_through_text() {
         for (text, bytes) in
             [("1B", 1), ("64KiB", 65_536), ("64MiB", 64 << 20), ("2GiB", 2 << 30), ("0B", 0)]
         {
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_size_is_refused() {
+    fn invalid_size_is_rejected() {
         for text in ["", "64", "MiB", "64MB", "64mib", "1.5GiB", "-1B", "99999999999GiB"] {
             assert_eq!(text.parse::<Size>(), Err(SizeError), "{text}");
         }

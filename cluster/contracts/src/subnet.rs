@@ -9,19 +9,19 @@ use serde::{Deserialize, Serialize};
 #[serde(try_from = "String", into = "String")]
 pub struct Subnet {
     address: IpAddr,
-    bits: u8,
+    prefix_len: u8,
 }
 
 /// Why a text is no [`Subnet`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("write a network as 10.0.0.0/8 or fd00::/8, or an address")]
-pub struct NotASubnet;
+pub struct ParseSubnetError;
 
 impl Subnet {
     /// The loopback of IPv4 and of IPv6.
     pub const LOOPBACK: [Self; 2] = [
-        Self { address: IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 0)), bits: 8 },
-        Self { address: IpAddr::V6(std::net::Ipv6Addr::LOCALHOST), bits: 128 },
+        Self { address: IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 0)), prefix_len: 8 },
+        Self { address: IpAddr::V6(std::net::Ipv6Addr::LOCALHOST), prefix_len: 128 },
     ];
 
     /// Loopback, and what no router of the Internet knows (RFC 1918, 4193, 6598).
@@ -35,13 +35,13 @@ impl Subnet {
     /// Whether `address` is in it. IPv4 within IPv6 counts as IPv4.
     pub fn contains(&self, address: IpAddr) -> bool {
         match (self.address, address.to_canonical()) {
-            (IpAddr::V4(own), IpAddr::V4(other)) => {
-                let differ = u32::from(own) ^ u32::from(other);
-                differ.leading_zeros() >= u32::from(self.bits)
+            (IpAddr::V4(network), IpAddr::V4(other)) => {
+                let differing_bits = u32::from(network) ^ u32::from(other);
+                differing_bits.leading_zeros() >= u32::from(self.prefix_len)
             }
-            (IpAddr::V6(own), IpAddr::V6(other)) => {
-                let differ = u128::from(own) ^ u128::from(other);
-                differ.leading_zeros() >= u32::from(self.bits)
+            (IpAddr::V6(network), IpAddr::V6(other)) => {
+                let differing_bits = u128::from(network) ^ u128::from(other);
+                differing_bits.leading_zeros() >= u32::from(self.prefix_len)
             }
             _ => false,
         }
@@ -54,27 +54,34 @@ impl Subnet {
 }
 
 impl FromStr for Subnet {
-    type Err = NotASubnet;
+    type Err = ParseSubnetError;
 
-    fn from_str(text: &str) -> Result<Self, NotASubnet> {
-        let (address, bits) = text.split_once('/').map_or((text, None), |(a, b)| (a, Some(b)));
-        let address: IpAddr = address.parse().map_err(|_| NotASubnet)?;
-        let all = if address.is_ipv4() { 32 } else { 128 };
-        let bits = bits.map_or(Ok(all), |bits| bits.parse().map_err(|_| NotASubnet))?;
-        if bits > all { Err(NotASubnet) } else { Ok(Self { address, bits }) }
+    fn from_str(text: &str) -> Result<Self, ParseSubnetError> {
+        let (address, prefix_len) =
+            text.split_once('/').map_or((text, None), |(a, b)| (a, Some(b)));
+        let address: IpAddr = address.parse().map_err(|_| ParseSubnetError)?;
+        let max_prefix_len = if address.is_ipv4() { 32 } else { 128 };
+        let prefix_len = prefix_len.map_or(Ok(max_prefix_len), |prefix_len| {
+            prefix_len.parse().map_err(|_| ParseSubnetError)
+        })?;
+        if prefix_len > max_prefix_len {
+            Err(ParseSubnetError)
+        } else {
+            Ok(Self { address, prefix_len })
+        }
     }
 }
 
 impl fmt::Display for Subnet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.address, self.bits)
+        write!(f, "{}/{}", self.address, self.prefix_len)
     }
 }
 
 impl TryFrom<String> for Subnet {
-    type Error = NotASubnet;
+    type Error = ParseSubnetError;
 
-    fn try_from(text: String) -> Result<Self, NotASubnet> {
+    fn try_from(text: String) -> Result<Self, ParseSubnetError> {
         text.parse()
     }
 }
@@ -90,17 +97,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_subnet_holds_its_addresses_alone() {
-        let holds = |subnet: &str, address: &str| {
+    fn subnet_contains_only_addresses_with_matching_prefix() {
+        let contains = |subnet: &str, address: &str| {
             subnet.parse::<Subnet>().unwrap().contains(address.parse().unwrap())
         };
-        assert!(holds("10.1.0.0/16", "10.1.255.255") && !holds("10.1.0.0/16", "10.2.0.0"));
-        assert!(holds("10.1.0.1", "10.1.0.1") && !holds("10.1.0.1", "10.1.0.2"));
-        assert!(holds("0.0.0.0/0", "255.1.1.1") && !holds("0.0.0.0/0", "::1"));
-        assert!(holds("fd00::/8", "fdff::1") && !holds("fd00::/8", "fe00::1"));
-        assert!(holds("10.0.0.0/8", "::ffff:10.1.1.1"));
-        for strange in ["", "10.0.0.0/33", "10.0.0.0/", "10.0.0.0/-1", "::/129", "localhost"] {
-            assert_eq!(strange.parse::<Subnet>(), Err(NotASubnet), "{strange}");
+        assert!(contains("10.1.0.0/16", "10.1.255.255") && !contains("10.1.0.0/16", "10.2.0.0"));
+        assert!(contains("10.1.0.1", "10.1.0.1") && !contains("10.1.0.1", "10.1.0.2"));
+        assert!(contains("0.0.0.0/0", "255.1.1.1") && !contains("0.0.0.0/0", "::1"));
+        assert!(contains("fd00::/8", "fdff::1") && !contains("fd00::/8", "fe00::1"));
+        assert!(contains("10.0.0.0/8", "::ffff:10.1.1.1"));
+        for invalid in ["", "10.0.0.0/33", "10.0.0.0/", "10.0.0.0/-1", "::/129", "localhost"] {
+            assert_eq!(invalid.parse::<Subnet>(), Err(ParseSubnetError), "{invalid}");
         }
     }
 }

@@ -16,27 +16,27 @@ pub trait Entropy: Send + Sync + 'static {
 
 /// Clock and randomness of a node. Cloning shares them.
 #[derive(Clone)]
-pub struct Surroundings {
+pub struct Env {
     /// The wall clock.
     pub clock: Arc<dyn Clock>,
     /// Randomness.
     pub entropy: Arc<dyn Entropy>,
 }
 
-impl fmt::Debug for Surroundings {
+impl fmt::Debug for Env {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Surroundings")
     }
 }
 
-impl Surroundings {
+impl Env {
     /// The machine's own.
     pub fn system() -> Self {
         Self { clock: Arc::new(SystemClock), entropy: Arc::new(SystemEntropy) }
     }
 
     /// A random number.
-    pub fn random(&self) -> u64 {
+    pub fn random_u64(&self) -> u64 {
         let mut bytes = [0; 8];
         self.entropy.fill(&mut bytes);
         u64::from_le_bytes(bytes)

@@ -7,25 +7,25 @@ use std::time::Duration;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Span {
     /// Which message: the same on every node, and told by nothing that is known outside.
-    pub trace: u128,
+    pub trace_id: u128,
     /// Which part.
-    pub part: Part,
+    pub stage: TraceStage,
     /// How long it took.
-    pub took: Duration,
+    pub duration: Duration,
     /// How long ago it ended.
-    pub ago: Duration,
+    pub ended_ago: Duration,
     /// What else is known of it, by name.
-    pub facts: Vec<(&'static str, Fact)>,
+    pub attributes: Vec<(&'static str, AttributeValue)>,
 }
 
 /// A part of a message's way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
-pub enum Part {
+pub enum TraceStage {
     /// From its sender's request to the answer, on the node that was asked.
     Accept,
     /// The same where the message had been accepted before.
-    Repeat,
+    Duplicate,
     /// On the leader of its recipient's shard, until a majority had it on disk and it was in the mailbox.
     Store,
     /// On each replica, until it was on disk.
@@ -36,12 +36,12 @@ pub enum Part {
     Acknowledge,
 }
 
-impl Part {
+impl TraceStage {
     /// Its name in traces.
     pub fn name(self) -> &'static str {
         match self {
             Self::Accept => "accept",
-            Self::Repeat => "repeat",
+            Self::Duplicate => "repeat",
             Self::Store => "store",
             Self::Disk => "disk",
             Self::Deliver => "deliver",
@@ -52,15 +52,15 @@ impl Part {
 
 /// Something that is known of a [`Span`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Fact {
+pub enum AttributeValue {
     /// A number.
     Number(u64),
     /// A word of ours, or a pseudonym.
-    Word(String),
+    Text(String),
 }
 
 /// Takes what is told. It must not block: senders wait for it.
 pub trait TraceSink: Send + Sync + 'static {
     /// Takes a span.
-    fn take(&self, span: Span);
+    fn record(&self, span: Span);
 }

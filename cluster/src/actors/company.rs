@@ -10,58 +10,64 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The shortest wait. 1 ms: timers are no finer.
-const WAIT_MIN: Duration = Duration::from_millis(1);
+const MIN_LINGER: Duration = Duration::from_millis(1);
 /// The longest wait. 5 ms: as long as acknowledgements wait.
-const WAIT_MAX: Duration = Duration::from_millis(5);
+const MAX_LINGER: Duration = Duration::from_millis(5);
 /// Of so many that are expected, one is not waited for.
-const STRAGGLERS: usize = 16;
+const STRAGGLER_DIVISOR: usize = 16;
 
 /// See the module.
 #[derive(Debug)]
-pub(super) struct Company {
+pub(super) struct BatchPolicy {
     /// How many entries have departed.
-    entries: u64,
+    proposed_entries: u64,
     /// How many commands the last one carried.
-    carried: usize,
-    departed: Instant,
+    batch_size: usize,
+    proposed_at: Instant,
     /// How long the last one took.
-    took: Duration,
+    latency: Duration,
     /// How many commands the next one may carry.
     expected: usize,
 }
 
-impl Company {
+impl BatchPolicy {
     pub(super) fn new(now: Instant) -> Self {
-        Self { entries: 0, carried: 0, departed: now, took: Duration::ZERO, expected: 0 }
+        Self {
+            proposed_entries: 0,
+            batch_size: 0,
+            proposed_at: now,
+            latency: Duration::ZERO,
+            expected: 0,
+        }
     }
 
     /// An entry with so many commands was handed to Raft.
-    pub(super) fn departed(&mut self, carried: usize, now: Instant) {
-        self.entries += 1;
-        self.carried = carried;
-        self.departed = now;
+    pub(super) fn proposed_at(&mut self, batch_size: usize, now: Instant) {
+        self.proposed_entries += 1;
+        self.batch_size = batch_size;
+        self.proposed_at = now;
     }
 
     /// The entry has its outcome; `queued` commands came meanwhile.
-    pub(super) fn landed(&mut self, queued: usize, now: Instant) {
-        self.took = now.saturating_duration_since(self.departed);
-        self.expected = self.carried + queued;
+    pub(super) fn on_completed(&mut self, queued: usize, now: Instant) {
+        self.latency = now.saturating_duration_since(self.proposed_at);
+        self.expected = self.batch_size + queued;
     }
 
     /// Whether those are there who are worth a wait.
-    pub(super) fn is_complete(&self, queued: usize) -> bool {
-        queued >= self.expected - self.expected / STRAGGLERS
+    pub(super) fn is_full(&self, queued: usize) -> bool {
+        queued >= self.expected - self.expected / STRAGGLER_DIVISOR
     }
 
     /// How long the rest are waited for: as long as the last entry took, since answers and what follows
     /// on them go through the same queues.
-    pub(super) fn wait(&self) -> Duration {
-        self.took.clamp(WAIT_MIN, WAIT_MAX)
+    pub(super) fn linger(&self) -> Duration {
+        self.latency.clamp(MIN_LINGER, MAX_LINGER)
     }
 
     /// How many entries have departed: tells one wait from the next.
-    pub(super) fn entries(&self) -> u64 {
-        self.entries
+    pub(super) fn proposed_entries(&self) -> u64 {
+        self.proposed_entries
     }
 }
 
@@ -69,56 +75,62 @@ impl Company {
 mod tests {
     use super::*;
 
-    fn flown(company: &mut Company, carried: usize, queued: usize, took: Duration) {
+    fn complete_entry(
+        policy: &mut BatchPolicy,
+        batch_size: usize,
+        queued: usize,
+        latency: Duration,
+    ) {
         let now = Instant::now();
-        company.departed(carried, now);
-        company.landed(queued, now + took);
+        policy.proposed_at(batch_size, now);
+        policy.on_completed(queued, now + latency);
     }
 
     #[test]
-    fn nobody_is_expected_at_first() {
-        assert!(Company::new(Instant::now()).is_complete(1));
+    fn first_command_is_proposed_immediately() {
+        assert!(BatchPolicy::new(Instant::now()).is_full(1));
     }
 
     #[test]
-    fn one_sender_never_waits() {
-        let mut company = Company::new(Instant::now());
-        flown(&mut company, 1, 0, WAIT_MIN);
-        assert!(company.is_complete(1));
+    fn single_sender_never_waits() {
+        let mut policy = BatchPolicy::new(Instant::now());
+        complete_entry(&mut policy, 1, 0, MIN_LINGER);
+        assert!(policy.is_full(1));
     }
 
     #[test]
-    fn two_halves_become_one() {
-        let mut company = Company::new(Instant::now());
-        flown(&mut company, 4, 4, WAIT_MIN);
-        assert!(!company.is_complete(4));
-        assert!(company.is_complete(8));
+    fn alternating_half_batches_are_merged() {
+        let mut policy = BatchPolicy::new(Instant::now());
+        complete_entry(&mut policy, 4, 4, MIN_LINGER);
+        assert!(!policy.is_full(4));
+        assert!(policy.is_full(8));
     }
 
     #[test]
-    fn one_wait_in_vain_is_the_last() {
-        let mut company = Company::new(Instant::now());
-        flown(&mut company, 64, 0, WAIT_MIN);
-        assert!(!company.is_complete(1));
+    fn expected_size_resets_after_small_batch() {
+        let mut policy = BatchPolicy::new(Instant::now());
+        complete_entry(&mut policy, 64, 0, MIN_LINGER);
+        assert!(!policy.is_full(1));
         // The wait ended with one command.
-        flown(&mut company, 1, 0, WAIT_MIN);
-        assert!(company.is_complete(1));
+        complete_entry(&mut policy, 1, 0, MIN_LINGER);
+        assert!(policy.is_full(1));
     }
 
     #[test]
-    fn stragglers_hold_up_nobody() {
-        let mut company = Company::new(Instant::now());
-        flown(&mut company, 160, 0, WAIT_MIN);
-        assert!(!company.is_complete(149));
-        assert!(company.is_complete(150));
+    fn batch_does_not_wait_for_stragglers() {
+        let mut policy = BatchPolicy::new(Instant::now());
+        complete_entry(&mut policy, 160, 0, MIN_LINGER);
+        assert!(!policy.is_full(149));
+        assert!(policy.is_full(150));
     }
 
     #[test]
-    fn a_wait_is_as_long_as_the_last_flight_within_bounds() {
-        let mut company = Company::new(Instant::now());
-        for (took, wait) in [(0, WAIT_MIN), (3, Duration::from_millis(3)), (900, WAIT_MAX)] {
-            flown(&mut company, 2, 0, Duration::from_millis(took));
-            assert_eq!(company.wait(), wait);
+    fn linger_equals_last_latency_clamped_to_bounds() {
+        let mut policy = BatchPolicy::new(Instant::now());
+        for (latency, linger) in [(0, MIN_LINGER), (3, Duration::from_millis(3)), (900, MAX_LINGER)]
+        {
+            complete_entry(&mut policy, 2, 0, Duration::from_millis(latency));
+            assert_eq!(policy.linger(), linger);
         }
     }
 }

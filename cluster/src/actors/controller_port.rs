@@ -4,18 +4,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-use heliograph_contracts::admin::Progress;
+use heliograph_contracts::admin::RebalanceProgress;
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct ControllerPort {
-    progress: Mutex<Option<Progress>>,
+pub(crate) struct ControllerHandle {
+    progress: Mutex<Option<RebalanceProgress>>,
     rebalance: AtomicBool,
 }
 
-impl ControllerPort {
+impl ControllerHandle {
     /// How far the cluster is; only the node that leads meta knows.
-    pub(crate) fn progress(&self) -> Option<Progress> {
+    pub(crate) fn progress(&self) -> Option<RebalanceProgress> {
         *self.progress.lock()
     }
 
@@ -26,12 +26,12 @@ impl ControllerPort {
     }
 
     /// Tells how far the cluster is; nothing where another node knows.
-    pub(super) fn publish(&self, progress: Option<Progress>) {
+    pub(super) fn publish(&self, progress: Option<RebalanceProgress>) {
         *self.progress.lock() = progress;
     }
 
     /// Whether somebody asked for the load to be evened out since the last call.
-    pub(super) fn take_rebalance(&self) -> bool {
+    pub(super) fn take_rebalance_request(&self) -> bool {
         self.rebalance.swap(false, Ordering::Relaxed)
     }
 }

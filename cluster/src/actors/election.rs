@@ -8,7 +8,7 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::time::Instant;
 
 use crate::{
-    context::{Context, Transfer},
+    context::{Context, LeaderTransfer},
     member::Member,
     metrics,
     raft::{RaftGroup, node_of},
@@ -18,83 +18,87 @@ use crate::{
 };
 
 /// The first-ranked follower runs after this: its peers have heard of the death as well by then.
-const FIRST_RUN: Duration = Duration::from_millis(15);
+const FIRST_CAMPAIGN_DELAY: Duration = Duration::from_millis(15);
 /// Each further rank waits this much longer (design decision 3).
-const RANK_STEP: Duration = Duration::from_millis(150);
+const DELAY_PER_RANK: Duration = Duration::from_millis(150);
 /// How often a follower runs before it leaves the matter to Raft's own timeouts.
-const RUNS_MAX: u32 = 4;
+const MAX_CAMPAIGNS: u32 = 4;
 /// After a start, followers wait this long for a living leader to be heard before they run. Longer
-/// than a leader's licence (`FENCE_LEASE`, a second) lasts on what this node may have answered
+/// than a leader's licence (`LEADER_LEASE_TTL`, a second) lasts on what this node may have answered
 /// before it went down, and twice as long as heartbeats are apart.
-const START_PAUSE: Duration = Duration::from_millis(1100);
+const STARTUP_DELAY: Duration = Duration::from_millis(1100);
 /// A preferred leader this many entries behind is not ready yet.
-const BALANCE_LAG_MAX: u64 = 64;
+const MAX_TRANSFER_LAG: u64 = 64;
 /// A transfer that has not arrived after this is begun anew. It takes a round trip and an election:
 /// some milliseconds.
-const TRANSFER_PATIENCE: Duration = Duration::from_millis(700);
+const TRANSFER_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// Ends a dead leader's lease on this follower and runs for leader when its turn comes.
 pub(crate) async fn replace_leader(context: Arc<Context>, group: Arc<RaftGroup>, dead: NodeId) {
     if context.stopping.is_cancelled() {
         return;
     }
-    group.forget_lease().await;
-    if context.fitness.is_unfit() {
+    group.expire_leader_lease().await;
+    if context.disk_health.is_degraded() {
         return; // it votes for others, where it can
     }
     let Some(rank) = rank(&context, &group, Some(dead)) else { return };
-    let mut pause = FIRST_RUN + RANK_STEP * rank;
-    for _ in 0..RUNS_MAX {
-        tokio::time::sleep(pause).await;
-        let leader = group.leads().leader;
-        let is_led = leader.is_some_and(|leader| leader != dead);
-        let is_over = group.is_stopped() || context.stopping.is_cancelled();
-        if is_led || is_over || context.detector.lock().is_live(dead) {
+    let mut delay = FIRST_CAMPAIGN_DELAY + DELAY_PER_RANK * rank;
+    for _ in 0..MAX_CAMPAIGNS {
+        tokio::time::sleep(delay).await;
+        let leader = group.current_leadership().leader;
+        let has_leader = leader.is_some_and(|leader| leader != dead);
+        let is_stopping = group.is_stopped() || context.stopping.is_cancelled();
+        if has_leader || is_stopping || context.detector.lock().is_live(dead) {
             return;
         }
         ::metrics::counter!(metrics::ELECTIONS_TOTAL).increment(1);
-        group.forget_lease().await;
-        group.elect().await;
-        pause = RANK_STEP * 2;
+        group.expire_leader_lease().await;
+        group.trigger_election().await;
+        delay = DELAY_PER_RANK * 2;
     }
 }
 
 /// After a start of all nodes nobody leads, and Raft's own timeouts would take seconds to find out:
 /// the first in rank runs once it hears a majority. Where a leader lives the others refuse.
-pub(crate) async fn after_start(context: Arc<Context>, group: Arc<RaftGroup>) {
-    let mut pause = START_PAUSE;
-    for _ in 0..RUNS_MAX {
-        let term = group.leads().term;
-        tokio::time::sleep(pause).await;
-        let leads = group.leads();
-        let is_led = group.has_heard_a_leader() || leads.term != term;
-        if is_led || leads.role != Role::Follower || context.stopping.is_cancelled() {
+pub(crate) async fn campaign_after_start(context: Arc<Context>, group: Arc<RaftGroup>) {
+    let mut delay = STARTUP_DELAY;
+    for _ in 0..MAX_CAMPAIGNS {
+        let term = group.current_leadership().term;
+        tokio::time::sleep(delay).await;
+        let leadership = group.current_leadership();
+        let has_leader = group.has_leader_commit() || leadership.term != term;
+        if has_leader || leadership.role != Role::Follower || context.stopping.is_cancelled() {
             return;
         }
-        group.forget_lease().await;
+        group.expire_leader_lease().await;
         let Some(rank) = rank(&context, &group, None) else { return };
         // Nodes do not start at the same moment: the first in rank gives the others a step, too.
-        tokio::time::sleep(RANK_STEP * (rank + 1)).await;
-        if group.leads() == leads {
-            group.elect().await;
+        tokio::time::sleep(DELAY_PER_RANK * (rank + 1)).await;
+        if group.current_leadership() == leadership {
+            group.trigger_election().await;
         }
-        pause = RANK_STEP * 2;
+        delay = DELAY_PER_RANK * 2;
     }
 }
 
 /// Runs for a group that nobody leads, when this node's turn comes. Who knows of no leader has voted
 /// for another since the last one, so there is no promise left that a vote could break.
-pub(crate) async fn fill_vacancy(context: Arc<Context>, group: Arc<RaftGroup>) {
-    let vacant = group.leads();
-    let is_over = group.is_stopped() || context.stopping.is_cancelled();
-    if vacant.leader.is_some() || is_over || group.log.is_pristine() || context.fitness.is_unfit() {
+pub(crate) async fn campaign_if_leaderless(context: Arc<Context>, group: Arc<RaftGroup>) {
+    let leadership = group.current_leadership();
+    let is_stopping = group.is_stopped() || context.stopping.is_cancelled();
+    if leadership.leader.is_some()
+        || is_stopping
+        || group.log.is_uninitialized()
+        || context.disk_health.is_degraded()
+    {
         return;
     }
     let Some(rank) = rank(&context, &group, None) else { return };
-    tokio::time::sleep(FIRST_RUN + RANK_STEP * rank).await;
-    if group.leads() == vacant && !context.stopping.is_cancelled() {
+    tokio::time::sleep(FIRST_CAMPAIGN_DELAY + DELAY_PER_RANK * rank).await;
+    if group.current_leadership() == leadership && !context.stopping.is_cancelled() {
         ::metrics::counter!(metrics::ELECTIONS_TOTAL).increment(1);
-        group.elect().await;
+        group.trigger_election().await;
     }
 }
 
@@ -115,7 +119,7 @@ fn rank(context: &Context, group: &RaftGroup, dead: Option<NodeId>) -> Option<u3
             continue;
         }
         counted.push(node);
-        if node == context.local() {
+        if node == context.local_id() {
             return Some(rank);
         }
         if context.detector.lock().is_live(node) {
@@ -129,69 +133,71 @@ fn rank(context: &Context, group: &RaftGroup, dead: Option<NodeId>) -> Option<u3
 /// nothing hands it to any that may.
 pub(crate) async fn balance_leaders(context: &Context) {
     let Some(topology) = context.topology() else { return };
-    if context.is_draining() || context.fitness.is_unfit() {
+    if context.is_draining() || context.disk_health.is_degraded() {
         return;
     }
     for group in context.all_groups() {
         let Some(placement) = topology.placement_of(group.id) else { continue };
-        let heir = heir(&topology, placement, context.local(), |node| context.may_lead(node));
-        if let Some(heir) = heir {
-            transfer_if_ready(context, &group, heir).await;
+        let transferee = choose_transferee(&topology, placement, context.local_id(), |node| {
+            context.can_lead(node)
+        });
+        if let Some(transferee) = transferee {
+            transfer_if_ready(context, &group, transferee).await;
         }
     }
 }
 
 /// To whom `local`, if it leads, should hand the group. Pure.
-fn heir(
+fn choose_transferee(
     topology: &Topology,
     placement: &Placement,
     local: NodeId,
     is_ready: impl Fn(NodeId) -> bool,
 ) -> Option<NodeId> {
-    let may_lead = |node: NodeId| topology.member(node).is_some_and(Member::may_lead);
-    let mut able = placement.target.iter().filter(|replica| may_lead(replica.node));
-    if may_lead(local) {
+    let can_lead = |node: NodeId| topology.member(node).is_some_and(Member::can_lead);
+    let mut eligible = placement.target.iter().filter(|replica| can_lead(replica.node));
+    if can_lead(local) {
         // While replicas move the leader stays what it is: it looks after the move.
-        let preferred = able.next()?.node;
-        let is_other = placement.is_settled() && preferred != local;
-        return (is_other && is_ready(preferred)).then_some(preferred);
+        let preferred = eligible.next()?.node;
+        let should_transfer = placement.is_settled() && preferred != local;
+        return (should_transfer && is_ready(preferred)).then_some(preferred);
     }
     // Only a replica that is in place has a vote, and what it takes to lead.
-    let mut ready = able.filter(|replica| placement.held.contains(replica));
+    let mut ready = eligible.filter(|replica| placement.voters.contains(replica));
     ready.find(|replica| is_ready(replica.node)).map(|replica| replica.node)
 }
 
 /// Hands leadership to `heir` if this node leads and `heir` lives, votes and is caught up.
-pub(crate) async fn transfer_if_ready(context: &Context, group: &RaftGroup, heir: NodeId) {
-    let leads = group.leads();
-    if leads.role != Role::Acting
-        || heir == context.local()
-        || !context.detector.lock().is_live(heir)
+pub(crate) async fn transfer_if_ready(context: &Context, group: &RaftGroup, transferee: NodeId) {
+    let leadership = group.current_leadership();
+    if leadership.role != Role::Leader
+        || transferee == context.local_id()
+        || !context.detector.lock().is_live(transferee)
     {
         return;
     }
     // Only a voter can take over.
-    if is_caught_up(group, heir) {
-        transfer(context, group, heir, leads.term).await;
+    if is_caught_up(group, transferee) {
+        transfer(context, group, transferee, leadership.term).await;
     }
 }
 
 /// Whether `node`'s replica lacks little of what this leader has.
 pub(crate) fn is_caught_up(group: &RaftGroup, node: NodeId) -> bool {
-    let Some(raft_id) = group.voter_on(node) else { return false };
+    let Some(raft_id) = group.voter_id(node) else { return false };
     let metrics = group.raft.data_metrics();
     let metrics = metrics.borrow_watched();
-    let last = metrics.last_log.map_or(0, |log_id| log_id.index);
+    let last_index = metrics.last_log.map_or(0, |log_id| log_id.index);
     let matched = metrics.replication.as_ref().and_then(|all| all.get(&raft_id).copied());
-    matched.flatten().is_some_and(|matched| matched.index + BALANCE_LAG_MAX >= last)
+    matched.flatten().is_some_and(|matched| matched.index + MAX_TRANSFER_LAG >= last_index)
 }
 
-async fn transfer(context: &Context, group: &RaftGroup, heir: NodeId, term: u64) {
-    let Some(raft_id) = group.voter_on(heir) else { return };
+async fn transfer(context: &Context, group: &RaftGroup, transferee: NodeId, term: u64) {
+    let Some(raft_id) = group.voter_id(transferee) else { return };
     // The heir may lead at once: from here on this node acts no more.
-    group.end_acting(term);
-    let begun = Transfer { heir, term, since: Instant::now() };
-    context.transfers.lock().insert(group.id, begun);
+    group.release_lease(term);
+    let in_flight = LeaderTransfer { transferee, term, started_at: Instant::now() };
+    context.transfers.lock().insert(group.id, in_flight);
     if let Err(error) = group.raft.trigger().transfer_leader(raft_id).await {
         tracing::warn!(group = group.id.0, %error, "raft is gone");
     }
@@ -200,33 +206,35 @@ async fn transfer(context: &Context, group: &RaftGroup, heir: NodeId, term: u64)
 /// Looks after leaderships on their way: one whose heir died or does not take it goes to another
 /// live voter, or once more to the same where there is no other. Otherwise the leader would take no
 /// proposals until its followers' timeouts end.
-pub(crate) async fn push_transfers(context: &Context) {
+pub(crate) async fn retry_transfers(context: &Context) {
     let pending = context.transfers.lock().clone();
-    for (id, begun) in pending {
+    for (id, in_flight) in pending {
         let Some(group) = context.group(id) else { continue };
-        let leads = group.leads();
-        match leads.leader {
-            Some(leader) if leader == context.local() && leads.term == begun.term => {}
+        let leadership = group.current_leadership();
+        match leadership.leader {
+            Some(leader) if leader == context.local_id() && leadership.term == in_flight.term => {}
             // The heir is being elected, or takes over.
-            _ if !group.has_acting_leader() => continue,
+            _ if !group.has_active_leader() => continue,
             _ => {
                 context.transfers.lock().remove(&id);
                 continue;
             }
         }
         let voters = group.raft.voter_ids().map(node_of);
-        let mut heirs: Vec<NodeId> = {
+        let mut candidates: Vec<NodeId> = {
             let detector = context.detector.lock();
             voters.filter(|node| detector.is_live(*node)).collect()
         };
         // Those that stay first.
-        heirs.sort_by_key(|node| context.neighbours.is_draining(*node));
-        if heirs.contains(&begun.heir) && begun.since.elapsed() < TRANSFER_PATIENCE {
+        candidates.sort_by_key(|node| context.peer_table.is_draining(*node));
+        if candidates.contains(&in_flight.transferee)
+            && in_flight.started_at.elapsed() < TRANSFER_TIMEOUT
+        {
             continue;
         }
-        let other = heirs.iter().find(|node| **node != begun.heir);
-        if let Some(heir) = other.or(heirs.first()) {
-            transfer(context, &group, *heir, leads.term).await;
+        let other = candidates.iter().find(|node| **node != in_flight.transferee);
+        if let Some(transferee) = other.or(candidates.first()) {
+            transfer(context, &group, *transferee, leadership.term).await;
         }
     }
 }
@@ -234,7 +242,7 @@ pub(crate) async fn push_transfers(context: &Context) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{member::MemberState, topology::Settings};
+    use crate::{member::MemberState, topology::ClusterSettings};
 
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);
@@ -248,55 +256,55 @@ mod tests {
             Member {
                 admitted: true,
                 state: state.map_or(MemberState::Active, |(_, state)| *state),
-                ..Member::first(id, format!("n{id}:7400"), String::new())
+                ..Member::initial(id, format!("n{id}:7400"), String::new())
             }
         };
         Topology {
             version: 1,
             members: [A, B, C, D].map(member).to_vec(),
-            meta: Placement::formed(&[A, B, C]),
-            shards: vec![Placement::formed(&[A, B, C])],
-            settings: Settings::default(),
+            metadata: Placement::initial(&[A, B, C]),
+            shards: vec![Placement::initial(&[A, B, C])],
+            settings: ClusterSettings::default(),
             features: 0,
         }
     }
 
-    fn heir_of(topology: &Topology, local: NodeId, dead: &[NodeId]) -> Option<NodeId> {
-        heir(topology, &topology.shards[0], local, |node| !dead.contains(&node))
+    fn transferee_of(topology: &Topology, local: NodeId, dead: &[NodeId]) -> Option<NodeId> {
+        choose_transferee(topology, &topology.shards[0], local, |node| !dead.contains(&node))
     }
 
     #[test]
-    fn leadership_goes_to_the_first_that_may_lead() {
+    fn leadership_moves_to_preferred_leader() {
         let topology = topology(&[]);
-        assert_eq!(heir_of(&topology, B, &[]), Some(A));
-        assert_eq!(heir_of(&topology, A, &[]), None);
+        assert_eq!(transferee_of(&topology, B, &[]), Some(A));
+        assert_eq!(transferee_of(&topology, A, &[]), None);
     }
 
     #[test]
-    fn a_draining_node_is_passed_over_and_lets_go() {
-        let restarting = MemberState::Restarting { boot: 5 };
+    fn draining_node_is_skipped_and_transfers_leadership() {
+        let restarting = MemberState::Restarting { boot_id: 5 };
         for state in [MemberState::Draining, MemberState::Leaving, restarting] {
             let topology = topology(&[(A, state)]);
-            assert_eq!(heir_of(&topology, C, &[]), Some(B));
-            assert_eq!(heir_of(&topology, A, &[]), Some(B));
-            assert_eq!(heir_of(&topology, A, &[B]), Some(C), "it waits for nobody dead");
-            assert_eq!(heir_of(&topology, A, &[B, C]), None);
+            assert_eq!(transferee_of(&topology, C, &[]), Some(B));
+            assert_eq!(transferee_of(&topology, A, &[]), Some(B));
+            assert_eq!(transferee_of(&topology, A, &[B]), Some(C), "it waits for nobody dead");
+            assert_eq!(transferee_of(&topology, A, &[B, C]), None);
         }
     }
 
     #[test]
-    fn while_replicas_move_the_leader_stays() {
+    fn leader_stays_while_replicas_move() {
         let mut moving = topology(&[]);
         moving.shards[0].retarget(&[D, A, C]);
-        assert_eq!(heir_of(&moving, A, &[]), None);
+        assert_eq!(transferee_of(&moving, A, &[]), None);
         moving.shards[0].settle();
-        assert_eq!(heir_of(&moving, A, &[]), Some(D));
+        assert_eq!(transferee_of(&moving, A, &[]), Some(D));
     }
 
     #[test]
-    fn a_draining_leader_lets_go_even_then_but_to_none_that_arrives() {
+    fn draining_leader_transfers_to_existing_voter_during_move() {
         let mut moving = topology(&[(A, MemberState::Draining)]);
         moving.shards[0].retarget(&[D, A, C]);
-        assert_eq!(heir_of(&moving, A, &[]), Some(C));
+        assert_eq!(transferee_of(&moving, A, &[]), Some(C));
     }
 }

@@ -7,39 +7,39 @@ use std::{
     task::{Poll, Waker},
 };
 
-use heliograph_contracts::{AckItem, Window};
+use heliograph_contracts::{AckItem, DeliveryWindow};
 use parking_lot::Mutex;
 use ractor::ActorRef;
 use tokio::sync::oneshot;
 
-use super::{mailbox::Begin, mailbox_rest::MailboxRest};
+use super::{mailbox::Run, mailbox_rest::PassivatedMailbox};
 use crate::{
     Fence,
-    delivery::wire::{Place, UpdateResult},
-    machine::{Removal, Resume, SubscriptionId},
+    delivery::wire::{MessagePosition, UpdateResult},
+    machine::{RemovalReason, SubscriptionId, SubscriptionResume},
     model::{MailboxKey, Message},
 };
 
 /// Events that may wait for the actor. Two full entries of a shard, all for one mailbox; past it
 /// the actor ends and its connections subscribe again, which reads the rows anew.
-const INBOX_MAX: usize = 8192;
+const MAX_INBOX_EVENTS: usize = 8192;
 /// Events handled under one look at the licence.
-const BATCH_MAX: usize = 128;
+const MAX_BATCH_EVENTS: usize = 128;
 /// Room for so many events is kept between batches: most have one or two, and each would allocate.
-const KEPT_MAX: usize = 4;
+const MAX_RETAINED_CAPACITY: usize = 4;
 /// Events that wait for the next one that matters, or for the actor's look at whether it is idle.
-pub(crate) const PUT_OFF_MAX: usize = 32;
+pub(crate) const MAX_DEFERRED_EVENTS: usize = 32;
 
 /// What happens to a mailbox.
 pub(crate) enum MailboxEvent {
     /// A message was accepted.
-    Arrived(Arc<Message>),
+    Enqueued(Arc<Message>),
     /// Messages left.
     Removed {
         /// Which.
-        items: Vec<Place>,
+        items: Vec<MessagePosition>,
         /// Why.
-        reason: Removal,
+        reason: RemovalReason,
     },
     /// A connection subscribes.
     Subscribe {
@@ -50,9 +50,9 @@ pub(crate) enum MailboxEvent {
         /// When it connected.
         connected_ms: u64,
         /// Its window.
-        window: Window,
+        window: DeliveryWindow,
         /// What it has.
-        resume: Resume,
+        resume: SubscriptionResume,
     },
     /// A connection is gone.
     Unsubscribe(SubscriptionId),
@@ -63,56 +63,56 @@ pub(crate) enum MailboxEvent {
         /// Which of its subscriptions.
         generation: u32,
         /// Written.
-        written: Vec<Place>,
+        written: Vec<MessagePosition>,
         /// Acknowledged.
-        acked: Vec<Place>,
+        acked: Vec<MessagePosition>,
         /// What of it may be proposed, or [`UpdateResult::Unknown`].
-        answer: oneshot::Sender<Result<Vec<Place>, UpdateResult>>,
+        reply: oneshot::Sender<Result<Vec<MessagePosition>, UpdateResult>>,
     },
     /// A REST client reads.
-    Fetch(Fetching),
+    Fetch(PendingFetch),
     /// A REST client acknowledges. The answer is what that means.
     Resolve {
         /// What it named.
         items: Vec<AckItem>,
         /// What may be proposed.
-        answer: oneshot::Sender<Vec<Place>>,
+        reply: oneshot::Sender<Vec<MessagePosition>>,
     },
     /// A sender wants to know whether somebody got its message.
     IsDelivered {
         /// Which message.
-        place: Place,
+        position: MessagePosition,
         /// Whether somebody has it and did not acknowledge it.
-        answer: oneshot::Sender<bool>,
+        reply: oneshot::Sender<bool>,
     },
 }
 
 /// A read over REST.
-pub(crate) struct Fetching {
+pub(crate) struct PendingFetch {
     /// At most so many messages.
     pub(crate) limit: usize,
     /// At most so many bytes, but at least one message.
-    pub(crate) bytes_max: usize,
+    pub(crate) max_bytes: usize,
     /// Only what comes after this.
-    pub(crate) after: Option<Place>,
+    pub(crate) after: Option<MessagePosition>,
     /// Whether to answer only when there is something.
-    pub(crate) waits: Waits,
+    pub(crate) mode: FetchMode,
     /// The answer; `None` where too many wait already.
-    pub(crate) answer: oneshot::Sender<Option<Vec<Arc<Message>>>>,
+    pub(crate) reply: oneshot::Sender<Option<Vec<Arc<Message>>>>,
 }
 
 /// Whether a read waits for a first message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Waits {
+pub(crate) enum FetchMode {
     /// It answers at once.
-    No,
+    Immediate,
     /// It answers when there is something.
-    UntilThereIsSomething,
+    LongPoll,
 }
 
 /// Why an event was not taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub(crate) enum TrySendError {
     /// The actor has ended or is ending: there may be a new one.
     Closed,
     /// The inbox is full.
@@ -121,13 +121,13 @@ pub(crate) enum Refusal {
 
 /// What a mailbox actor does about messages that leave its mailbox.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum OnRemoval {
+pub(super) enum RemovalPolicy {
     /// It may have something to push then.
     #[default]
-    Wakes,
+    Wake,
     /// It only has to forget them: that can be done with the next event. Nearly every message leaves
     /// so, and would wake an actor for nothing.
-    NotesLater,
+    Defer,
 }
 
 #[derive(Default)]
@@ -137,12 +137,12 @@ struct Inbox {
     /// A wake is under way, or the actor works.
     is_awake: bool,
     /// What the actor does about messages that leave.
-    on_removal: OnRemoval,
-    actor: Option<ActorRef<Begin>>,
+    removal_policy: RemovalPolicy,
+    actor: Option<ActorRef<Run>>,
     /// Of the actor, while it waits.
     waker: Option<Waker>,
     /// What the mailbox is while it has no actor; the next event starts one.
-    rest: Option<Box<MailboxRest>>,
+    passivated: Option<Box<PassivatedMailbox>>,
 }
 
 /// A mailbox actor's address.
@@ -159,7 +159,7 @@ impl MailboxHandle {
     }
 
     /// Gives the handle its actor, right after that was started.
-    pub(crate) fn attach(&self, actor: ActorRef<Begin>) {
+    pub(crate) fn attach(&self, actor: ActorRef<Run>) {
         let mut inbox = self.inbox.lock();
         if inbox.is_closed {
             actor.stop(None);
@@ -167,36 +167,36 @@ impl MailboxHandle {
         }
         inbox.is_awake = true;
         // An actor that has ended takes nothing; its supervisor tells the registry.
-        let _ = actor.cast(Begin);
+        let _ = actor.cast(Run);
         inbox.actor = Some(actor);
     }
 
     /// Puts an event into the inbox, and hands it back when it cannot. A mailbox at rest is woken.
-    pub(crate) fn push(
+    pub(crate) fn try_send(
         self: &Arc<Self>,
         event: MailboxEvent,
-    ) -> Result<(), (Refusal, Box<MailboxEvent>)> {
+    ) -> Result<(), (TrySendError, Box<MailboxEvent>)> {
         let mut inbox = self.inbox.lock();
         if inbox.is_closed {
-            return Err((Refusal::Closed, Box::new(event)));
+            return Err((TrySendError::Closed, Box::new(event)));
         }
-        if inbox.events.len() >= INBOX_MAX {
-            return Err((Refusal::Full, Box::new(event)));
+        if inbox.events.len() >= MAX_INBOX_EVENTS {
+            return Err((TrySendError::Full, Box::new(event)));
         }
-        let is_put_off = matches!(event, MailboxEvent::Removed { .. })
-            && inbox.on_removal == OnRemoval::NotesLater
-            && inbox.rest.is_none()
-            && inbox.events.len() < PUT_OFF_MAX;
+        let is_deferred = matches!(event, MailboxEvent::Removed { .. })
+            && inbox.removal_policy == RemovalPolicy::Defer
+            && inbox.passivated.is_none()
+            && inbox.events.len() < MAX_DEFERRED_EVENTS;
         inbox.events.push_back(event);
-        if !inbox.is_awake && !is_put_off {
+        if !inbox.is_awake && !is_deferred {
             inbox.is_awake = true;
             inbox.wake();
         }
         // What comes until the new actor is attached waits in the inbox.
-        let rest = inbox.rest.take();
+        let passivated = inbox.passivated.take();
         drop(inbox);
-        if let Some(rest) = rest {
-            rest.wake(self);
+        if let Some(passivated) = passivated {
+            passivated.activate(self);
         }
         Ok(())
     }
@@ -206,7 +206,7 @@ impl MailboxHandle {
         let mut inbox = self.inbox.lock();
         inbox.is_closed = true;
         inbox.events.clear();
-        inbox.rest = None;
+        inbox.passivated = None;
         inbox.wake();
         if let Some(actor) = inbox.actor.take() {
             actor.stop(None);
@@ -215,13 +215,13 @@ impl MailboxHandle {
 
     /// Whether it has no actor and needs none until something happens.
     #[cfg(test)]
-    pub(crate) fn is_at_rest(&self) -> bool {
-        self.inbox.lock().rest.is_some()
+    pub(crate) fn is_passivated(&self) -> bool {
+        self.inbox.lock().passivated.is_some()
     }
 
     /// How many events wait in the inbox.
     #[cfg(test)]
-    pub(crate) fn waiting(&self) -> usize {
+    pub(crate) fn queued_events(&self) -> usize {
         self.inbox.lock().events.len()
     }
 
@@ -231,7 +231,7 @@ impl MailboxHandle {
     }
 
     /// Waits until the actor has something to do; `false` once the inbox is closed.
-    pub(super) async fn woken(&self) -> bool {
+    pub(super) async fn wait_for_work(&self) -> bool {
         poll_fn(|cx| {
             let mut inbox = self.inbox.lock();
             if inbox.is_closed || inbox.is_awake {
@@ -244,30 +244,34 @@ impl MailboxHandle {
     }
 
     /// The next batch.
-    pub(super) fn take(&self) -> VecDeque<MailboxEvent> {
+    pub(super) fn take_batch(&self) -> VecDeque<MailboxEvent> {
         let mut inbox = self.inbox.lock();
-        let taken = inbox.events.len().min(BATCH_MAX);
-        let rest = inbox.events.split_off(taken);
-        std::mem::replace(&mut inbox.events, rest)
+        let count = inbox.events.len().min(MAX_BATCH_EVENTS);
+        let remaining = inbox.events.split_off(count);
+        std::mem::replace(&mut inbox.events, remaining)
     }
 
     /// After a batch: the actor stays awake if there is more. `spent` is what held it, and may hold the next.
-    pub(super) fn batch_done(&self, spent: VecDeque<MailboxEvent>, on_removal: OnRemoval) {
+    pub(super) fn finish_batch(
+        &self,
+        buffer: VecDeque<MailboxEvent>,
+        removal_policy: RemovalPolicy,
+    ) {
         let mut inbox = self.inbox.lock();
-        if inbox.events.is_empty() && spent.capacity() <= KEPT_MAX {
-            inbox.events = spent;
+        if inbox.events.is_empty() && buffer.capacity() <= MAX_RETAINED_CAPACITY {
+            inbox.events = buffer;
         }
-        inbox.on_removal = on_removal;
+        inbox.removal_policy = removal_policy;
         inbox.is_awake = !inbox.events.is_empty();
     }
 
     /// Takes what the mailbox is from its actor, which then ends, unless something came meanwhile.
-    pub(super) fn rest(&self, rest: MailboxRest) -> bool {
+    pub(super) fn passivate(&self, passivated: PassivatedMailbox) -> bool {
         let mut inbox = self.inbox.lock();
         if inbox.is_closed || inbox.is_awake || !inbox.events.is_empty() {
             return false;
         }
-        inbox.rest = Some(Box::new(rest));
+        inbox.passivated = Some(Box::new(passivated));
         (inbox.actor, inbox.waker, inbox.events) = Default::default();
         true
     }

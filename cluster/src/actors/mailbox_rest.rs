@@ -6,28 +6,28 @@ use std::sync::Arc;
 use super::{mailbox::MailboxHost, mailbox_handle::MailboxHandle};
 use crate::{
     ShardHandle,
-    machine::{Resting, SubscriptionId},
+    machine::{PassivatedDelivery, SubscriptionId},
 };
 
 /// How far the deliveries of a subscription are.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Numbered {
+pub(crate) struct SubscriptionCursor {
     pub(crate) generation: u32,
     pub(crate) delivery_no: u64,
 }
 
 /// See the module.
-pub(crate) struct MailboxRest {
+pub(crate) struct PassivatedMailbox {
     pub(crate) shard: ShardHandle,
     pub(crate) host: Arc<dyn MailboxHost>,
-    pub(super) delivery: Resting,
-    pub(super) subscriptions: Box<[(SubscriptionId, Numbered)]>,
+    pub(super) delivery: PassivatedDelivery,
+    pub(super) subscriptions: Box<[(SubscriptionId, SubscriptionCursor)]>,
 }
 
-impl MailboxRest {
+impl PassivatedMailbox {
     /// Has an actor started that goes on with this.
-    pub(super) fn wake(self: Box<Self>, handle: &Arc<MailboxHandle>) {
+    pub(super) fn activate(self: Box<Self>, handle: &Arc<MailboxHandle>) {
         let host = Arc::clone(&self.host);
-        host.wake(handle, self);
+        host.activate(handle, self);
     }
 }

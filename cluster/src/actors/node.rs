@@ -18,9 +18,9 @@ use super::{
     checkpointer::CheckpointerActor,
     controller::ControllerActor,
     election,
-    keys::KeysActor,
-    node_message::{NodeMessage, Quarantine},
-    pulse::PulseActor,
+    keys::KeyRotationActor,
+    node_message::{NodeMessage, QuarantineReason},
+    pulse::HeartbeatActor,
     reconciler::ReconcilerActor,
     scrubber::ScrubberActor,
     shard::{RaftShard, ShardActor, ShardArguments, ShardMessage},
@@ -32,28 +32,29 @@ use crate::{
     fail_safe,
     failure::{NodeFailure, OpenError},
     formation,
-    groups::{META, group_of, shard_of},
+    groups::{METADATA_GROUP, group_of, shard_of},
     integrity,
-    meta::{MetaCommand, MetaOutcome},
+    meta::{MetadataCommand, MetadataOutcome},
     metrics,
     model::ShardId,
     raft::{GroupKind, GroupLog, RaftGroup, raft_id},
-    registry::{self, Told},
-    residence::{Move, Residence},
+    registry::{self, ProposeResult},
+    residence::{LocalReplicaState, ReplicaAction},
     shard_handle::{ShardHandle, ShardObserver},
     topology::Topology,
 };
 
 /// How often the node compares its replicas with the registry without being told: what could not be
 /// done before is done then.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const TICK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How many replicas are opened at a time: enough to keep a disk busy that answers one read in a
 /// millisecond.
-const OPENED_AT_ONCE: usize = 4;
+const MAX_CONCURRENT_OPENS: usize = 4;
 
 /// Whom it supervises.
-const NAMES: &str = "shard, pulse, controller, reconciler, checkpointer, scrubber or keys";
+const CHILD_ACTOR_NAMES: &str =
+    "shard, pulse, controller, reconciler, checkpointer, scrubber or keys";
 
 /// The node actor.
 pub(crate) struct NodeActor;
@@ -84,13 +85,13 @@ impl Actor for NodeActor {
     ) -> Result<NodeState, ActorProcessingErr> {
         let NodeArguments { context, observer, tasks } = arguments;
         let cell = myself.get_cell();
-        Actor::spawn_linked(None, PulseActor, Arc::clone(&context), cell.clone()).await?;
+        Actor::spawn_linked(None, HeartbeatActor, Arc::clone(&context), cell.clone()).await?;
         Actor::spawn_linked(None, CheckpointerActor, Arc::clone(&context), cell.clone()).await?;
         Actor::spawn_linked(None, ControllerActor, Arc::clone(&context), cell.clone()).await?;
-        Actor::spawn_linked(None, KeysActor, Arc::clone(&context), cell.clone()).await?;
+        Actor::spawn_linked(None, KeyRotationActor, Arc::clone(&context), cell.clone()).await?;
         Actor::spawn_linked(None, ReconcilerActor, Arc::clone(&context), cell.clone()).await?;
         Actor::spawn_linked(None, ScrubberActor, Arc::clone(&context), cell).await?;
-        myself.send_interval(LOOK_INTERVAL, || NodeMessage::Look);
+        myself.send_interval(TICK_INTERVAL, || NodeMessage::Tick);
         Ok(NodeState { context, observer, tasks, shards: BTreeMap::new() })
     }
 
@@ -103,35 +104,38 @@ impl Actor for NodeActor {
         if state.context.stopping.is_cancelled() {
             return Ok(());
         }
-        let done = match message {
-            NodeMessage::Look => state.look(&myself).await,
-            NodeMessage::Begin(incarnation, begun) => {
-                let started = state.open_meta(incarnation).await;
+        let result = match message {
+            NodeMessage::Tick => state.reconcile_replicas(&myself).await,
+            NodeMessage::OpenMetadata(incarnation, reply) => {
+                let started = state.open_metadata_replica(incarnation).await;
                 // Who does not wait any more has given the node up.
-                drop(begun.send(started));
+                drop(reply.send(started));
                 Ok(())
             }
-            NodeMessage::StartMeta(incarnation) => state.start_meta(&myself, incarnation).await,
+            NodeMessage::StartMetadata(incarnation) => {
+                state.start_metadata_replica(&myself, incarnation).await
+            }
             NodeMessage::Reseed(group, incarnation) => {
                 let running = state.context.group(group).map(|group| group.incarnation());
                 if running == Some(incarnation) {
-                    let damage = state.context.storages.log.damage(group);
-                    let reason = damage.map(|damage| damage.to_string()).unwrap_or_default();
-                    state.stop(&myself, group).await;
-                    state.begin_anew(group, incarnation, &reason);
+                    let corruption = state.context.stores.log.corruption(group);
+                    let reason =
+                        corruption.map(|corruption| corruption.to_string()).unwrap_or_default();
+                    state.stop_replica(&myself, group).await;
+                    state.reseed(group, incarnation, &reason);
                 }
                 Ok(())
             }
             NodeMessage::Quarantine(group, incarnation, reason) => {
                 let running = state.context.group(group).map(|group| group.incarnation());
                 if running == Some(incarnation) {
-                    state.stop(&myself, group).await;
+                    state.stop_replica(&myself, group).await;
                     state.quarantine(group, incarnation, reason);
                 }
                 Ok(())
             }
         };
-        if let Err(failure) = done {
+        if let Err(failure) = result {
             state.context.fail(failure);
         }
         Ok(())
@@ -146,9 +150,9 @@ impl Actor for NodeActor {
         let name = match &event {
             SupervisionEvent::ActorFailed(_, error) => {
                 tracing::error!(%error, "an actor died");
-                NAMES
+                CHILD_ACTOR_NAMES
             }
-            SupervisionEvent::ActorTerminated(..) => NAMES,
+            SupervisionEvent::ActorTerminated(..) => CHILD_ACTOR_NAMES,
             _ => return Ok(()),
         };
         state.context.fail(NodeFailure::ActorDied(name));
@@ -158,24 +162,32 @@ impl Actor for NodeActor {
 
 impl NodeState {
     /// Brings this node's replicas to where the registry wants them.
-    async fn look(&mut self, myself: &ActorRef<NodeMessage>) -> Result<(), NodeFailure> {
+    async fn reconcile_replicas(
+        &mut self,
+        myself: &ActorRef<NodeMessage>,
+    ) -> Result<(), NodeFailure> {
         let Some(topology) = self.context.topology() else { return Ok(()) };
-        if !topology.member(self.context.local()).is_some_and(|member| member.admitted) {
+        if !topology.member(self.context.local_id()).is_some_and(|member| member.admitted) {
             // Its disk is not known: what it says today it may have forgotten tomorrow.
             return Ok(());
         }
-        let is_current = self.context.group(META).is_some_and(|meta| meta.is_current());
+        let is_current =
+            self.context.group(METADATA_GROUP).is_some_and(|metadata| metadata.is_up_to_date());
         let mut starts = Vec::new();
         let groups = topology.shards().map(|shard| (group_of(shard), Some(shard)));
-        for (group, shard) in std::iter::once((META, None)).chain(groups) {
-            let residence = self.residence(&topology, group, is_current);
-            match (residence.next(), shard) {
-                (Move::Stay, _) => {}
-                (Move::Start(incarnation), Some(shard)) => starts.push((shard, incarnation)),
-                (Move::Start(incarnation), None) => self.start_meta(myself, incarnation).await?,
-                (Move::Drop, _) => {
-                    self.stop(myself, group).await;
-                    self.drop_unless_diverged(group, &residence).await;
+        for (group, shard) in std::iter::once((METADATA_GROUP, None)).chain(groups) {
+            let local_replica = self.local_replica(&topology, group, is_current);
+            match (local_replica.next_action(), shard) {
+                (ReplicaAction::Wait, _) => {}
+                (ReplicaAction::Start(incarnation), Some(shard)) => {
+                    starts.push((shard, incarnation))
+                }
+                (ReplicaAction::Start(incarnation), None) => {
+                    self.start_metadata_replica(myself, incarnation).await?
+                }
+                (ReplicaAction::Drop, _) => {
+                    self.stop_replica(myself, group).await;
+                    self.drop_unless_diverged(group, &local_replica).await;
                 }
             }
         }
@@ -191,82 +203,87 @@ impl NodeState {
         starts: Vec<(ShardId, u32)>,
     ) -> Result<(), NodeFailure> {
         let (context, observer) = (Arc::clone(&self.context), Arc::clone(&self.observer));
-        let limits = topology.settings.limits;
+        let shard_config = topology.settings.shard_config;
         let mut opening = stream::iter(starts)
             .map(|(shard, incarnation)| {
                 let observer = Arc::clone(&observer);
-                let kind = GroupKind::Shard { shard, limits, observer };
+                let kind = GroupKind::Shard { shard, limits: shard_config, observer };
                 let opened = context.start_group(group_of(shard), kind, incarnation);
                 async move { (shard, incarnation, opened.await) }
             })
-            .buffer_unordered(OPENED_AT_ONCE);
+            .buffer_unordered(MAX_CONCURRENT_OPENS);
         while let Some((shard, incarnation, opened)) = opening.next().await {
             match opened {
                 Ok(group) => self.run_shard(myself, topology, shard, group).await?,
-                Err(OpenError::Damaged(reason)) => {
-                    self.begin_anew(group_of(shard), incarnation, &reason);
+                Err(OpenError::Corrupt(reason)) => {
+                    self.reseed(group_of(shard), incarnation, &reason);
                 }
-                Err(OpenError::Failed(failure)) => return Err(failure),
+                Err(OpenError::Fatal(failure)) => return Err(failure),
             }
         }
         Ok(())
     }
 
-    fn residence(&self, topology: &Topology, group: GroupId, is_current: bool) -> Residence {
+    fn local_replica(
+        &self,
+        topology: &Topology,
+        group: GroupId,
+        is_metadata_current: bool,
+    ) -> LocalReplicaState {
         let context = &self.context;
-        let damaged = context.damaged.lock().get(&group).copied();
-        let held = GroupLog::held_incarnation(context.storages.log.as_ref(), group);
+        let corrupt = context.corrupt_replicas.lock().get(&group).copied();
+        let stored = GroupLog::stored_incarnation(context.stores.log.as_ref(), group);
         let placement = topology.placement_of(group);
-        Residence {
-            wanted: placement.and_then(|placement| placement.replica_of(context.local())),
-            changes: placement.map_or(0, |placement| placement.changes),
-            is_current,
+        LocalReplicaState {
+            desired: placement.and_then(|placement| placement.replica_of(context.local_id())),
+            placement_version: placement.map_or(0, |placement| placement.version),
+            is_metadata_current,
             running: context.group(group).map(|group| group.incarnation()),
-            held: damaged.or(held.ok().flatten()),
-            is_damaged: damaged.is_some(),
+            stored: corrupt.or(stored.ok().flatten()),
+            is_corrupt: corrupt.is_some(),
         }
     }
 
-    async fn start_meta(
+    async fn start_metadata_replica(
         &mut self,
         myself: &ActorRef<NodeMessage>,
         incarnation: u32,
     ) -> Result<(), NodeFailure> {
-        let damaged = self.context.damaged.lock().get(&META).copied();
-        let running = self.context.group(META).map(|group| group.incarnation());
-        let held = running.or(damaged);
-        if held.is_some_and(|held| held >= incarnation) {
+        let corrupt = self.context.corrupt_replicas.lock().get(&METADATA_GROUP).copied();
+        let running = self.context.group(METADATA_GROUP).map(|group| group.incarnation());
+        let stored = running.or(corrupt);
+        if stored.is_some_and(|stored| stored >= incarnation) {
             return Ok(());
         }
         // The registry says that what is here is no replica of meta any more.
-        self.stop(myself, META).await;
-        if held.is_some() && !self.drop_data(META).await {
+        self.stop_replica(myself, METADATA_GROUP).await;
+        if stored.is_some() && !self.drop_data(METADATA_GROUP).await {
             return Ok(());
         }
-        self.open_meta(incarnation).await
+        self.open_metadata_replica(incarnation).await
     }
 
     /// Opens the replica of the meta group on what is here.
-    async fn open_meta(&self, incarnation: u32) -> Result<(), NodeFailure> {
+    async fn open_metadata_replica(&self, incarnation: u32) -> Result<(), NodeFailure> {
         let context = &self.context;
         let kind = GroupKind::Meta(context.topology.clone());
-        let meta = match context.start_group(META, kind, incarnation).await {
-            Ok(meta) => meta,
-            Err(OpenError::Damaged(reason)) => {
-                self.begin_anew(META, incarnation, &reason);
+        let metadata = match context.start_group(METADATA_GROUP, kind, incarnation).await {
+            Ok(metadata) => metadata,
+            Err(OpenError::Corrupt(reason)) => {
+                self.reseed(METADATA_GROUP, incarnation, &reason);
                 return Ok(());
             }
-            Err(OpenError::Failed(failure)) => return Err(failure),
+            Err(OpenError::Fatal(failure)) => return Err(failure),
         };
-        self.tasks.spawn(watch(Arc::clone(context), Arc::clone(&meta), None));
-        if !meta.log.is_pristine() {
-            self.tasks.spawn(election::after_start(Arc::clone(context), meta));
+        self.tasks.spawn(watch_group(Arc::clone(context), Arc::clone(&metadata), None));
+        if !metadata.log.is_uninitialized() {
+            self.tasks.spawn(election::campaign_after_start(Arc::clone(context), metadata));
         }
         Ok(())
     }
 
     /// Stops the replica of `group`, if one runs.
-    async fn stop(&mut self, myself: &ActorRef<NodeMessage>, group: GroupId) {
+    async fn stop_replica(&mut self, myself: &ActorRef<NodeMessage>, group: GroupId) {
         let Some(running) = self.context.groups.write().remove(&group) else { return };
         tracing::info!(group = group.0, incarnation = running.incarnation(), "stopping a replica");
         let shard = shard_of(group);
@@ -283,31 +300,33 @@ impl NodeState {
 
     /// Drops a stopped replica, but saves a copy first if the replica has diverged. If the
     /// leader cannot be reached, the data stays until a later attempt.
-    async fn drop_unless_diverged(&mut self, group: GroupId, residence: &Residence) {
-        let has_diverged = match residence.is_damaged {
+    async fn drop_unless_diverged(&mut self, group: GroupId, local_replica: &LocalReplicaState) {
+        let has_diverged = match local_replica.is_corrupt {
             true => Some(false),
             false => integrity::has_diverged(&self.context, group).await,
         };
-        match (has_diverged, residence.held) {
+        match (has_diverged, local_replica.stored) {
             (None, _) => {}
-            (Some(true), Some(held)) => self.quarantine(group, held, Quarantine::Divergence),
+            (Some(true), Some(stored)) => {
+                self.quarantine(group, stored, QuarantineReason::Divergence)
+            }
             (Some(_), _) => drop(self.drop_data(group).await),
         }
     }
 
     /// Has a stopped replica re-seeded. A diverged replica is copied first.
-    fn quarantine(&self, group: GroupId, incarnation: u32, reason: Quarantine) {
+    fn quarantine(&self, group: GroupId, incarnation: u32, reason: QuarantineReason) {
         tracing::warn!(group = group.0, ?reason, "replica quarantined, re-seeding from the leader");
         let (context, observer) = (Arc::clone(&self.context), Arc::clone(&self.observer));
-        context.damaged.lock().insert(group, incarnation);
-        if reason == Quarantine::Divergence {
+        context.corrupt_replicas.lock().insert(group, incarnation);
+        if reason == QuarantineReason::Divergence {
             context.integrity.copying.lock().insert(group);
         }
         self.tasks.spawn(async move {
-            if reason == Quarantine::Divergence {
+            if reason == QuarantineReason::Divergence {
                 integrity::save_copy(&context, observer, group, incarnation).await;
             }
-            ask_leave(&context, group, incarnation).await;
+            request_reseed(&context, group, incarnation).await;
         });
     }
 
@@ -318,7 +337,7 @@ impl NodeState {
         }
         match self.context.drop_group(group).await {
             Ok(()) => {
-                self.context.damaged.lock().remove(&group);
+                self.context.corrupt_replicas.lock().remove(&group);
                 tracing::info!(group = group.0, "dropped what this node held of a group");
                 true
             }
@@ -331,13 +350,13 @@ impl NodeState {
 
     /// Asks the registry for leave to begin anew, until it is known: what is here of this replica, which does
     /// not run, is damaged.
-    fn begin_anew(&self, group: GroupId, incarnation: u32, reason: &str) {
+    fn reseed(&self, group: GroupId, incarnation: u32, reason: &str) {
         tracing::error!(group = group.0, reason, "a replica is damaged: it begins anew");
         let context = &self.context;
-        if context.damaged.lock().insert(group, incarnation).is_none() {
-            ::metrics::counter!(metrics::DAMAGED_REPLICAS_TOTAL).increment(1);
+        if context.corrupt_replicas.lock().insert(group, incarnation).is_none() {
+            ::metrics::counter!(metrics::CORRUPT_REPLICAS_TOTAL).increment(1);
             let context = Arc::clone(context);
-            self.tasks.spawn(async move { ask_leave(&context, group, incarnation).await });
+            self.tasks.spawn(async move { request_reseed(&context, group, incarnation).await });
         }
     }
 
@@ -364,67 +383,69 @@ impl NodeState {
             reason: error.to_string().into(),
         })?;
         self.shards.insert(shard, actor.clone());
-        let (own, of_group) = (Arc::clone(&context), Arc::clone(&group));
-        let port = RaftShard::new(shard, own, of_group, time, inbox, actor);
-        context.shards.insert(ShardHandle::new(Arc::new(port)));
-        self.tasks.spawn(watch(
+        let (shard_context, shard_group) = (Arc::clone(&context), Arc::clone(&group));
+        let backend = RaftShard::new(shard, shard_context, shard_group, time, inbox, actor);
+        context.shards.insert(ShardHandle::new(Arc::new(backend)));
+        self.tasks.spawn(watch_group(
             Arc::clone(&context),
             Arc::clone(&group),
             Some((shard, Arc::clone(&self.observer))),
         ));
         if let Some(placement) = topology.placement(shard)
-            && placement.changes == 0
-            && placement.target.first().map(|first| first.node) == Some(context.local())
-            && group.log.is_pristine()
+            && placement.version == 0
+            && placement.target.first().map(|first| first.node) == Some(context.local_id())
+            && group.log.is_uninitialized()
         {
             // As formed. Once replicas have moved, an empty one waits for its leader instead.
             let voters = placement.target.iter();
             let voters = voters.map(|replica| raft_id(replica.node, replica.incarnation));
             formation::initialize(&group, voters.collect::<BTreeSet<_>>()).await;
         }
-        if !group.log.is_pristine() {
-            self.tasks.spawn(election::after_start(context, group));
+        if !group.log.is_uninitialized() {
+            self.tasks.spawn(election::campaign_after_start(context, group));
         }
         Ok(())
     }
 }
 
 /// Asks until the registry has answered: a damaged replica begins anew only with its leave.
-async fn ask_leave(context: &Arc<Context>, group: GroupId, incarnation: u32) {
+async fn request_reseed(context: &Arc<Context>, group: GroupId, incarnation: u32) {
     /// The pause between two questions.
-    const PAUSE: Duration = Duration::from_secs(1);
+    const RETRY_INTERVAL: Duration = Duration::from_secs(1);
     /// How long one question may take.
-    const PATIENCE: Duration = Duration::from_secs(5);
-    let node = context.local();
-    let mut has_said = false;
+    const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
+    let node = context.local_id();
+    let mut has_warned = false;
     while !context.stopping.is_cancelled()
-        && context.damaged.lock().get(&group) == Some(&incarnation)
+        && context.corrupt_replicas.lock().get(&group) == Some(&incarnation)
     {
-        let command = MetaCommand::Reseed { node, group, incarnation };
-        match registry::tell(context, &command, Instant::now() + PATIENCE).await {
-            Told::Applied(MetaOutcome::Done) if group == META => {
-                formation::find_meta(context).await;
+        let command = MetadataCommand::Reseed { node, group, incarnation };
+        match registry::propose(context, &command, Instant::now() + PROPOSE_TIMEOUT).await {
+            ProposeResult::Applied(MetadataOutcome::Done) if group == METADATA_GROUP => {
+                formation::rejoin_metadata_group(context).await;
             }
-            Told::Applied(MetaOutcome::WouldLoseMajority(_)) => tracing::error!(
+            ProposeResult::Applied(MetadataOutcome::WouldLoseMajority(_)) => tracing::error!(
                 group = group.0,
                 "a damaged replica cannot begin anew: too few sound ones are left; repair those first"
             ),
-            Told::NotDone if !std::mem::replace(&mut has_said, true) => tracing::warn!(
-                group = group.0,
-                "a damaged replica waits for the others to have a leader: start the nodes that are missing"
-            ),
+            ProposeResult::NotApplied if !std::mem::replace(&mut has_warned, true) => {
+                tracing::warn!(
+                    group = group.0,
+                    "a damaged replica waits for the others to have a leader: start the nodes that are missing"
+                )
+            }
             _ => {}
         }
         tokio::select! {
             biased; // a stopping node asks nothing
             () = context.stopping.cancelled() => return,
-            () = tokio::time::sleep(PAUSE) => {}
+            () = tokio::time::sleep(RETRY_INTERVAL) => {}
         }
     }
 }
 
 /// Tells the leader table and the observer who leads `group`, until its Raft stops.
-pub(crate) async fn watch(
+pub(crate) async fn watch_group(
     context: Arc<Context>,
     group: Arc<RaftGroup>,
     shard: Option<(ShardId, Arc<dyn ShardObserver>)>,
@@ -443,22 +464,22 @@ pub(crate) async fn watch(
             tracing::debug!(group = group.id.0, ?leadership, "leadership changed");
             let Some((shard, observer)) = &shard else { return };
             if let Some(leader) = leadership.leader {
-                context.leaders.learn(*shard, leadership.term, leader);
+                context.leaders.update(*shard, leadership.term, leader);
             }
-            observer.leadership(*shard, leadership);
+            observer.on_leadership_change(*shard, leadership);
         })
         .await;
     if group.is_stopped() {
         return;
     }
-    if context.storages.log.damage(group.id).is_some() {
+    if context.stores.log.corruption(group.id).is_some() {
         // Raft met it; the node's other replicas go on.
         context.reseed(&group);
         return;
     }
     // Raft stops by itself only on a fatal error. After a disk's error the node stays, red, and
     // routes its clients to others; anything else is a broken invariant.
-    if !fail_safe::look(&context) {
+    if !fail_safe::check_stores(&context) {
         context.fail(NodeFailure::RaftStopped(group.id.0));
     }
 }

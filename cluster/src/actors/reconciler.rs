@@ -11,33 +11,33 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::time::Instant;
 
 use crate::{
-    admin::{VoterChange, safe_changes},
+    admin::{VoterChange, check_voter_changes},
     blobs,
     context::Context,
     features::Feature,
-    groups::META,
-    meta::{MetaCommand, MetaOutcome},
+    groups::METADATA_GROUP,
+    meta::{MetadataCommand, MetadataOutcome},
     raft::{RaftGroup, incarnation_of, node_of},
-    reconcile::{self, Membership, Step},
-    registry::{self, Told},
+    reconcile::{self, ObservedMembership, ReconcileStep},
+    registry::{self, ProposeResult},
     replica::Placement,
     shard_handle::Role,
 };
 
 /// How often the reconciler looks, and how long a step that is not seen to be done waits until it is repeated.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const TICK_INTERVAL: Duration = Duration::from_millis(500);
 /// How often it looks while replicas move. Each move has three steps, and a node that leaves has a hundred moves.
-const MOVING_INTERVAL: Duration = Duration::from_millis(50);
+const MOVING_TICK_INTERVAL: Duration = Duration::from_millis(50);
 /// How many groups led here let new replicas catch up at a time: each reads this node's disk and
 /// fills its network (design: a slow one must not stall the rest).
-const CATCH_UPS_MAX: usize = 2;
+const MAX_CONCURRENT_CATCH_UPS: usize = 2;
 /// How long one change may take before the next look decides anew. It goes on by itself.
-const CHANGE_PATIENCE: Duration = Duration::from_secs(10);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What the reconciler is told.
 pub(crate) enum ReconcilerMessage {
     /// Look at all groups.
-    Look,
+    Tick,
 }
 
 /// The reconciler. Owned and supervised by the node actor.
@@ -46,9 +46,9 @@ pub(crate) struct ReconcilerActor;
 pub(crate) struct ReconcilerState {
     context: Arc<Context>,
     /// Groups whose change is under way.
-    busy: Arc<Mutex<BTreeSet<GroupId>>>,
+    in_flight: Arc<Mutex<BTreeSet<GroupId>>>,
     /// Replicas, by Raft id, that the registry was told to void.
-    voided: Arc<Mutex<BTreeSet<(GroupId, u64)>>>,
+    reseed_requested: Arc<Mutex<BTreeSet<(GroupId, u64)>>>,
 }
 
 impl Actor for ReconcilerActor {
@@ -61,144 +61,150 @@ impl Actor for ReconcilerActor {
         myself: ActorRef<ReconcilerMessage>,
         context: Arc<Context>,
     ) -> Result<ReconcilerState, ActorProcessingErr> {
-        myself.send_after(LOOK_INTERVAL, || ReconcilerMessage::Look);
-        Ok(ReconcilerState { context, busy: Arc::default(), voided: Arc::default() })
+        myself.send_after(TICK_INTERVAL, || ReconcilerMessage::Tick);
+        Ok(ReconcilerState { context, in_flight: Arc::default(), reseed_requested: Arc::default() })
     }
 
     async fn handle(
         &self,
         myself: ActorRef<ReconcilerMessage>,
-        ReconcilerMessage::Look: ReconcilerMessage,
+        ReconcilerMessage::Tick: ReconcilerMessage,
         state: &mut ReconcilerState,
     ) -> Result<(), ActorProcessingErr> {
-        state.look();
+        state.tick();
         let is_moving = state.context.topology().is_some_and(|topology| topology.is_moving());
-        let pause = if is_moving { MOVING_INTERVAL } else { LOOK_INTERVAL };
-        myself.send_after(pause, || ReconcilerMessage::Look);
+        let delay = if is_moving { MOVING_TICK_INTERVAL } else { TICK_INTERVAL };
+        myself.send_after(delay, || ReconcilerMessage::Tick);
         Ok(())
     }
 }
 
 impl ReconcilerState {
-    fn look(&self) {
-        for (group, replica) in self.context.reverted.take() {
-            self.void(group, replica);
+    fn tick(&self) {
+        for (group, replica) in self.context.reverted_replicas.take() {
+            self.request_reseed(group, replica);
         }
         let Some(topology) = self.context.topology() else { return };
         let mut catching_up = 0;
         for group in self.context.all_groups() {
-            if group.leads().role != Role::Acting || self.busy.lock().contains(&group.id) {
+            if group.current_leadership().role != Role::Leader
+                || self.in_flight.lock().contains(&group.id)
+            {
                 continue;
             }
-            let Some(wanted) = topology.placement_of(group.id) else { continue };
-            let step = reconcile::next(wanted, &membership(&group));
+            let Some(desired) = topology.placement_of(group.id) else { continue };
+            let step = reconcile::next_step(desired, &observe_membership(&group));
             // What is under way counts first: groups come in order, and so do their turns.
-            let is_catching_up = matches!(step, Step::CatchUp | Step::AddLearners(_));
-            if is_catching_up && group.id != META {
+            let is_catching_up =
+                matches!(step, ReconcileStep::CatchUp | ReconcileStep::AddLearners(_));
+            if is_catching_up && group.id != METADATA_GROUP {
                 catching_up += 1;
-                if catching_up > CATCH_UPS_MAX {
+                if catching_up > MAX_CONCURRENT_CATCH_UPS {
                     continue;
                 }
             }
-            if !matches!(step, Step::Wait | Step::CatchUp) {
-                self.take(group, wanted.clone(), step);
+            if !matches!(step, ReconcileStep::Wait | ReconcileStep::CatchUp) {
+                self.spawn_step(group, desired.clone(), step);
             }
         }
     }
 
     /// Has the registry make a replica begin anew that lacks what it had confirmed. Until it has, the
     /// replica is found again and again.
-    fn void(&self, group: GroupId, replica: u64) {
-        if !self.voided.lock().insert((group, replica)) {
+    fn request_reseed(&self, group: GroupId, replica: u64) {
+        if !self.reseed_requested.lock().insert((group, replica)) {
             return;
         }
         let (node, incarnation) = (node_of(replica), incarnation_of(replica));
-        let (context, voided) = (Arc::clone(&self.context), Arc::clone(&self.voided));
+        let (context, reseed_requested) =
+            (Arc::clone(&self.context), Arc::clone(&self.reseed_requested));
         tokio::spawn(async move {
-            let command = MetaCommand::Reseed { node, group, incarnation };
-            let told = registry::tell(&context, &command, Instant::now() + CHANGE_PATIENCE).await;
+            let command = MetadataCommand::Reseed { node, group, incarnation };
+            let result =
+                registry::propose(&context, &command, Instant::now() + CHANGE_TIMEOUT).await;
             tracing::error!(
                 group = group.0,
                 node = node.0,
-                ?told,
+                ?result,
                 "a replica lacks entries that it had confirmed and is to begin anew: check that node's disk"
             );
-            if told != Told::Applied(MetaOutcome::Done) {
-                tokio::time::sleep(CHANGE_PATIENCE).await;
-                voided.lock().remove(&(group, replica));
+            if result != ProposeResult::Applied(MetadataOutcome::Done) {
+                tokio::time::sleep(CHANGE_TIMEOUT).await;
+                reseed_requested.lock().remove(&(group, replica));
             }
         });
     }
 
     /// Takes one step, off the actor: it may wait for a majority.
-    fn take(&self, group: Arc<RaftGroup>, wanted: Placement, step: Step) {
+    fn spawn_step(&self, group: Arc<RaftGroup>, desired: Placement, step: ReconcileStep) {
         tracing::info!(group = group.id.0, ?step, "moving replicas");
-        self.busy.lock().insert(group.id);
-        let (context, busy) = (Arc::clone(&self.context), Arc::clone(&self.busy));
+        self.in_flight.lock().insert(group.id);
+        let (context, in_flight) = (Arc::clone(&self.context), Arc::clone(&self.in_flight));
         tokio::spawn(async move {
-            let taken = take(&context, &group, &wanted, step);
-            match tokio::time::timeout(CHANGE_PATIENCE, taken).await {
+            let execution = execute_step(&context, &group, &desired, step);
+            match tokio::time::timeout(CHANGE_TIMEOUT, execution).await {
                 Ok(true) => {}
-                Ok(false) => tokio::time::sleep(LOOK_INTERVAL).await,
+                Ok(false) => tokio::time::sleep(TICK_INTERVAL).await,
                 Err(_) => {
                     tracing::warn!(group = group.id.0, "a change of replicas waits for a majority");
                 }
             }
-            busy.lock().remove(&group.id);
+            in_flight.lock().remove(&group.id);
         });
     }
 }
 
 /// Answers whether the next look sees that it is done: of a report this node's registry hears later.
-async fn take(
+async fn execute_step(
     context: &Arc<Context>,
     group: &Arc<RaftGroup>,
-    wanted: &Placement,
-    step: Step,
+    desired: &Placement,
+    step: ReconcileStep,
 ) -> bool {
     let nodes = |ids: BTreeSet<u64>| ids.into_iter().map(|id| (id, EmptyNode {})).collect();
     let change = match step {
-        Step::Wait | Step::CatchUp => return true,
-        Step::Report => {
-            let settled = MetaCommand::Settled { group: group.id, changes: wanted.changes };
-            let told = registry::tell(context, &settled, Instant::now() + CHANGE_PATIENCE).await;
-            tracing::info!(group = group.id.0, ?told, "the replicas are where they should be");
+        ReconcileStep::Wait | ReconcileStep::CatchUp => return true,
+        ReconcileStep::ReportSettled => {
+            let settled = MetadataCommand::Settled { group: group.id, version: desired.version };
+            let result =
+                registry::propose(context, &settled, Instant::now() + CHANGE_TIMEOUT).await;
+            tracing::info!(group = group.id.0, ?result, "the replicas are where they should be");
             return false;
         }
-        Step::AddLearners(ids) => ChangeMembers::AddNodes(nodes(ids)),
-        Step::RemoveLearners(ids) => ChangeMembers::RemoveNodes(ids),
-        Step::Flatten => ChangeMembers::AddVoterIds(BTreeSet::new()),
-        Step::ChangeVoters(ids) => {
+        ReconcileStep::AddLearners(ids) => ChangeMembers::AddNodes(nodes(ids)),
+        ReconcileStep::RemoveLearners(ids) => ChangeMembers::RemoveNodes(ids),
+        ReconcileStep::LeaveJoint => ChangeMembers::AddVoterIds(BTreeSet::new()),
+        ReconcileStep::ChangeVoters(ids) => {
             // Replicas may have become unhealthy since the controller chose the target.
             let next: Vec<_> = ids.iter().copied().map(node_of).collect();
-            let change = VoterChange { group: group.id, placement: wanted, next: &next };
-            if safe_changes(context, &[change]).await != [true] {
+            let change = VoterChange { group: group.id, placement: desired, next: &next };
+            if check_voter_changes(context, &[change]).await != [true] {
                 return false;
             }
             ChangeMembers::ReplaceAllVoters(ids)
         }
     };
-    let is_held_by_blobs = group.id != META && context.is_active(Feature::Blobs);
-    let _pause = match &change {
-        ChangeMembers::ReplaceAllVoters(voters) if is_held_by_blobs => {
-            let Some(pause) = blobs::ready_to_vote(context, group, voters).await else {
+    let must_check_blobs = group.id != METADATA_GROUP && context.is_feature_enabled(Feature::Blobs);
+    let _blob_guard = match &change {
+        ChangeMembers::ReplaceAllVoters(voters) if must_check_blobs => {
+            let Some(guard) = blobs::prepare_voter_change(context, group, voters).await else {
                 tracing::debug!(group = group.id.0, "voters-to-be lack blobs");
                 return false;
             };
-            Some(pause)
+            Some(guard)
         }
         _ => None,
     };
     // Whoever loses its vote in meta goes on learning from it; elsewhere it is let go.
-    let keeps_learning = group.id == META;
-    let changed = group.raft.change_membership(change, keeps_learning).await;
+    let retain_as_learner = group.id == METADATA_GROUP;
+    let changed = group.raft.change_membership(change, retain_as_learner).await;
     if let Err(error) = &changed {
         tracing::info!(group = group.id.0, %error, "a change of replicas did not go through");
     }
     changed.is_ok()
 }
 
-fn membership(group: &RaftGroup) -> Membership {
+fn observe_membership(group: &RaftGroup) -> ObservedMembership {
     let server = group.raft.server_metrics();
     let (effective, committed) = {
         let server = server.borrow_watched();
@@ -208,11 +214,11 @@ fn membership(group: &RaftGroup) -> Membership {
     let data = data.borrow_watched();
     let replication = data.replication.iter().flatten();
     let matched = replication.filter_map(|(id, matched)| Some((*id, matched.as_ref()?.index)));
-    Membership {
+    ObservedMembership {
         voters: effective.membership().get_joint_config().clone(),
         learners: effective.membership().learner_ids().collect(),
         is_committed: effective.log_id() == committed.log_id(),
         matched: matched.collect(),
-        last: data.last_log.as_ref().map_or(0, |log_id| log_id.index),
+        last_index: data.last_log.as_ref().map_or(0, |log_id| log_id.index),
     }
 }

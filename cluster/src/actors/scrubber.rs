@@ -12,23 +12,25 @@ use heliograph_storage::{BlobId, Error, GroupId, ScrubStep, SnapshotInfo};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::time::Instant;
 
-use crate::{blobs, context::Context, fail_safe, groups::META, metrics, raft::offload};
+use crate::{
+    blobs, context::Context, fail_safe, groups::METADATA_GROUP, metrics, raft::spawn_blocking,
+};
 
 /// How often the scrubber looks whether somebody ran into damage, or a pass is due.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// The first pass leaves the node this long to start. Opening has read of log and rows only what was
 /// written last.
-const FIRST_PASS_AFTER: Duration = Duration::from_secs(60);
+const FIRST_PASS_DELAY: Duration = Duration::from_secs(60);
 /// Bytes of log or snapshot a step reads: some milliseconds of a disk, a multiple of a block.
 const STEP_BYTES: usize = 256 * 1024;
 /// Rows a step reads, at most 4 MiB of them. The group's checkpoints wait meanwhile.
 const STEP_ROWS: usize = 64;
 /// The scrub pauses so many times as long as a step took: it takes a twentieth of a core at most, since
-/// small rows cost time rather than bytes. For [`LOOK_INTERVAL`] at most: a step may have waited for a
+/// small rows cost time rather than bytes. For [`TICK_INTERVAL`] at most: a step may have waited for a
 /// checkpoint.
-const PAUSES: u32 = 19;
+const THROTTLE_FACTOR: u32 = 19;
 /// The least pause between two steps, so that empty groups take no time from others.
-const PAUSE_MIN: Duration = Duration::from_millis(1);
+const MIN_STEP_DELAY: Duration = Duration::from_millis(1);
 
 /// What the scrubber is told.
 pub(crate) enum ScrubberMessage {
@@ -40,7 +42,7 @@ pub(crate) enum ScrubberMessage {
 pub(crate) struct ScrubberActor;
 
 /// A part of a pass.
-enum Part {
+enum ScrubTask {
     Log,
     Rows(GroupId),
     /// With how far it is read.
@@ -52,9 +54,9 @@ enum Part {
 pub(crate) struct ScrubberState {
     context: Arc<Context>,
     /// What of the pass is left; empty between passes.
-    parts: VecDeque<Part>,
+    tasks: VecDeque<ScrubTask>,
     next_pass: Instant,
-    last_end: Instant,
+    last_pass_end: Instant,
 }
 
 impl Actor for ScrubberActor {
@@ -67,10 +69,10 @@ impl Actor for ScrubberActor {
         myself: ActorRef<ScrubberMessage>,
         context: Arc<Context>,
     ) -> Result<ScrubberState, ActorProcessingErr> {
-        myself.send_after(LOOK_INTERVAL, || ScrubberMessage::Step);
+        myself.send_after(TICK_INTERVAL, || ScrubberMessage::Step);
         let now = Instant::now();
-        let next_pass = now + context.config.scrub.interval.min(FIRST_PASS_AFTER);
-        Ok(ScrubberState { context, parts: VecDeque::new(), next_pass, last_end: now })
+        let next_pass = now + context.config.scrub.interval.min(FIRST_PASS_DELAY);
+        Ok(ScrubberState { context, tasks: VecDeque::new(), next_pass, last_pass_end: now })
     }
 
     async fn handle(
@@ -79,19 +81,19 @@ impl Actor for ScrubberActor {
         ScrubberMessage::Step: ScrubberMessage,
         state: &mut ScrubberState,
     ) -> Result<(), ActorProcessingErr> {
-        state.take_note();
-        let pause = state.step().await;
+        state.reseed_corrupt_replicas();
+        let delay = state.step().await;
         // The next step starts after this one has ended: at most one message is under way.
-        myself.send_after(pause, || ScrubberMessage::Step);
+        myself.send_after(delay, || ScrubberMessage::Step);
         Ok(())
     }
 }
 
 impl ScrubberState {
     /// Damage to the log that reads, compaction or the scrub ran into.
-    fn take_note(&self) {
+    fn reseed_corrupt_replicas(&self) {
         for group in self.context.all_groups() {
-            if self.context.storages.log.damage(group.id).is_some() {
+            if self.context.stores.log.corruption(group.id).is_some() {
                 self.context.reseed(&group);
             }
         }
@@ -99,59 +101,59 @@ impl ScrubberState {
 
     /// Does the next step; answers how long to pause after it.
     async fn step(&mut self) -> Duration {
-        let age = Instant::now() - self.last_end;
+        let age = Instant::now() - self.last_pass_end;
         ::metrics::gauge!(metrics::SCRUB_PASS_AGE_SECONDS).set(age.as_secs_f64());
-        if self.context.fitness.has_failed() {
+        if self.context.disk_health.has_failed() {
             // Its process begins anew, and reads everything then.
-            self.parts.clear();
-            return LOOK_INTERVAL;
+            self.tasks.clear();
+            return TICK_INTERVAL;
         }
-        if self.outline().await {
-            return PAUSE_MIN;
+        if self.build_segment_index().await {
+            return MIN_STEP_DELAY;
         }
-        let Some(part) = self.parts.pop_front() else {
+        let Some(task) = self.tasks.pop_front() else {
             if Instant::now() >= self.next_pass {
-                self.begin();
+                self.start_pass();
             }
-            return LOOK_INTERVAL;
+            return TICK_INTERVAL;
         };
-        let began = Instant::now();
-        let (bytes, left) = match part {
-            Part::Log => self.log().await,
-            Part::Rows(group) => self.rows(group).await,
-            Part::Snapshot(group, read) => self.snapshot(group, read).await,
-            Part::Blobs(group, blob, index) => self.blobs(group, blob, index).await,
+        let started = Instant::now();
+        let (bytes, remaining) = match task {
+            ScrubTask::Log => self.scrub_log().await,
+            ScrubTask::Rows(group) => self.scrub_rows(group).await,
+            ScrubTask::Snapshot(group, cursor) => self.scrub_snapshot(group, cursor).await,
+            ScrubTask::Blobs(group, blob, index) => self.scrub_blobs(group, blob, index).await,
         };
-        let took = began.elapsed();
-        if let Some(left) = left {
-            self.parts.push_front(left);
-        } else if self.parts.is_empty() {
-            self.last_end = Instant::now();
+        let elapsed = started.elapsed();
+        if let Some(remaining) = remaining {
+            self.tasks.push_front(remaining);
+        } else if self.tasks.is_empty() {
+            self.last_pass_end = Instant::now();
             tracing::debug!("everything on disk was read and compared");
         }
         ::metrics::counter!(metrics::SCRUB_BYTES_TOTAL).increment(bytes);
         let rate = self.context.config.scrub.bytes_per_second.max(1);
-        let rest = (took * PAUSES).min(LOOK_INTERVAL);
-        Duration::from_secs_f64(bytes as f64 / rate as f64).max(rest).max(PAUSE_MIN)
+        let throttle = (elapsed * THROTTLE_FACTOR).min(TICK_INTERVAL);
+        Duration::from_secs_f64(bytes as f64 / rate as f64).max(throttle).max(MIN_STEP_DELAY)
     }
 
-    fn begin(&mut self) {
+    fn start_pass(&mut self) {
         self.next_pass = Instant::now() + self.context.config.scrub.interval;
-        self.parts.push_back(Part::Log);
+        self.tasks.push_back(ScrubTask::Log);
         for group in self.context.all_groups() {
-            self.parts.push_back(Part::Rows(group.id));
-            self.parts.push_back(Part::Snapshot(group.id, None));
-            if group.id != META {
-                self.parts.push_back(Part::Blobs(group.id, BlobId([0; 16]), 0));
+            self.tasks.push_back(ScrubTask::Rows(group.id));
+            self.tasks.push_back(ScrubTask::Snapshot(group.id, None));
+            if group.id != METADATA_GROUP {
+                self.tasks.push_back(ScrubTask::Blobs(group.id, BlobId([0; 16]), 0));
             }
         }
     }
 
     /// Reads a part of what the log has written last, so that the next start need not; `false` where
     /// nothing is left to do.
-    async fn outline(&self) -> bool {
-        let log = Arc::clone(&self.context.storages.log);
-        match offload(move || log.outline(STEP_BYTES)).await {
+    async fn build_segment_index(&self) -> bool {
+        let log = Arc::clone(&self.context.stores.log);
+        match spawn_blocking(move || log.build_indexes(STEP_BYTES)).await {
             Ok(bytes) => bytes > 0,
             Err(error) => {
                 tracing::warn!(%error, "a part of the log has to be read at the next start: check this disk");
@@ -160,12 +162,12 @@ impl ScrubberState {
         }
     }
 
-    async fn log(&self) -> (u64, Option<Part>) {
-        let log = Arc::clone(&self.context.storages.log);
-        match offload(move || log.scrub(STEP_BYTES)).await {
+    async fn scrub_log(&self) -> (u64, Option<ScrubTask>) {
+        let log = Arc::clone(&self.context.stores.log);
+        match spawn_blocking(move || log.scrub(STEP_BYTES)).await {
             Ok(step) => {
-                count_damages(step.damages);
-                (step.bytes, (!step.is_last).then_some(Part::Log))
+                count_corruptions(step.corruptions);
+                (step.bytes, (!step.is_last).then_some(ScrubTask::Log))
             }
             Err(error) => {
                 tracing::error!(%error, "the log cannot be read: check this disk");
@@ -174,43 +176,45 @@ impl ScrubberState {
         }
     }
 
-    async fn rows(&self, id: GroupId) -> (u64, Option<Part>) {
+    async fn scrub_rows(&self, id: GroupId) -> (u64, Option<ScrubTask>) {
         // A replica that went meanwhile has nothing to scrub.
         let Some(group) = self.context.group(id) else { return (0, None) };
-        let state = group.core.state().clone();
-        match offload(move || state.scrub(STEP_ROWS)).await {
-            Ok(step) => (step.bytes, (!step.is_last).then_some(Part::Rows(id))),
+        let state = group.state.store().clone();
+        match spawn_blocking(move || state.scrub(STEP_ROWS)).await {
+            Ok(step) => (step.bytes, (!step.is_last).then_some(ScrubTask::Rows(id))),
             Err(error) => {
-                count_damages(1);
+                count_corruptions(1);
                 tracing::error!(group = id.0, %error, "rows are damaged: check this disk");
                 // The database has given up, and the node with it until it is rebuilt.
-                fail_safe::look(&self.context);
+                fail_safe::check_stores(&self.context);
                 (0, None)
             }
         }
     }
 
-    async fn snapshot(
+    async fn scrub_snapshot(
         &self,
         id: GroupId,
-        read: Option<(SnapshotInfo, u64)>,
-    ) -> (u64, Option<Part>) {
+        cursor: Option<(SnapshotInfo, u64)>,
+    ) -> (u64, Option<ScrubTask>) {
         let Some(group) = self.context.group(id) else { return (0, None) };
-        let snapshots = Arc::clone(&self.context.storages.snapshots);
-        let Some((info, at)) = read.or_else(|| Some((snapshots.current(id)?, 0))) else {
+        let snapshots = Arc::clone(&self.context.stores.snapshots);
+        let Some((info, offset)) = cursor.or_else(|| Some((snapshots.current(id)?, 0))) else {
             return (0, None);
         };
-        let asked = info.clone();
-        match offload(move || snapshots.scrub(&asked, at, STEP_BYTES)).await {
+        let target = info.clone();
+        match spawn_blocking(move || snapshots.scrub(&target, offset, STEP_BYTES)).await {
             Ok(ScrubStep { bytes, is_last: true, .. }) => (bytes, None),
-            Ok(step) => (step.bytes, Some(Part::Snapshot(id, Some((info, at + step.bytes))))),
+            Ok(step) => {
+                (step.bytes, Some(ScrubTask::Snapshot(id, Some((info, offset + step.bytes)))))
+            }
             // A newer one was written: it is as good as new.
-            Err(Error::SnapshotGone) => (0, None),
+            Err(Error::SnapshotSuperseded) => (0, None),
             Err(error) => {
-                count_damages(1);
+                count_corruptions(1);
                 tracing::error!(group = id.0, %error, "a snapshot is damaged: writing another");
                 // From the rows, which are compared with their digest on the way.
-                group.write_snapshot().await;
+                group.trigger_snapshot().await;
                 (0, None)
             }
         }
@@ -219,17 +223,17 @@ impl ScrubberState {
 
 impl ScrubberState {
     /// Reads a piece of a blob. One that is damaged is fetched again from another replica.
-    async fn blobs(&self, id: GroupId, blob: BlobId, index: u32) -> (u64, Option<Part>) {
+    async fn scrub_blobs(&self, id: GroupId, blob: BlobId, index: u32) -> (u64, Option<ScrubTask>) {
         let Some(group) = self.context.group(id) else { return (0, None) };
         let Some(read) = blobs::scrub(&self.context, &group, (blob, index)).await else {
             return (0, None);
         };
-        count_damages(u32::from(read.is_damaged));
+        count_corruptions(u32::from(read.is_corrupt));
         let (blob, index) = read.next;
-        (read.bytes, Some(Part::Blobs(id, blob, index)))
+        (read.bytes, Some(ScrubTask::Blobs(id, blob, index)))
     }
 }
 
-fn count_damages(damages: u32) {
-    ::metrics::counter!(metrics::SCRUB_DAMAGES_TOTAL).increment(u64::from(damages));
+fn count_corruptions(count: u32) {
+    ::metrics::counter!(metrics::SCRUB_CORRUPTIONS_TOTAL).increment(u64::from(count));
 }

@@ -13,32 +13,32 @@ use crate::{
 };
 
 /// A command that waits for its outcome.
-pub(crate) struct Pending {
+pub(crate) struct PendingCommand {
     pub(super) command: Command,
     pub(super) deadline: Instant,
-    pub(super) answer: oneshot::Sender<Result<Outcome, ProposeError>>,
+    pub(super) reply: oneshot::Sender<Result<Outcome, ProposeError>>,
     /// Its place: there are no more commands than permits, in the inbox and behind it.
     pub(super) permit: OwnedSemaphorePermit,
 }
 
-impl Pending {
+impl PendingCommand {
     /// Whether it need not be in the next entry at once.
-    pub(super) fn may_linger(&self) -> bool {
+    pub(super) fn can_linger(&self) -> bool {
         matches!(self.command, Command::Acknowledge { .. })
     }
 
-    pub(super) fn refuse(self, error: ProposeError) {
+    pub(super) fn reject(self, error: ProposeError) {
         // Who asked may have given up.
-        let _ = self.answer.send(Err(error));
+        let _ = self.reply.send(Err(error));
     }
 
     /// The fault that answers acknowledgements without replicating them.
-    pub(super) fn unless_swallowed(self) -> Option<Self> {
-        use heliograph_storage::mutant::Mutant;
+    pub(super) fn apply_injected_fault(self) -> Option<Self> {
+        use heliograph_storage::mutant::InjectedBug;
         match &self.command {
-            Command::Acknowledge { items, .. } if Mutant::AcknowledgementsNotReplicated.is_on() => {
+            Command::Acknowledge { items, .. } if InjectedBug::AcksNotReplicated.is_enabled() => {
                 let count = u32::try_from(items.len()).unwrap_or(u32::MAX);
-                let _ = self.answer.send(Ok(Outcome::Acknowledged { count }));
+                let _ = self.reply.send(Ok(Outcome::Acknowledged { count }));
                 None
             }
             _ => Some(self),
@@ -48,7 +48,7 @@ impl Pending {
 
 #[derive(Default)]
 struct State {
-    commands: Vec<Pending>,
+    commands: Vec<PendingCommand>,
     /// The actor was woken and has not looked yet.
     is_awake: bool,
 }
@@ -61,7 +61,7 @@ pub(crate) struct ShardInbox {
 
 impl ShardInbox {
     /// Adds a command; `wake` is called where the actor must be told.
-    pub(super) fn push(&self, pending: Pending, wake: impl FnOnce()) {
+    pub(super) fn push(&self, pending: PendingCommand, wake: impl FnOnce()) {
         let was_awake = {
             let mut state = self.state.lock();
             state.commands.push(pending);
@@ -73,7 +73,7 @@ impl ShardInbox {
     }
 
     /// Takes all there are, in the order in which they came. The next one wakes the actor again.
-    pub(super) fn take(&self) -> Vec<Pending> {
+    pub(super) fn take(&self) -> Vec<PendingCommand> {
         let mut state = self.state.lock();
         state.is_awake = false;
         std::mem::take(&mut state.commands)
@@ -88,22 +88,27 @@ mod tests {
 
     use super::*;
 
-    fn pending(limit: u32) -> Pending {
+    fn pending(limit: u32) -> PendingCommand {
         let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
-        let (answer, _) = oneshot::channel();
-        Pending { command: Command::Expire { limit }, deadline: Instant::now(), answer, permit }
+        let (reply, _) = oneshot::channel();
+        PendingCommand {
+            command: Command::Expire { limit },
+            deadline: Instant::now(),
+            reply,
+            permit,
+        }
     }
 
     #[test]
-    fn many_commands_wake_the_actor_once() {
+    fn multiple_commands_wake_actor_once() {
         let inbox = ShardInbox::default();
         let wakes = Cell::new(0);
         let push = |limit| inbox.push(pending(limit), || wakes.set(wakes.get() + 1));
         push(1);
         push(2);
         assert_eq!(wakes.get(), 1);
-        let taken = inbox.take();
-        let limits: Vec<_> = taken.iter().map(|pending| pending.command.clone()).collect();
+        let drained = inbox.take();
+        let limits: Vec<_> = drained.iter().map(|pending| pending.command.clone()).collect();
         assert_eq!(limits, [Command::Expire { limit: 1 }, Command::Expire { limit: 2 }]);
         assert!(inbox.take().is_empty());
         push(3);

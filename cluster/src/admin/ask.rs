@@ -7,58 +7,58 @@ use heliograph_transport::{Lane, NodeId};
 use tokio::time::Instant;
 
 use super::{
-    LEADER_PAUSE,
-    service::serve,
-    wire::{self, AdminAnswer, AdminRequest},
+    LEADER_RETRY_BACKOFF,
+    service::handle_request,
+    wire::{self, AdminRequest, AdminResponse},
 };
 use crate::{
     context::Context,
-    groups::{META, shard_of},
+    groups::{METADATA_GROUP, shard_of},
 };
 
 /// Asks `node`, which may be this one; none when there is no answer in time, or none that this build knows.
-pub(super) async fn ask(
+pub(super) async fn call_node(
     context: &Arc<Context>,
     node: NodeId,
     lane: Lane,
     request: &AdminRequest,
     deadline: Instant,
-) -> Option<AdminAnswer> {
-    if node == context.local() {
-        return serve(context, request.clone(), deadline).await;
+) -> Option<AdminResponse> {
+    if node == context.local_id() {
+        return handle_request(context, request.clone(), deadline).await;
     }
     let request = wire::encode(request);
-    let answer = context.network.call(node, lane, request, deadline).await.ok()?;
-    wire::decode(&answer)
+    let response = context.network.call(node, lane, request, deadline).await.ok()?;
+    wire::decode(&response)
 }
 
 /// Asks whoever leads `group` until one answers for it; none where nobody does in time. Only for what may be
 /// asked twice.
-pub(super) async fn ask_leader(
+pub(super) async fn call_leader(
     context: &Arc<Context>,
     group: GroupId,
     lane: Lane,
     request: &AdminRequest,
     deadline: Instant,
-) -> Option<AdminAnswer> {
+) -> Option<AdminResponse> {
     loop {
-        let answer = match leader_of(context, group) {
-            Some(leader) => ask(context, leader, lane, request, deadline).await,
+        let response = match leader_of(context, group) {
+            Some(leader) => call_node(context, leader, lane, request, deadline).await,
             None => None,
         };
-        if let Some(answer) = answer.filter(|answer| *answer != AdminAnswer::NotLeader) {
-            return Some(answer);
+        if let Some(response) = response.filter(|response| *response != AdminResponse::NotLeader) {
+            return Some(response);
         }
-        if Instant::now() + LEADER_PAUSE >= deadline {
+        if Instant::now() + LEADER_RETRY_BACKOFF >= deadline {
             return None;
         }
-        tokio::time::sleep(LEADER_PAUSE).await;
+        tokio::time::sleep(LEADER_RETRY_BACKOFF).await;
     }
 }
 
 pub(super) fn leader_of(context: &Context, group: GroupId) -> Option<NodeId> {
-    if group == META {
-        return context.group(META)?.leads().leader;
+    if group == METADATA_GROUP {
+        return context.group(METADATA_GROUP)?.current_leadership().leader;
     }
     Some(context.leaders.leader(shard_of(group)?)?.0)
 }

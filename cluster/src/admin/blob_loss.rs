@@ -8,8 +8,8 @@ use heliograph_transport::Lane;
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    ask::ask_leader,
-    wire::{AdminAnswer, AdminRequest},
+    ask::call_leader,
+    wire::{AdminRequest, AdminResponse},
 };
 use crate::{
     context::Context,
@@ -21,18 +21,18 @@ use crate::{
 
 /// Blobs that one request writes off per shard. Each is first confirmed with every replica, which
 /// takes a few milliseconds, and the request must finish within its deadline.
-const BATCH_MAX: usize = 64;
+const MAX_BATCH_SIZE: usize = 64;
 
 /// Has the leader of every shard write off a batch of lost blobs. Returns their number.
 pub(super) async fn accept(context: &Arc<Context>, deadline: Instant) -> Result<u64, AdminError> {
-    let topology = context.topology().ok_or(AdminError::NotFormed)?;
-    if !topology.has(Feature::LostBlobs) {
+    let topology = context.topology().ok_or(AdminError::NotBootstrapped)?;
+    if !topology.has_feature(Feature::LostBlobs) {
         return Err(AdminError::UpgradeUnfinished);
     }
     let requests = topology.shards().map(|shard| async move {
         let (group, request) = (group_of(shard), AdminRequest::AcceptBlobLoss { shard: shard.0 });
-        match ask_leader(context, group, Lane::Urgent, &request, deadline).await {
-            Some(AdminAnswer::BlobLossAccepted(Some(count))) => Ok(count),
+        match call_leader(context, group, Lane::Urgent, &request, deadline).await {
+            Some(AdminResponse::BlobLossAccepted(Some(count))) => Ok(count),
             Some(_) => Err(AdminError::BlobUnavailable(group.0)),
             None => Err(AdminError::GroupWithoutLeader(group.0)),
         }
@@ -41,23 +41,25 @@ pub(super) async fn accept(context: &Arc<Context>, deadline: Instant) -> Result<
 }
 
 /// Writes off a batch of lost blobs in a shard that this node leads.
-pub(super) async fn accept_here(
+pub(super) async fn accept_local(
     context: &Context,
     shard: ShardId,
     deadline: Instant,
-) -> Option<AdminAnswer> {
-    let leading = context.shards.get(shard).filter(|shard| shard.fence().is_some());
-    let Some((leading, group)) = leading.zip(context.group(group_of(shard))) else {
-        return Some(AdminAnswer::NotLeader);
+) -> Option<AdminResponse> {
+    let handle = context.shards.get(shard).filter(|shard| shard.fence().is_some());
+    let Some((handle, group)) = handle.zip(context.group(group_of(shard))) else {
+        return Some(AdminResponse::NotLeader);
     };
-    let lost = timeout_at(deadline, context.keeper.confirm_lost(context, &group, BATCH_MAX)).await;
+    let lost =
+        timeout_at(deadline, context.blob_repairer.confirm_lost(context, &group, MAX_BATCH_SIZE))
+            .await;
     let count = match lost.ok().flatten() {
         None => None,
         Some(lost) if lost.is_empty() => Some(0),
-        Some(lost) => match leading.propose(Command::WriteOffBlobs(lost), deadline).await {
+        Some(lost) => match handle.propose(Command::WriteOffBlobs(lost), deadline).await {
             Ok(Outcome::BlobsWrittenOff(count)) => Some(count.into()),
             _ => return None,
         },
     };
-    Some(AdminAnswer::BlobLossAccepted(count))
+    Some(AdminResponse::BlobLossAccepted(count))
 }

@@ -2,104 +2,104 @@
 
 use std::sync::Arc;
 
-use heliograph_contracts::admin::{AdminCommand, AdminError, AdminOutcome, DrainEnd};
+use heliograph_contracts::admin::{AdminCommand, AdminError, AdminOutcome, DrainUntil};
 use heliograph_transport::NodeId;
 use tokio::time::Instant;
 
 use super::{
-    LEADER_PAUSE,
-    command::{Learned, prepare},
-    service::{REPORT_DEADLINE, hear_all, reported},
+    LEADER_RETRY_BACKOFF,
+    command::{CommandInputs, to_meta_command},
+    service::{REPORT_TIMEOUT, fetch_report, observe_members},
     upgrade,
 };
 use crate::{
     context::Context,
     features::Feature,
     member::MemberState,
-    meta::MetaOutcome,
-    registry::{self, Told},
+    meta::MetadataOutcome,
+    registry::{self, ProposeResult},
     shape,
     topology::Topology,
 };
 
 /// The longest address: a DNS name, a colon, a port.
-const ADDRESS_BYTES_MAX: usize = 253 + 6;
+const MAX_ADDRESS_BYTES: usize = 253 + 6;
 /// The longest zone: a word of the operator's.
-const ZONE_BYTES_MAX: usize = 64;
+const MAX_ZONE_BYTES: usize = 64;
 
 /// Brings `command` to the meta leader and answers what came of it.
-pub(super) async fn change(
+pub(super) async fn execute_command(
     context: &Arc<Context>,
     command: AdminCommand,
     deadline: Instant,
 ) -> Result<AdminOutcome, AdminError> {
-    check(&command)?;
-    let topology = context.topology().ok_or(AdminError::NotFormed)?;
+    validate_command(&command)?;
+    let topology = context.topology().ok_or(AdminError::NotBootstrapped)?;
     if let AdminCommand::Set { setting } = &command {
         let mut settings = topology.settings.clone();
         settings.set(setting.clone());
-        settings.check().map_err(AdminError::Setting)?;
+        settings.validate().map_err(AdminError::Setting)?;
         if !topology.supports(setting) {
-            return Err(AdminError::OldNodes);
+            return Err(AdminError::SettingUnsupported);
         }
     }
-    if let AdminCommand::Grant { quota, .. } = &command {
-        shape::check(quota).map_err(AdminError::Setting)?;
-        if !topology.has(Feature::Shaping) {
-            return Err(AdminError::OldNodes);
+    if let AdminCommand::SetQuota { quota, .. } = &command {
+        shape::validate_quota(quota).map_err(AdminError::Setting)?;
+        if !topology.has_feature(Feature::RuntimeSettings) {
+            return Err(AdminError::SettingUnsupported);
         }
     }
-    let mut learned = Learned::default();
+    let mut inputs = CommandInputs::default();
     let is_leaving = |node| {
         topology.member(NodeId(node)).is_some_and(|member| member.state == MemberState::Leaving)
     };
     match command {
         // It leads nothing already, and an upgrade is not to call its removal off.
         AdminCommand::Drain { node, .. } if is_leaving(node) => return Ok(AdminOutcome::Done),
-        AdminCommand::Drain { node, until: DrainEnd::Restart } => {
-            learned.boot = running(context, &topology, NodeId(node), deadline).await?;
+        AdminCommand::Drain { node, until: DrainUntil::Restart } => {
+            inputs.boot_id = fetch_boot_id(context, &topology, NodeId(node), deadline).await?;
         }
         AdminCommand::FinishUpgrade => {
-            let heard = hear_all(context, &topology, deadline).await;
-            learned.features = upgrade::finish(&topology, &heard)?;
+            let observations = observe_members(context, &topology, deadline).await;
+            inputs.features = upgrade::features_to_activate(&topology, &observations)?;
         }
         _ => {}
     }
-    let entropy = context.surroundings.entropy.as_ref();
-    let (command, outcome) = prepare(command, &topology, learned, entropy);
+    let entropy = context.env.entropy.as_ref();
+    let (command, outcome) = to_meta_command(command, &topology, inputs, entropy);
     loop {
-        match registry::tell(context, &command, deadline).await {
-            Told::Applied(MetaOutcome::Done) => return Ok(outcome),
-            Told::Applied(refused) => return Err(refusal(refused)),
-            Told::NotDone if Instant::now() + LEADER_PAUSE < deadline => {
-                tokio::time::sleep(LEADER_PAUSE).await;
+        match registry::propose(context, &command, deadline).await {
+            ProposeResult::Applied(MetadataOutcome::Done) => return Ok(outcome),
+            ProposeResult::Applied(rejection) => return Err(to_admin_error(rejection)),
+            ProposeResult::NotApplied if Instant::now() + LEADER_RETRY_BACKOFF < deadline => {
+                tokio::time::sleep(LEADER_RETRY_BACKOFF).await;
             }
-            Told::NotDone => return Err(AdminError::NoLeader),
-            Told::Unknown => return Err(AdminError::Unknown),
+            ProposeResult::NotApplied => return Err(AdminError::NoLeader),
+            ProposeResult::Unknown => return Err(AdminError::OutcomeUnknown),
         }
     }
 }
 
 /// The process of `node` that runs now, by its random number.
-async fn running(
+async fn fetch_boot_id(
     context: &Arc<Context>,
     topology: &Topology,
     node: NodeId,
     deadline: Instant,
 ) -> Result<u64, AdminError> {
-    if node == context.local() {
-        return Ok(context.boot);
+    if node == context.local_id() {
+        return Ok(context.boot_id);
     }
     let member = topology.member(node).ok_or(AdminError::UnknownNode(node.0))?;
     if !member.admitted {
         return Err(AdminError::NotJoined);
     }
-    let deadline = deadline.min(Instant::now() + REPORT_DEADLINE);
-    let report = reported(context, node, deadline).await;
-    report.map(|report| report.boot).ok_or(AdminError::Silent(node.0))
+    let deadline = deadline.min(Instant::now() + REPORT_TIMEOUT);
+    let report = fetch_report(context, node, deadline).await;
+    report.map(|report| report.boot_id).ok_or(AdminError::NodeUnreachable(node.0))
 }
 
-fn check(command: &AdminCommand) -> Result<(), AdminError> {
+fn validate_command(command: &AdminCommand) -> Result<(), AdminError> {
     let AdminCommand::Invite { node, address, zone } = command else { return Ok(()) };
     let host_and_port = address
         .rsplit_once(':')
@@ -108,29 +108,29 @@ fn check(command: &AdminCommand) -> Result<(), AdminError> {
         return Err(AdminError::NodeIdZero);
     }
     if host_and_port.is_none()
-        || address.len() > ADDRESS_BYTES_MAX
+        || address.len() > MAX_ADDRESS_BYTES
         || !address.bytes().all(|byte| byte.is_ascii_graphic())
     {
-        return Err(AdminError::Address);
+        return Err(AdminError::InvalidAddress);
     }
-    if zone.len() > ZONE_BYTES_MAX || zone.chars().any(char::is_control) {
-        return Err(AdminError::Zone);
+    if zone.len() > MAX_ZONE_BYTES || zone.chars().any(char::is_control) {
+        return Err(AdminError::InvalidZone);
     }
     Ok(())
 }
 
-fn refusal(outcome: MetaOutcome) -> AdminError {
-    use MetaOutcome as O;
+fn to_admin_error(outcome: MetadataOutcome) -> AdminError {
+    use MetadataOutcome as O;
     match outcome {
-        O::NotFormed => AdminError::NotFormed,
+        O::NotFormed => AdminError::NotBootstrapped,
         O::UnknownNode(node) => AdminError::UnknownNode(node.0),
         O::AlreadyMember => AdminError::AlreadyMember,
         O::AddressTaken(node) => AdminError::AddressTaken(node.0),
-        O::WouldLoseMajority(group) => AdminError::WouldLoseMajority(group.0),
-        O::StillHolds(group) => AdminError::StillHolds(group.0),
+        O::WouldLoseMajority(group) => AdminError::WouldLoseQuorum(group.0),
+        O::StillHostsReplica(group) => AdminError::StillHasReplica(group.0),
         O::BadState => AdminError::NotJoined,
         // What else a setting could be was looked at before.
-        O::BadSetting => AdminError::QuotasFull,
+        O::BadSetting => AdminError::TooManyQuotas,
         _ => AdminError::Conflict,
     }
 }

@@ -8,8 +8,8 @@ use heliograph_transport::Lane;
 use tokio::time::Instant;
 
 use super::{
-    ask::ask_leader,
-    wire::{AdminAnswer, AdminRequest},
+    ask::call_leader,
+    wire::{AdminRequest, AdminResponse},
 };
 use crate::{
     actors::time::WallClocks,
@@ -26,15 +26,15 @@ pub(super) async fn adjust(
     action: ClockAction,
     deadline: Instant,
 ) -> Result<u64, AdminError> {
-    let topology = context.topology().ok_or(AdminError::NotFormed)?;
-    if !topology.has(Feature::ClockJumps) {
-        return Err(AdminError::OldNodes);
+    let topology = context.topology().ok_or(AdminError::NotBootstrapped)?;
+    if !topology.has_feature(Feature::ClockJumps) {
+        return Err(AdminError::SettingUnsupported);
     }
     let requests = topology.shards().map(|shard| async move {
         let request = AdminRequest::AdjustClock { shard: shard.0, action };
-        match ask_leader(context, group_of(shard), Lane::Urgent, &request, deadline).await {
-            Some(AdminAnswer::ClockAdjusted(is_adjusted)) => Ok(u64::from(is_adjusted)),
-            Some(AdminAnswer::ClocksDisagree) => Err(AdminError::ClocksDisagree),
+        match call_leader(context, group_of(shard), Lane::Urgent, &request, deadline).await {
+            Some(AdminResponse::ClockAdjusted(is_adjusted)) => Ok(u64::from(is_adjusted)),
+            Some(AdminResponse::ClocksDisagree) => Err(AdminError::ClocksDisagree),
             _ => Err(AdminError::GroupWithoutLeader(group_of(shard).0)),
         }
     });
@@ -42,20 +42,20 @@ pub(super) async fn adjust(
 }
 
 /// Proposes `action` to a shard that this node leads. Returns `None` if the outcome is unknown.
-pub(super) async fn adjust_here(
+pub(super) async fn adjust_local(
     context: &Context,
     shard: u16,
     action: ClockAction,
     deadline: Instant,
-) -> Option<AdminAnswer> {
+) -> Option<AdminResponse> {
     let shard = context.shards.get(ShardId(shard)).filter(|shard| shard.fence().is_some());
-    let Some(shard) = shard else { return Some(AdminAnswer::NotLeader) };
-    let Some(wall_ms) = WallClocks::read(context).agreed_ms() else {
-        return Some(AdminAnswer::ClocksDisagree);
+    let Some(shard) = shard else { return Some(AdminResponse::NotLeader) };
+    let Some(wall_ms) = WallClocks::read(context).majority_ms() else {
+        return Some(AdminResponse::ClocksDisagree);
     };
     let command = Command::Clock(ClockCommand { wall_ms, action: Some(action) });
     match shard.propose(command, deadline).await {
-        Ok(Outcome::ClockAdjusted(is_adjusted)) => Some(AdminAnswer::ClockAdjusted(is_adjusted)),
+        Ok(Outcome::ClockAdjusted(is_adjusted)) => Some(AdminResponse::ClockAdjusted(is_adjusted)),
         _ => None,
     }
 }

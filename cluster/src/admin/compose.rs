@@ -4,19 +4,19 @@ use std::{collections::BTreeMap, time::Duration};
 
 use heliograph_contracts::admin::{
     ClusterHealth, ClusterStatus, GroupStatus, Liveness, MoveStatus, NodeState, NodeStatus,
-    Progress, ReplicaLag, ReplicaStatus, UnhealthyReplica,
+    RebalanceProgress, ReplicaLag, ReplicaStatus, UnhealthyReplica,
 };
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 
 use super::{
-    reasons::reasons,
+    reasons::health_reasons,
     upgrade,
     voters::{self, Reports},
     wire::{GroupReport, NodeReport},
 };
 use crate::{
-    groups::META,
+    groups::METADATA_GROUP,
     inspect::group_name,
     member::{Member, MemberState},
     raft::{incarnation_of, node_of},
@@ -25,14 +25,14 @@ use crate::{
 };
 
 /// A node that was silent for longer is called gone: longer than a restart takes.
-const GONE_AFTER: Duration = Duration::from_secs(30);
+const GONE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The metadata group needs no more voters than this to be healthy. The controller gives it five
 /// only while five nodes are available.
-const META_VOTERS: u8 = 3;
+const MIN_META_VOTERS: u8 = 3;
 
 /// What is known of one node.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Heard {
+pub(crate) struct NodeObservation {
     /// What it told just now.
     pub(crate) report: Option<NodeReport>,
     /// For how long it has been silent; none when it was never heard.
@@ -41,54 +41,56 @@ pub(crate) struct Heard {
 
 /// All that is known.
 #[derive(Debug)]
-pub(crate) struct Known<'a> {
+pub(crate) struct StatusInputs<'a> {
     pub(crate) cluster_id: [u8; 16],
-    pub(crate) asked: NodeId,
+    pub(crate) local_node: NodeId,
     pub(crate) topology: &'a Topology,
     /// The configured number of replicas of a shard.
     pub(crate) replicas: u8,
-    pub(crate) heard: BTreeMap<NodeId, Heard>,
+    pub(crate) observations: BTreeMap<NodeId, NodeObservation>,
 }
 
 /// Composes the status.
-pub(crate) fn compose(known: &Known<'_>) -> ClusterStatus {
-    let responses = known.heard.iter();
-    let responses: Reports<'_> =
-        responses.filter_map(|(node, heard)| Some((*node, heard.report.as_ref()?))).collect();
-    let placements = known.topology.placements();
+pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> ClusterStatus {
+    let responses = inputs.observations.iter();
+    let responses: Reports<'_> = responses
+        .filter_map(|(node, observation)| Some((*node, observation.report.as_ref()?)))
+        .collect();
+    let placements = inputs.topology.placements();
     let groups: Vec<_> =
-        placements.map(|(id, placement)| group(known, &responses, id, placement)).collect();
-    let members = known.topology.members.iter();
-    let mut nodes: Vec<_> = members.map(|member| node(known, member, &groups)).collect();
+        placements.map(|(id, placement)| group_status(inputs, &responses, id, placement)).collect();
+    let members = inputs.topology.members.iter();
+    let mut nodes: Vec<_> = members.map(|member| node_status(inputs, member, &groups)).collect();
     // The registry has them as they came.
     nodes.sort_by_key(|node| node.id);
-    let moves: Vec<_> = groups.iter().filter_map(move_of).collect();
-    let reports = known.heard.values().filter_map(|heard| heard.report.as_ref());
+    let moves: Vec<_> = groups.iter().filter_map(pending_move).collect();
+    let reports =
+        inputs.observations.values().filter_map(|observation| observation.report.as_ref());
     let alarms: Vec<_> = reports.flat_map(|report| report.alarms.clone()).collect();
-    let reasons = reasons(&responses, &nodes, &groups, &moves, &alarms);
+    let reasons = health_reasons(&responses, &nodes, &groups, &moves, &alarms);
     ClusterStatus {
-        cluster_id: hex::encode(known.cluster_id),
-        topology_version: known.topology.version,
-        answered_by: known.asked.0,
-        health: health(&groups, &reasons),
-        progress: progress(known, &groups),
+        cluster_id: hex::encode(inputs.cluster_id),
+        topology_version: inputs.topology.version,
+        reported_by: inputs.local_node.0,
+        health: cluster_health(&groups, &reasons),
+        progress: move_progress(inputs, &groups),
         nodes,
         groups,
         moves,
-        settings: known.topology.visible_settings(),
-        upgrade: upgrade::unfinished(known.topology, &known.heard),
+        settings: inputs.topology.visible_settings(),
+        upgrade: upgrade::pending_upgrade(inputs.topology, &inputs.observations),
         alarms,
         reasons,
     }
 }
 
 /// What the leader of meta told.
-fn progress(known: &Known<'_>, groups: &[GroupStatus]) -> Option<Progress> {
+fn move_progress(inputs: &StatusInputs<'_>, groups: &[GroupStatus]) -> Option<RebalanceProgress> {
     let leader = groups.first()?.leader?;
-    known.heard.get(&NodeId(leader))?.report.as_ref()?.progress
+    inputs.observations.get(&NodeId(leader))?.report.as_ref()?.progress
 }
 
-fn health(groups: &[GroupStatus], reasons: &[String]) -> ClusterHealth {
+fn cluster_health(groups: &[GroupStatus], reasons: &[String]) -> ClusterHealth {
     if groups.iter().any(|group| group.leader.is_none()) {
         ClusterHealth::Unavailable
     } else if reasons.is_empty() {
@@ -98,43 +100,54 @@ fn health(groups: &[GroupStatus], reasons: &[String]) -> ClusterHealth {
     }
 }
 
-fn group(
-    known: &Known<'_>,
+fn group_status(
+    inputs: &StatusInputs<'_>,
     responses: &Reports<'_>,
     group: GroupId,
     placement: &Placement,
 ) -> GroupStatus {
     let (id, name) = (group.0, group_name(group));
     let replicas = |replicas: &[Replica]| -> Vec<ReplicaStatus> {
-        let status =
-            |one: &Replica| ReplicaStatus { node: one.node.0, incarnation: one.incarnation };
+        let status = |replica: &Replica| ReplicaStatus {
+            node: replica.node.0,
+            incarnation: replica.incarnation,
+        };
         replicas.iter().map(status).collect()
     };
-    let (target, held) = (replicas(&placement.target), replicas(&placement.held));
-    let reports: Vec<(NodeId, &GroupReport)> = known
-        .heard
+    let (target, current) = (replicas(&placement.target), replicas(&placement.voters));
+    let reports: Vec<(NodeId, &GroupReport)> = inputs
+        .observations
         .iter()
-        .filter_map(|(node, heard)| {
-            let groups = &heard.report.as_ref()?.groups;
+        .filter_map(|(node, observation)| {
+            let groups = &observation.report.as_ref()?.groups;
             Some((*node, groups.iter().find(|group| group.group == id)?))
         })
         .collect();
-    let leader = reports.iter().filter(|(_, report)| report.acts).max_by_key(|(_, r)| r.term);
-    let learners =
-        leader.map_or_else(Vec::new, |(_, report)| lags(report, &report.learners).collect());
+    let leader =
+        reports.iter().filter(|(_, report)| report.is_active_leader).max_by_key(|(_, r)| r.term);
+    let learners = leader
+        .map_or_else(Vec::new, |(_, report)| replica_lags(report, &report.learners).collect());
     let followers = leader.map_or_else(Vec::new, |(node, report)| {
-        lags(report, &report.voters).filter(|lag| lag.replica.node != node.0).collect()
+        replica_lags(report, &report.voters).filter(|lag| lag.replica.node != node.0).collect()
     });
-    let is_held = |node: NodeId| held.iter().any(|replica| replica.node == node.0);
-    let is_damaged =
-        |heard: &Heard| heard.report.as_ref().is_some_and(|report| report.damaged.contains(&id));
-    let damaged = known.heard.iter().filter(|(node, heard)| is_held(**node) && is_damaged(heard));
-    let unhealthy = voters::unhealthy(responses, group, placement).into_iter();
+    let is_current = |node: NodeId| current.iter().any(|replica| replica.node == node.0);
+    let is_corrupt = |observation: &NodeObservation| {
+        observation.report.as_ref().is_some_and(|report| report.corrupt_groups.contains(&id))
+    };
+    let corrupt = inputs
+        .observations
+        .iter()
+        .filter(|(node, observation)| is_current(**node) && is_corrupt(observation));
+    let unhealthy = voters::unhealthy_voters(responses, group, placement).into_iter();
     let unhealthy = unhealthy.map(|(node, problem)| UnhealthyReplica {
         node: node.0,
         reason: problem.describe().to_owned(),
     });
-    let configured = if group == META { known.replicas.min(META_VOTERS) } else { known.replicas };
+    let configured = if group == METADATA_GROUP {
+        inputs.replicas.min(MIN_META_VOTERS)
+    } else {
+        inputs.replicas
+    };
     GroupStatus {
         id,
         name,
@@ -143,31 +156,39 @@ fn group(
         term: reports.iter().map(|(_, report)| report.term).max().unwrap_or(0),
         followers,
         learners,
-        commit_index: reports.iter().filter_map(|(_, report)| report.committed).max(),
-        live: reports.iter().filter(|(node, _)| is_held(*node)).map(|(node, _)| node.0).collect(),
-        damaged: damaged.map(|(node, _)| node.0).collect(),
+        commit_index: reports.iter().filter_map(|(_, report)| report.commit_index).max(),
+        live: reports
+            .iter()
+            .filter(|(node, _)| is_current(*node))
+            .map(|(node, _)| node.0)
+            .collect(),
+        corrupt: corrupt.map(|(node, _)| node.0).collect(),
         unhealthy: unhealthy.collect(),
         configured_voters: configured.into(),
         target,
-        held,
+        voters: current,
     }
 }
 
-fn lags(leader: &GroupReport, replicas: &[(u64, Option<u64>)]) -> impl Iterator<Item = ReplicaLag> {
-    let lag = |(id, matching): &(u64, Option<u64>)| ReplicaLag {
+fn replica_lags(
+    leader: &GroupReport,
+    replicas: &[(u64, Option<u64>)],
+) -> impl Iterator<Item = ReplicaLag> {
+    let lag = |(id, matched): &(u64, Option<u64>)| ReplicaLag {
         replica: ReplicaStatus { node: node_of(*id).0, incarnation: incarnation_of(*id) },
-        behind_entries: matching
-            .map(|matching| leader.last.unwrap_or(matching).saturating_sub(matching)),
+        behind_entries: matched
+            .map(|matched| leader.last_log_index.unwrap_or(matched).saturating_sub(matched)),
     };
     replicas.iter().map(lag)
 }
 
-fn move_of(group: &GroupStatus) -> Option<MoveStatus> {
-    let lacking = |of: &[ReplicaStatus], all: &[ReplicaStatus]| -> Vec<ReplicaStatus> {
-        all.iter().filter(|replica| !of.contains(replica)).copied().collect()
-    };
-    let adding = lacking(&group.held, &group.target);
-    let removing = lacking(&group.target, &group.held);
+fn pending_move(group: &GroupStatus) -> Option<MoveStatus> {
+    let difference =
+        |existing: &[ReplicaStatus], candidates: &[ReplicaStatus]| -> Vec<ReplicaStatus> {
+            candidates.iter().filter(|replica| !existing.contains(replica)).copied().collect()
+        };
+    let adding = difference(&group.voters, &group.target);
+    let removing = difference(&group.target, &group.voters);
     if adding.is_empty() && removing.is_empty() {
         return None;
     }
@@ -182,20 +203,20 @@ fn move_of(group: &GroupStatus) -> Option<MoveStatus> {
     Some(MoveStatus { group: group.id, adding, removing, behind_entries })
 }
 
-fn node(known: &Known<'_>, member: &Member, groups: &[GroupStatus]) -> NodeStatus {
-    let heard = known.heard.get(&member.id).cloned().unwrap_or_default();
-    let liveness = match (&heard.report, heard.silence) {
+fn node_status(inputs: &StatusInputs<'_>, member: &Member, groups: &[GroupStatus]) -> NodeStatus {
+    let observation = inputs.observations.get(&member.id).cloned().unwrap_or_default();
+    let liveness = match (&observation.report, observation.silence) {
         (Some(_), _) => Liveness::Live,
-        (None, Some(silence)) if silence < GONE_AFTER => Liveness::Suspected,
+        (None, Some(silence)) if silence < GONE_TIMEOUT => Liveness::Suspected,
         (None, _) => Liveness::Gone,
     };
-    let silence = heard.silence.filter(|_| liveness != Liveness::Live);
-    let count = |is: &dyn Fn(&GroupStatus) -> bool| {
-        u32::try_from(groups.iter().filter(|group| is(group)).count()).unwrap_or(u32::MAX)
+    let silence = observation.silence.filter(|_| liveness != Liveness::Live);
+    let count = |predicate: &dyn Fn(&GroupStatus) -> bool| {
+        u32::try_from(groups.iter().filter(|group| predicate(group)).count()).unwrap_or(u32::MAX)
     };
-    let disk = heard.report.as_ref().and_then(|report| report.disk);
-    let reason = match &heard.report {
-        Some(report) => report.not_ready.clone(),
+    let disk = observation.report.as_ref().and_then(|report| report.disk);
+    let reason = match &observation.report {
+        Some(report) => report.not_ready_reason.clone(),
         None => Some("it does not answer".to_owned()),
     };
     NodeStatus {
@@ -214,12 +235,18 @@ fn node(known: &Known<'_>, member: &Member, groups: &[GroupStatus]) -> NodeStatu
         silent_ms: silence.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
         ready: reason.is_none(),
         reason,
-        leads: count(&|group| group.leader == Some(member.id.0)),
-        holds: count(&|group| group.held.iter().any(|replica| replica.node == member.id.0)),
+        leader_count: count(&|group| group.leader == Some(member.id.0)),
+        replica_count: count(&|group| {
+            group.voters.iter().any(|replica| replica.node == member.id.0)
+        }),
         disk_free_bytes: disk.map(|disk| disk.free_bytes),
         log_bytes: disk.map(|disk| disk.log_bytes),
-        certificates: heard.report.iter().flat_map(|report| report.certificates.clone()).collect(),
-        version: heard.report.map(|report| report.version),
+        certificates: observation
+            .report
+            .iter()
+            .flat_map(|report| report.certificates.clone())
+            .collect(),
+        version: observation.report.map(|report| report.version),
     }
 }
 

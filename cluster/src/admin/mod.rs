@@ -30,9 +30,9 @@ mod wire;
 
 use std::time::Duration;
 
-pub(crate) use copy::Copies;
-pub(crate) use service::{Admin, answer};
-pub(crate) use voters::{VoterChange, safe_changes};
+pub(crate) use copy::BackupSnapshots;
+pub(crate) use service::{AdminService, handle_rpc};
+pub(crate) use voters::{VoterChange, check_voter_changes};
 
 /// The pause before a group's leader is looked for again: an election takes a few of them.
-const LEADER_PAUSE: Duration = Duration::from_millis(100);
+const LEADER_RETRY_BACKOFF: Duration = Duration::from_millis(100);

@@ -9,10 +9,10 @@ use heliograph_contracts::admin::{
 use super::voters::Reports;
 
 /// Up to this many groups are listed by name. A longer list would hide the cause.
-const NAMED_GROUPS_MAX: usize = 3;
+const MAX_NAMED_GROUPS: usize = 3;
 
 /// Returns the reasons, the most serious first.
-pub(super) fn reasons(
+pub(super) fn health_reasons(
     reports: &Reports<'_>,
     nodes: &[NodeStatus],
     groups: &[GroupStatus],
@@ -22,27 +22,30 @@ pub(super) fn reasons(
     let mut reasons = Vec::new();
     let leaderless: Vec<_> = groups.iter().filter(|group| group.leader.is_none()).collect();
     if !leaderless.is_empty() {
-        reasons.push(format!("there is no leader for {}", names(&leaderless)));
+        reasons.push(format!("there is no leader for {}", format_groups(&leaderless)));
     }
     reasons.extend(nodes.iter().filter_map(|node| node_reason(node, groups)));
     for (node, report) in reports {
-        let running = report.silent_peers.iter().filter(|peer| reports.contains_key(peer));
+        let responding_peers = report.silent_peers.iter().filter(|peer| reports.contains_key(peer));
         reasons
-            .extend(running.map(|peer| {
+            .extend(responding_peers.map(|peer| {
                 format!("node {} receives no heartbeats from node {}", node.0, peer.0)
             }));
     }
     let mut undersized = BTreeMap::<_, Vec<_>>::new();
-    for group in groups.iter().filter(|group| group.held.len() < group.configured_voters) {
-        undersized.entry((group.held.len(), group.configured_voters)).or_default().push(group);
+    for group in groups.iter().filter(|group| group.voters.len() < group.configured_voters) {
+        undersized.entry((group.voters.len(), group.configured_voters)).or_default().push(group);
     }
     reasons.extend(undersized.iter().map(|((voters, configured), groups)| {
-        format!("only {voters} of {configured} configured voters exist for {}", names(groups))
+        format!(
+            "only {voters} of {configured} configured voters exist for {}",
+            format_groups(groups)
+        )
     }));
     let is_moving = |group: &&GroupStatus| moves.iter().any(|moving| moving.group == group.id);
     let moving: Vec<_> = groups.iter().filter(is_moving).collect();
     if !moving.is_empty() {
-        reasons.push(format!("replicas of {} are moving", names(&moving)));
+        reasons.push(format!("replicas of {} are moving", format_groups(&moving)));
     }
     let alarms: BTreeSet<_> = alarms.iter().map(|alarm| (alarm.node, alarm.kind)).collect();
     reasons.extend(alarms.iter().map(|(node, kind)| format!("node {node} has the alarm {kind}")));
@@ -53,11 +56,15 @@ pub(super) fn reasons(
 fn node_reason(node: &NodeStatus, groups: &[GroupStatus]) -> Option<String> {
     let id = node.id;
     let problem = |group: &GroupStatus| {
-        group.unhealthy.iter().find(|replica| replica.node == id).map(|one| one.reason.clone())
+        group
+            .unhealthy
+            .iter()
+            .find(|replica| replica.node == id)
+            .map(|replica| replica.reason.clone())
     };
     if let Some(first) = groups.iter().find_map(problem) {
         let affected: Vec<_> = groups.iter().filter(|group| problem(group).is_some()).collect();
-        return Some(format!("node {id} is unhealthy in {}: {first}", names(&affected)));
+        return Some(format!("node {id} is unhealthy in {}: {first}", format_groups(&affected)));
     }
     let is_expected = !matches!(node.state, NodeState::Invited | NodeState::Leaving);
     let is_missing = node.liveness != Liveness::Live || !node.ready;
@@ -65,8 +72,8 @@ fn node_reason(node: &NodeStatus, groups: &[GroupStatus]) -> Option<String> {
     (is_expected && is_missing).then(|| format!("node {id} is not ready: {reason}"))
 }
 
-fn names(groups: &[&GroupStatus]) -> String {
-    if groups.len() > NAMED_GROUPS_MAX {
+fn format_groups(groups: &[&GroupStatus]) -> String {
+    if groups.len() > MAX_NAMED_GROUPS {
         return format!("{} groups", groups.len());
     }
     groups.iter().map(|group| group.name.as_str()).collect::<Vec<_>>().join(", ")

@@ -7,27 +7,29 @@ use heliograph_transport::Lane;
 use tokio::time::Instant;
 
 use super::{
-    ask::ask_leader,
-    wire::{AdminAnswer, AdminRequest},
+    ask::call_leader,
+    wire::{AdminRequest, AdminResponse},
 };
-use crate::{context::Context, groups::META};
+use crate::{context::Context, groups::METADATA_GROUP};
 
 /// Has the node that leads meta even the load out now.
 pub(super) async fn rebalance(context: &Arc<Context>, deadline: Instant) -> Result<(), AdminError> {
-    context.topology().ok_or(AdminError::NotFormed)?;
-    match ask_leader(context, META, Lane::Urgent, &AdminRequest::Rebalance, deadline).await {
-        Some(AdminAnswer::Begun) => Ok(()),
+    context.topology().ok_or(AdminError::NotBootstrapped)?;
+    match call_leader(context, METADATA_GROUP, Lane::Urgent, &AdminRequest::Rebalance, deadline)
+        .await
+    {
+        Some(AdminResponse::Started) => Ok(()),
         _ => Err(AdminError::NoLeader),
     }
 }
 
 /// Tells this node's controller, if it decides.
-pub(super) fn rebalance_here(context: &Context) -> AdminAnswer {
-    match context.group(META).and_then(|meta| meta.acting_term()) {
+pub(super) fn rebalance_local(context: &Context) -> AdminResponse {
+    match context.group(METADATA_GROUP).and_then(|meta| meta.leased_term()) {
         Some(_) => {
             context.controller.rebalance();
-            AdminAnswer::Begun
+            AdminResponse::Started
         }
-        None => AdminAnswer::NotLeader,
+        None => AdminResponse::NotLeader,
     }
 }

@@ -5,108 +5,110 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use heliograph_contracts::admin::{
-    AdminCommand, AdminError, AdminOutcome, BlobPiece, ClockAction, ClusterAdmin, ClusterStatus,
-    GroupCopy, GroupCut, GroupStatus, MessageNumber, NodeNumber, Resolution, SalvageAction,
-    SalvageReport, Stuck,
+    AdminCommand, AdminError, AdminOutcome, BackupSnapshot, BlobChunkRef, ClockAction,
+    ClusterAdmin, ClusterStatus, DeadLetterAction, DeadLetterId, GroupStatus, NodeNumber,
+    PendingIssues, PendingSnapshot, SalvageAction, SalvageReport,
 };
 use heliograph_transport::{BoxFuture, Lane, NodeId};
 use tokio::time::Instant;
 
 use super::{
-    LEADER_PAUSE,
-    ask::ask,
+    LEADER_RETRY_BACKOFF,
+    ask::call_node,
     blob_loss,
-    change::change,
+    change::execute_command,
     clock,
-    compose::{Heard, Known, compose},
+    compose::{NodeObservation, StatusInputs, build_status},
     copy, rebalance,
-    report::report,
+    report::build_node_report,
     stuck,
-    wire::{self, AdminAnswer, AdminRequest, NodeReport},
+    wire::{self, AdminRequest, AdminResponse, NodeReport},
 };
-use crate::{context::Context, delivery::Delivery, integrity, model::ShardId, topology::Topology};
+use crate::{
+    context::Context, delivery::RelayService, integrity, model::ShardId, topology::Topology,
+};
 
 /// How long a node may take to tell how it does. A busy one answers in milliseconds; one that
 /// takes longer is shown as not answering.
-pub(super) const REPORT_DEADLINE: Duration = Duration::from_secs(2);
+pub(super) const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long status waits for a group's next leader. Each drain and each node that comes back has leaderships handed
 /// over, in milliseconds: that is no outage.
-const HAND_OVER: Duration = Duration::from_secs(1);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time that a peer has to compose the status: one handover and one round of reports.
-const PEER_STATUS_TIMEOUT: Duration = HAND_OVER.saturating_add(REPORT_DEADLINE);
+const PEER_STATUS_TIMEOUT: Duration = LEADER_TRANSFER_TIMEOUT.saturating_add(REPORT_TIMEOUT);
 
 /// The node's [`ClusterAdmin`].
-pub(crate) struct Admin {
+pub(crate) struct AdminService {
     context: Arc<Context>,
-    delivery: Arc<Delivery>,
+    relay: Arc<RelayService>,
 }
 
-impl Admin {
-    pub(crate) fn new(context: &Arc<Context>, delivery: &Arc<Delivery>) -> Self {
-        Self { context: Arc::clone(context), delivery: Arc::clone(delivery) }
+impl AdminService {
+    pub(crate) fn new(context: &Arc<Context>, relay: &Arc<RelayService>) -> Self {
+        Self { context: Arc::clone(context), relay: Arc::clone(relay) }
     }
 
     /// Fetches the status from a peer if this node's disk does not work. Such a node applies no
     /// metadata changes, so its own status would never show a drain or a move completing.
     async fn status_from_peer(&self, deadline: Instant) -> Option<ClusterStatus> {
         let context = &self.context;
-        if context.fitness.disk_works() {
+        if context.disk_health.is_operational() {
             return None;
         }
         let mut peers = context.peers().into_iter().map(|(node, _)| node);
         let peer = peers.find(|node| context.detector.lock().is_live(*node))?;
         let deadline = deadline.min(Instant::now() + PEER_STATUS_TIMEOUT);
-        match ask(context, peer, Lane::Urgent, &AdminRequest::Status, deadline).await? {
-            AdminAnswer::Status(status) => {
-                Some(ClusterStatus { answered_by: context.local().0, ..*status })
+        match call_node(context, peer, Lane::Urgent, &AdminRequest::Status, deadline).await? {
+            AdminResponse::Status(status) => {
+                Some(ClusterStatus { reported_by: context.local_id().0, ..*status })
             }
             _ => None,
         }
     }
 
-    async fn compose_status(&self, deadline: Instant) -> Result<ClusterStatus, AdminError> {
+    async fn collect_status(&self, deadline: Instant) -> Result<ClusterStatus, AdminError> {
         let context = &self.context;
-        let until = deadline.min(Instant::now() + HAND_OVER);
+        let retry_deadline = deadline.min(Instant::now() + LEADER_TRANSFER_TIMEOUT);
         loop {
-            let topology = context.topology().ok_or(AdminError::NotFormed)?;
-            let status = compose(&Known {
+            let topology = context.topology().ok_or(AdminError::NotBootstrapped)?;
+            let status = build_status(&StatusInputs {
                 cluster_id: context.config.cluster_id,
-                asked: context.local(),
+                local_node: context.local_id(),
                 topology: &topology,
-                replicas: context.replicas(&topology),
-                heard: hear_all(context, &topology, deadline).await,
+                replicas: context.replication_factor(&topology),
+                observations: observe_members(context, &topology, deadline).await,
             });
             if !status.groups.iter().any(is_between_leaders)
-                || Instant::now() + LEADER_PAUSE >= until
+                || Instant::now() + LEADER_RETRY_BACKOFF >= retry_deadline
             {
                 return Ok(status);
             }
-            tokio::time::sleep(LEADER_PAUSE).await;
+            tokio::time::sleep(LEADER_RETRY_BACKOFF).await;
         }
     }
 }
 
 /// Whether it has no leader, and voters enough to have one in a moment.
 fn is_between_leaders(group: &GroupStatus) -> bool {
-    group.leader.is_none() && group.live.len() > group.held.len() / 2
+    group.leader.is_none() && group.live.len() > group.voters.len() / 2
 }
 
-impl ClusterAdmin for Admin {
+impl ClusterAdmin for AdminService {
     fn status(&self, deadline: Instant) -> BoxFuture<'_, Result<ClusterStatus, AdminError>> {
         Box::pin(async move {
             match self.status_from_peer(deadline).await {
                 Some(status) => Ok(status),
-                None => self.compose_status(deadline).await,
+                None => self.collect_status(deadline).await,
             }
         })
     }
 
-    fn change(
+    fn execute(
         &self,
         command: AdminCommand,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<AdminOutcome, AdminError>> {
-        Box::pin(change(&self.context, command, deadline))
+        Box::pin(execute_command(&self.context, command, deadline))
     }
 
     fn rebalance(&self, deadline: Instant) -> BoxFuture<'_, Result<(), AdminError>> {
@@ -121,17 +123,20 @@ impl ClusterAdmin for Admin {
         Box::pin(clock::adjust(&self.context, action, deadline))
     }
 
-    fn stuck(&self, deadline: Instant) -> BoxFuture<'_, Result<Stuck, AdminError>> {
-        Box::pin(stuck::stuck(&self.context, deadline))
+    fn pending_issues(
+        &self,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<PendingIssues, AdminError>> {
+        Box::pin(stuck::pending_issues(&self.context, deadline))
     }
 
-    fn resolve(
+    fn resolve_dead_letters(
         &self,
-        message: Option<MessageNumber>,
-        how: Resolution,
+        message: Option<DeadLetterId>,
+        action: DeadLetterAction,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<u64, AdminError>> {
-        Box::pin(stuck::resolve(&self.context, message, how, deadline))
+        Box::pin(stuck::resolve(&self.context, message, action, deadline))
     }
 
     fn accept_blob_loss(&self, deadline: Instant) -> BoxFuture<'_, Result<u64, AdminError>> {
@@ -144,110 +149,121 @@ impl ClusterAdmin for Admin {
         action: SalvageAction,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<SalvageReport, AdminError>> {
-        Box::pin(integrity::salvage(&self.context, &self.delivery, node, action, deadline))
+        Box::pin(integrity::salvage(&self.context, &self.relay, node, action, deadline))
     }
 
-    fn cut(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<GroupCut>, AdminError>> {
-        Box::pin(copy::cut(&self.context, deadline))
-    }
-
-    fn copy(
+    fn start_backup(
         &self,
-        cut: GroupCut,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<GroupCopy, AdminError>> {
-        Box::pin(copy::copy(&self.context, cut, deadline))
+    ) -> BoxFuture<'_, Result<Vec<PendingSnapshot>, AdminError>> {
+        Box::pin(copy::start_backup(&self.context, deadline))
     }
 
-    fn piece(
+    fn wait_for_snapshot(
         &self,
-        copy: GroupCopy,
+        cut: PendingSnapshot,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<BackupSnapshot, AdminError>> {
+        Box::pin(copy::wait_for_snapshot(&self.context, cut, deadline))
+    }
+
+    fn read_snapshot_chunk(
+        &self,
+        snapshot: BackupSnapshot,
         offset: u64,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Bytes, AdminError>> {
-        Box::pin(copy::piece(&self.context, copy, offset, deadline))
+        Box::pin(copy::read_snapshot_chunk(&self.context, snapshot, offset, deadline))
     }
 
-    fn blob(
+    fn read_blob_chunk(
         &self,
-        piece: BlobPiece,
+        chunk: BlobChunkRef,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Bytes, AdminError>> {
-        Box::pin(copy::blob(&self.context, piece, deadline))
+        Box::pin(copy::read_blob_chunk(&self.context, chunk, deadline))
     }
 }
 
 /// Asks all members at once how they do.
-pub(super) async fn hear_all(
+pub(super) async fn observe_members(
     context: &Arc<Context>,
     topology: &Topology,
     deadline: Instant,
-) -> BTreeMap<NodeId, Heard> {
-    let deadline = deadline.min(Instant::now() + REPORT_DEADLINE);
-    let asked = topology.members.iter().map(|member| async move {
-        let report = reported(context, member.id, deadline).await;
-        let silence = context.detector.lock().silence(member.id, Instant::now());
-        (member.id, Heard { report, silence })
+) -> BTreeMap<NodeId, NodeObservation> {
+    let deadline = deadline.min(Instant::now() + REPORT_TIMEOUT);
+    let calls = topology.members.iter().map(|member| async move {
+        let report = fetch_report(context, member.id, deadline).await;
+        let silence = context.detector.lock().silent_for(member.id, Instant::now());
+        (member.id, NodeObservation { report, silence })
     });
-    join_all(asked).await.into_iter().collect()
+    join_all(calls).await.into_iter().collect()
 }
 
 /// What `node` tells of itself; none when it does not answer in time.
-pub(super) async fn reported(
+pub(super) async fn fetch_report(
     context: &Arc<Context>,
     node: NodeId,
     deadline: Instant,
 ) -> Option<NodeReport> {
-    match ask(context, node, Lane::Urgent, &AdminRequest::Report, deadline).await? {
-        AdminAnswer::Report(report) => Some(report),
+    match call_node(context, node, Lane::Urgent, &AdminRequest::Report, deadline).await? {
+        AdminResponse::Report(report) => Some(report),
         _ => None,
     }
 }
 
 /// Answers a peer; none for what this build does not know.
-pub(crate) async fn answer(
+pub(crate) async fn handle_rpc(
     context: Arc<Context>,
-    delivery: Arc<Delivery>,
+    relay: Arc<RelayService>,
     body: Bytes,
     deadline: Instant,
 ) -> Option<Bytes> {
-    let answer = match wire::decode(&body)? {
+    let response = match wire::decode(&body)? {
         AdminRequest::Status => {
-            let status = Admin { context, delivery }.compose_status(deadline).await;
-            AdminAnswer::Status(status.ok()?.into())
+            let status = AdminService { context, relay }.collect_status(deadline).await;
+            AdminResponse::Status(status.ok()?.into())
         }
-        request => serve(&context, request, deadline).await?,
+        request => handle_request(&context, request, deadline).await?,
     };
     // Peers read answers without an envelope.
-    Some(wire::encode(&answer).slice(1..))
+    Some(wire::encode(&response).slice(1..))
 }
 
 /// What this node answers, to a peer or to itself; none where it is not known what came of it.
-pub(super) async fn serve(
+pub(super) async fn handle_request(
     context: &Arc<Context>,
     request: AdminRequest,
     deadline: Instant,
-) -> Option<AdminAnswer> {
+) -> Option<AdminResponse> {
     Some(match request {
-        AdminRequest::Report => AdminAnswer::Report(report(context).await),
+        AdminRequest::Report => AdminResponse::Report(build_node_report(context).await),
         // Only peers send this request, and `answer` handles it.
         AdminRequest::Status => return None,
-        AdminRequest::Rebalance => rebalance::rebalance_here(context),
-        AdminRequest::Rest { group } => copy::rest_here(context, group).await,
-        AdminRequest::Hold { group } => copy::hold_here(context, group, deadline).await,
-        AdminRequest::Freeze { group } => copy::freeze_here(context, group, deadline).await?,
-        AdminRequest::Release { group } => copy::release_here(context, group, deadline).await,
-        AdminRequest::Copy { cut } => copy::copy_here(context, &cut, deadline).await?,
-        AdminRequest::Piece { copy, offset } => copy::piece_here(context, &copy, offset).await,
+        AdminRequest::Rebalance => rebalance::rebalance_local(context),
+        AdminRequest::WaitUntilIdle { group } => copy::wait_until_idle_local(context, group).await,
+        AdminRequest::PauseOutbox { group } => {
+            copy::pause_outbox_local(context, group, deadline).await
+        }
+        AdminRequest::Freeze { group } => copy::freeze_local(context, group, deadline).await?,
+        AdminRequest::ResumeOutbox { group } => {
+            copy::resume_outbox_local(context, group, deadline).await
+        }
+        AdminRequest::WaitForSnapshot { cut } => {
+            copy::wait_for_snapshot_local(context, &cut, deadline).await?
+        }
+        AdminRequest::ReadChunk { snapshot, offset } => {
+            copy::read_snapshot_chunk_local(context, &snapshot, offset).await
+        }
         AdminRequest::AcceptBlobLoss { shard } => {
-            blob_loss::accept_here(context, ShardId(shard), deadline).await?
+            blob_loss::accept_local(context, ShardId(shard), deadline).await?
         }
         AdminRequest::AdjustClock { shard, action } => {
-            clock::adjust_here(context, shard, action, deadline).await?
+            clock::adjust_local(context, shard, action, deadline).await?
         }
-        AdminRequest::Stuck => stuck::stuck_here(context),
-        AdminRequest::Resolve { shard, number, how } => {
-            stuck::resolve_here(context, shard, number, how, deadline).await?
+        AdminRequest::ListPendingIssues => stuck::pending_issues_local(context),
+        AdminRequest::Resolve { shard, number, action } => {
+            stuck::resolve_local(context, shard, number, action, deadline).await?
         }
     })
 }

@@ -2,50 +2,61 @@
 
 use std::collections::BTreeMap;
 
-use heliograph_contracts::admin::{AdminError, Upgrade};
+use heliograph_contracts::admin::{AdminError, UpgradeStatus};
 use heliograph_transport::NodeId;
 
-use super::{compose::Heard, wire::NodeReport};
+use super::{compose::NodeObservation, wire::NodeReport};
 use crate::{features, topology::Topology};
 
 /// The upgrade that waits for its operator, if one does.
-pub(super) fn unfinished(topology: &Topology, heard: &BTreeMap<NodeId, Heard>) -> Option<Upgrade> {
-    let (known, upgrade) = survey(topology, heard);
-    (known & !topology.features != 0 && !features::is_forming(topology)).then_some(upgrade)
+pub(super) fn pending_upgrade(
+    topology: &Topology,
+    observations: &BTreeMap<NodeId, NodeObservation>,
+) -> Option<UpgradeStatus> {
+    let (supported, upgrade) = compare_versions(topology, observations);
+    (supported & !topology.features != 0 && !features::is_bootstrapping(topology))
+        .then_some(upgrade)
 }
 
 /// The features that are on once it is finished, or who is in the way.
-pub(super) fn finish(
+pub(super) fn features_to_activate(
     topology: &Topology,
-    heard: &BTreeMap<NodeId, Heard>,
+    observations: &BTreeMap<NodeId, NodeObservation>,
 ) -> Result<u64, AdminError> {
-    let (known, Upgrade { older, silent }) = survey(topology, heard);
-    match (older.first(), silent.first()) {
+    let (supported, UpgradeStatus { older, unreachable }) =
+        compare_versions(topology, observations);
+    match (older.first(), unreachable.first()) {
         (Some(node), _) => Err(AdminError::OlderRelease(*node)),
         (None, Some(node)) => Err(AdminError::UnknownRelease(*node)),
-        (None, None) => Ok(known),
+        (None, None) => Ok(supported),
     }
 }
 
 /// The features that any member knows, and who is behind.
-fn survey(topology: &Topology, heard: &BTreeMap<NodeId, Heard>) -> (u64, Upgrade) {
-    let reports: BTreeMap<NodeId, Option<&NodeReport>> = features::deciders(topology)
-        .map(|node| (node, heard.get(&node).and_then(|heard| heard.report.as_ref())))
+fn compare_versions(
+    topology: &Topology,
+    observations: &BTreeMap<NodeId, NodeObservation>,
+) -> (u64, UpgradeStatus) {
+    let reports: BTreeMap<NodeId, Option<&NodeReport>> = features::required_nodes(topology)
+        .map(|node| {
+            (node, observations.get(&node).and_then(|observations| observations.report.as_ref()))
+        })
         .collect();
-    let known = reports.values().flatten().fold(0, |bits, report| bits | report.features);
-    let newest = reports.values().flatten().map(|report| release(report)).max().unwrap_or_default();
-    let mut upgrade = Upgrade::default();
+    let supported = reports.values().flatten().fold(0, |bits, report| bits | report.features);
+    let newest =
+        reports.values().flatten().map(|report| parse_version(report)).max().unwrap_or_default();
+    let mut upgrade = UpgradeStatus::default();
     for (node, report) in reports {
         match report {
-            Some(report) if report.features == known && release(report) == newest => {}
+            Some(report) if report.features == supported && parse_version(report) == newest => {}
             Some(_) => upgrade.older.push(node.0),
-            None => upgrade.silent.push(node.0),
+            None => upgrade.unreachable.push(node.0),
         }
     }
-    (known, upgrade)
+    (supported, upgrade)
 }
 
 /// Major, minor and patch, so that 0.10 comes after 0.9.
-fn release(report: &NodeReport) -> Vec<u64> {
+fn parse_version(report: &NodeReport) -> Vec<u64> {
     report.version.split(['.', '-', '+']).take(3).map_while(|part| part.parse().ok()).collect()
 }

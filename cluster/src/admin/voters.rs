@@ -11,12 +11,12 @@ use heliograph_transport::NodeId;
 use tokio::time::Instant;
 
 use super::{
-    service::{REPORT_DEADLINE, reported},
+    service::{REPORT_TIMEOUT, fetch_report},
     wire::NodeReport,
 };
 use crate::{
     context::Context,
-    health::{NodeFacts, Problem, ReplicaFacts},
+    health::{HealthProblem, NodeCondition, ReplicaCondition},
     replica::Placement,
 };
 
@@ -24,41 +24,43 @@ use crate::{
 pub(super) type Reports<'a> = BTreeMap<NodeId, &'a NodeReport>;
 
 /// Returns the group's unhealthy voters, each with its most serious problem.
-pub(super) fn unhealthy(
+pub(super) fn unhealthy_voters(
     reports: &Reports<'_>,
     group: GroupId,
     placement: &Placement,
-) -> BTreeMap<NodeId, Problem> {
-    let replica = |node: NodeId| reports.get(&node)?.groups.iter().find(|one| one.group == group.0);
-    let voters = || placement.held.iter().map(|voter| voter.node);
-    let acting = voters().filter_map(|node| Some((replica(node).filter(|r| r.acts)?.term, node)));
-    let leader = acting.max().map(|(_, node)| node);
-    let is_silent = |listener: NodeId, peer: NodeId| {
-        reports.get(&listener).is_some_and(|report| report.silent_peers.contains(&peer))
+) -> BTreeMap<NodeId, HealthProblem> {
+    let replica =
+        |node: NodeId| reports.get(&node)?.groups.iter().find(|report| report.group == group.0);
+    let voters = || placement.voters.iter().map(|voter| voter.node);
+    let active_leaders = voters()
+        .filter_map(|node| Some((replica(node).filter(|r| r.is_active_leader)?.term, node)));
+    let leader = active_leaders.max().map(|(_, node)| node);
+    let is_silent = |observer: NodeId, peer: NodeId| {
+        reports.get(&observer).is_some_and(|report| report.silent_peers.contains(&peer))
     };
     let problem = |node: NodeId| {
-        let Some(report) = reports.get(&node) else { return Some(Problem::Unreachable) };
-        let facts = ReplicaFacts {
-            node: node_facts(report),
+        let Some(report) = reports.get(&node) else { return Some(HealthProblem::Unreachable) };
+        let health = ReplicaCondition {
+            node: node_health(report),
             group,
-            is_damaged: report.damaged.contains(&group.0),
+            is_corrupt: report.corrupt_groups.contains(&group.0),
             has_caught_up: replica(node).map(|replica| !replica.is_catching_up),
         };
-        let is_cut_off =
+        let is_partitioned =
             leader.is_some_and(|leader| is_silent(leader, node) || is_silent(node, leader));
         let problems = [
-            facts.problem(),
-            placement.renewed.contains(&node).then_some(Problem::Reseeding),
-            is_cut_off.then_some(Problem::CutOffFromLeader),
+            health.problem(),
+            placement.reseeding.contains(&node).then_some(HealthProblem::Reseeding),
+            is_partitioned.then_some(HealthProblem::DisconnectedFromLeader),
         ];
         problems.into_iter().flatten().min()
     };
     voters().filter_map(|node| Some((node, problem(node)?))).collect()
 }
 
-fn node_facts(report: &NodeReport) -> NodeFacts<'_> {
+fn node_health(report: &NodeReport) -> NodeCondition<'_> {
     let NodeReport { disk_failed, sync_pending, alarms, .. } = report;
-    NodeFacts { disk_failed: *disk_failed, sync_pending: *sync_pending, alarms }
+    NodeCondition { disk_failed: *disk_failed, sync_pending: *sync_pending, alarms }
 }
 
 /// A planned change of a group's voters.
@@ -72,22 +74,28 @@ pub(crate) struct VoterChange<'a> {
 
 impl VoterChange<'_> {
     fn removed(&self) -> impl Iterator<Item = NodeId> {
-        self.placement.held.iter().map(|voter| voter.node).filter(|node| !self.next.contains(node))
+        self.placement
+            .voters
+            .iter()
+            .map(|voter| voter.node)
+            .filter(|node| !self.next.contains(node))
     }
 
     /// Returns the unhealthy future voters if the change would remove a healthy voter and leave no
     /// healthy majority. Any other change cannot make matters worse, and may be a repair.
     fn blockers(&self, reports: &Reports<'_>) -> Option<Vec<(u16, &'static str)>> {
-        let unhealthy = unhealthy(reports, self.group, self.placement);
+        let unhealthy = unhealthy_voters(reports, self.group, self.placement);
         if self.removed().all(|node| unhealthy.contains_key(&node)) {
             return None;
         }
         let problem = |node: NodeId| {
-            if self.placement.votes(node) && !self.placement.renewed.contains(&node) {
+            if self.placement.is_voter(node) && !self.placement.reseeding.contains(&node) {
                 return unhealthy.get(&node).copied();
             }
             // A new replica gets its vote only after it has caught up, so only its node matters.
-            reports.get(&node).map_or(Some(Problem::Unreachable), |one| node_facts(one).problem())
+            reports
+                .get(&node)
+                .map_or(Some(HealthProblem::Unreachable), |report| node_health(report).problem())
         };
         let problems = self.next.iter().filter_map(|n| Some((n.0, problem(*n)?.describe())));
         let blockers: Vec<_> = problems.collect();
@@ -96,23 +104,26 @@ impl VoterChange<'_> {
 }
 
 /// Returns for each change whether it may go ahead now, and logs why a change has to wait.
-pub(crate) async fn safe_changes(context: &Arc<Context>, changes: &[VoterChange<'_>]) -> Vec<bool> {
+pub(crate) async fn check_voter_changes(
+    context: &Arc<Context>,
+    changes: &[VoterChange<'_>],
+) -> Vec<bool> {
     let mut nodes = BTreeSet::new();
     for change in changes.iter().filter(|change| change.removed().next().is_some()) {
         nodes.extend(change.removed().chain(change.next.iter().copied()));
     }
     // Waiting for a node that is known to be down would delay every repair.
-    nodes.retain(|node| *node == context.local() || context.detector.lock().is_live(*node));
-    let deadline = Instant::now() + REPORT_DEADLINE;
-    let responses = join_all(nodes.iter().map(|node| reported(context, *node, deadline))).await;
+    nodes.retain(|node| *node == context.local_id() || context.detector.lock().is_live(*node));
+    let deadline = Instant::now() + REPORT_TIMEOUT;
+    let responses = join_all(nodes.iter().map(|node| fetch_report(context, *node, deadline))).await;
     let responses = nodes.iter().zip(&responses);
     let reports = responses.filter_map(|(node, report)| Some((*node, report.as_ref()?))).collect();
     let is_safe = |change: &VoterChange<'_>| {
         let Some(unhealthy) = change.blockers(&reports) else {
-            context.postponed.lock().remove(&change.group);
+            context.postponed_voter_changes.lock().remove(&change.group);
             return true;
         };
-        if context.postponed.lock().insert(change.group) {
+        if context.postponed_voter_changes.lock().insert(change.group) {
             tracing::warn!(
                 group = change.group.0,
                 ?unhealthy,
@@ -131,7 +142,7 @@ mod tests {
     use super::{super::wire::GroupReport, *};
 
     /// Returns whether a group on nodes 1 to 3 must wait before it changes to the voters `next`.
-    fn waits(next: &[u16], impaired: &[(u16, AlarmKind, Option<u32>)]) -> bool {
+    fn is_postponed(next: &[u16], impaired: &[(u16, AlarmKind, Option<u32>)]) -> bool {
         let report = |node: u16| {
             let alarms = impaired.iter().filter(|(other, ..)| *other == node);
             let alarms = alarms.map(|&(node, kind, group)| Alarm {
@@ -144,28 +155,31 @@ mod tests {
             NodeReport { alarms: alarms.collect(), groups, ..NodeReport::default() }
         };
         let reports = [1, 2, 3, 4].map(report);
-        let placement = Placement::formed(&[1, 2, 3].map(NodeId));
+        let placement = Placement::initial(&[1, 2, 3].map(NodeId));
         let next: Vec<_> = next.iter().copied().map(NodeId).collect();
         let change = VoterChange { group: GroupId(1), placement: &placement, next: &next };
         change.blockers(&(1..).map(NodeId).zip(&reports).collect()).is_some()
     }
 
     #[test]
-    fn healthy_voter_is_removed_only_if_a_healthy_majority_remains() {
+    fn healthy_voter_is_removed_only_if_healthy_majority_remains() {
         let lacks_blobs = |node| (node, AlarmKind::BlobsMissing, Some(1));
         let stalled = |node| (node, AlarmKind::DiskStalled, None);
-        assert!(!waits(&[1, 2, 4], &[]));
-        assert!(!waits(&[1, 2, 4], &[lacks_blobs(1)]));
-        assert!(waits(&[1, 2, 4], &[lacks_blobs(1), lacks_blobs(2)]));
-        assert!(waits(&[1, 2, 4], &[lacks_blobs(1), stalled(4)]));
-        assert!(waits(&[1], &[lacks_blobs(1)]));
-        assert!(!waits(&[1, 2, 4], &[lacks_blobs(1), lacks_blobs(4)]), "a learner lacks blobs");
+        assert!(!is_postponed(&[1, 2, 4], &[]));
+        assert!(!is_postponed(&[1, 2, 4], &[lacks_blobs(1)]));
+        assert!(is_postponed(&[1, 2, 4], &[lacks_blobs(1), lacks_blobs(2)]));
+        assert!(is_postponed(&[1, 2, 4], &[lacks_blobs(1), stalled(4)]));
+        assert!(is_postponed(&[1], &[lacks_blobs(1)]));
+        assert!(
+            !is_postponed(&[1, 2, 4], &[lacks_blobs(1), lacks_blobs(4)]),
+            "a learner lacks blobs"
+        );
     }
 
     #[test]
-    fn repair_of_a_group_without_a_healthy_majority_does_not_wait() {
+    fn repair_of_group_without_healthy_majority_is_not_postponed() {
         let impaired = [1, 2, 3].map(|node| (node, AlarmKind::BlobsMissing, Some(1)));
-        assert!(!waits(&[1, 2, 4], &impaired));
-        assert!(!waits(&[1, 2, 3, 4], &impaired));
+        assert!(!is_postponed(&[1, 2, 4], &impaired));
+        assert!(!is_postponed(&[1, 2, 3, 4], &impaired));
     }
 }

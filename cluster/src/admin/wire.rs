@@ -4,8 +4,8 @@
 
 use bytes::Bytes;
 use heliograph_contracts::admin::{
-    Alarm, CertificateEnd, ClockAction, ClusterStatus, DiskUse, GroupCopy, GroupCut, Progress,
-    Resolution, StuckMessage,
+    Alarm, BackupSnapshot, CertificateExpiry, ClockAction, ClusterStatus, DeadLetter,
+    DeadLetterAction, DiskUsage, PendingSnapshot, RebalanceProgress,
 };
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -24,12 +24,14 @@ pub(crate) enum AdminRequest {
     /// Even the load out now. To the leader of meta.
     Rebalance,
     /// Does nobody write this group's files? To its leader, as the next three.
-    Rest {
+    #[serde(rename = "Rest")]
+    WaitUntilIdle {
         /// Which.
         group: u32,
     },
     /// Hold back what entities of this shard tell those of others.
-    Hold {
+    #[serde(rename = "Hold")]
+    PauseOutbox {
         /// The shard's group.
         group: u32,
     },
@@ -39,19 +41,23 @@ pub(crate) enum AdminRequest {
         group: u32,
     },
     /// Let messages go on.
-    Release {
+    #[serde(rename = "Release")]
+    ResumeOutbox {
         /// The shard's group.
         group: u32,
     },
     /// Tell when a copy that you began is written.
-    Copy {
+    #[serde(rename = "Copy")]
+    WaitForSnapshot {
         /// Which.
-        cut: GroupCut,
+        cut: PendingSnapshot,
     },
     /// Read a piece of a copy that you keep.
-    Piece {
+    #[serde(rename = "Piece")]
+    ReadChunk {
         /// Which.
-        copy: GroupCopy,
+        #[serde(rename = "copy")]
+        snapshot: BackupSnapshot,
         /// From where.
         offset: u64,
     },
@@ -68,7 +74,8 @@ pub(crate) enum AdminRequest {
         action: ClockAction,
     },
     /// What waits for a person with you?
-    Stuck,
+    #[serde(rename = "Stuck")]
+    ListPendingIssues,
     /// Decide about messages that were set aside. To the leader of their shard.
     Resolve {
         /// Which shard.
@@ -76,7 +83,8 @@ pub(crate) enum AdminRequest {
         /// Which message; all for `None`.
         number: Option<u64>,
         /// What becomes of it.
-        how: Resolution,
+        #[serde(rename = "how")]
+        action: DeadLetterAction,
     },
     /// Compose the cluster's status. Release 0.2 rejects this request.
     Status,
@@ -84,29 +92,37 @@ pub(crate) enum AdminRequest {
 
 /// The answer to an [`AdminRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum AdminAnswer {
+pub(crate) enum AdminResponse {
     /// To [`AdminRequest::Report`].
     Report(NodeReport),
     /// To [`AdminRequest::Rebalance`]: it has begun.
-    Begun,
+    #[serde(rename = "Begun")]
+    Started,
     /// Nothing was done, another node leads.
     NotLeader,
-    /// To [`AdminRequest::Rest`]: whether it is so.
-    Rests(bool),
-    /// To [`AdminRequest::Hold`]: from now on, for some seconds at most.
-    Held,
+    /// To [`AdminRequest::WaitUntilIdle`]: whether it is so.
+    #[serde(rename = "Rests")]
+    Idle(bool),
+    /// To [`AdminRequest::PauseOutbox`]: from now on, for some seconds at most.
+    #[serde(rename = "Held")]
+    OutboxPaused,
     /// To [`AdminRequest::Freeze`]: the rows stand still, and are written.
-    Frozen(GroupCut),
-    /// To [`AdminRequest::Release`]: whether they were held back until now, by one leader.
-    Released(bool),
-    /// To [`AdminRequest::Copy`]: it is written.
-    Copied(GroupCopy),
-    /// To [`AdminRequest::Copy`]: it could not be written.
-    CopyFailed(String),
-    /// To [`AdminRequest::Piece`].
-    Piece(ByteBuf),
-    /// To [`AdminRequest::Copy`] and [`AdminRequest::Piece`]: it is not kept (any more).
-    Gone,
+    Frozen(PendingSnapshot),
+    /// To [`AdminRequest::ResumeOutbox`]: whether they were held back until now, by one leader.
+    #[serde(rename = "Released")]
+    OutboxResumed(bool),
+    /// To [`AdminRequest::WaitForSnapshot`]: it is written.
+    #[serde(rename = "Copied")]
+    SnapshotWritten(BackupSnapshot),
+    /// To [`AdminRequest::WaitForSnapshot`]: it could not be written.
+    #[serde(rename = "CopyFailed")]
+    SnapshotFailed(String),
+    /// To [`AdminRequest::ReadChunk`].
+    #[serde(rename = "Piece")]
+    Chunk(ByteBuf),
+    /// To [`AdminRequest::WaitForSnapshot`] and [`AdminRequest::ReadChunk`]: it is not kept (any more).
+    #[serde(rename = "Gone")]
+    SnapshotNotFound,
     /// The number of blobs that [`AdminRequest::AcceptBlobLoss`] wrote off; `None` if a replica
     /// that may have a copy did not respond.
     BlobLossAccepted(Option<u64>),
@@ -114,8 +130,9 @@ pub(crate) enum AdminAnswer {
     ClockAdjusted(bool),
     /// To [`AdminRequest::AdjustClock`]: no majority of the nodes agrees on the time.
     ClocksDisagree,
-    /// To [`AdminRequest::Stuck`].
-    Stuck(NodeStuck),
+    /// To [`AdminRequest::ListPendingIssues`].
+    #[serde(rename = "Stuck")]
+    PendingIssues(NodePendingIssues),
     /// To [`AdminRequest::Resolve`]: so many messages it was about.
     Resolved(u64),
     /// The response to [`AdminRequest::Status`].
@@ -124,15 +141,18 @@ pub(crate) enum AdminAnswer {
 
 /// What waits for a person on one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct NodeStuck {
+pub(crate) struct NodePendingIssues {
     /// The shards that it leads: it tells of all their messages.
     pub(crate) shards: Vec<u16>,
     /// Messages that were set aside.
-    pub(crate) messages: Vec<StuckMessage>,
+    #[serde(rename = "messages")]
+    pub(crate) dead_letters: Vec<DeadLetter>,
     /// How many more there are.
-    pub(crate) more: u64,
+    #[serde(rename = "more")]
+    pub(crate) omitted: u64,
     /// Whether it is short of disk space.
-    pub(crate) is_short: bool,
+    #[serde(rename = "is_short")]
+    pub(crate) is_low_on_space: bool,
 }
 
 /// What a node tells of itself.
@@ -142,24 +162,27 @@ pub(crate) struct NodeReport {
     pub(crate) version: String,
     /// The random number of its process.
     #[serde(default)]
-    pub(crate) boot: u64,
+    #[serde(rename = "boot")]
+    pub(crate) boot_id: u64,
     /// Why it does not serve.
-    pub(crate) not_ready: Option<String>,
-    pub(crate) disk: Option<DiskUse>,
+    #[serde(rename = "not_ready")]
+    pub(crate) not_ready_reason: Option<String>,
+    pub(crate) disk: Option<DiskUsage>,
     /// The features it knows.
     #[serde(default)]
     pub(crate) features: u64,
     /// What it serves with.
     #[serde(default)]
-    pub(crate) certificates: Vec<CertificateEnd>,
+    pub(crate) certificates: Vec<CertificateExpiry>,
     /// Its replicas.
     pub(crate) groups: Vec<GroupReport>,
     /// How far the cluster is with moving replicas, where this node decides that.
     #[serde(default)]
-    pub(crate) progress: Option<Progress>,
+    pub(crate) progress: Option<RebalanceProgress>,
     /// Groups whose replica here is damaged and has not begun anew.
     #[serde(default)]
-    pub(crate) damaged: Vec<u32>,
+    #[serde(rename = "damaged")]
+    pub(crate) corrupt_groups: Vec<u32>,
     /// The node's active alarms.
     #[serde(default)]
     pub(crate) alarms: Vec<Alarm>,
@@ -182,11 +205,14 @@ pub(crate) struct GroupReport {
     /// Whom it follows.
     pub(crate) leader: Option<NodeId>,
     /// Whether it may act as leader now.
-    pub(crate) acts: bool,
+    #[serde(rename = "acts")]
+    pub(crate) is_active_leader: bool,
     /// The committed index it knows of.
-    pub(crate) committed: Option<u64>,
+    #[serde(rename = "committed")]
+    pub(crate) commit_index: Option<u64>,
     /// The last index of its log.
-    pub(crate) last: Option<u64>,
+    #[serde(rename = "last")]
+    pub(crate) last_log_index: Option<u64>,
     /// As a leader: the replicas that do not vote, by Raft id, and up to where their logs agree.
     pub(crate) learners: Vec<(u64, Option<u64>)>,
     /// As a leader: the same of those that vote, itself among them.
@@ -201,8 +227,8 @@ pub(crate) struct GroupReport {
 pub(crate) fn encode(message: &impl Serialize) -> Bytes {
     let mut buffer = envelope::buffer(envelope::ADMIN, 64);
     buffer.push(VERSION);
-    let mut named = rmp_serde::Serializer::new(&mut buffer).with_struct_map();
-    message.serialize(&mut named).expect("plain data encodes into memory");
+    let mut serializer = rmp_serde::Serializer::new(&mut buffer).with_struct_map();
+    message.serialize(&mut serializer).expect("plain data encodes into memory");
     buffer.into()
 }
 
@@ -222,31 +248,34 @@ mod tests {
     }
 
     #[test]
-    fn messages_read_back_and_strange_ones_do_not() {
+    fn messages_round_trip_and_unknown_ones_are_rejected() {
         let bytes = encode(&AdminRequest::Report);
         assert_eq!(bytes.as_ref(), b"\x04\x01\xA6Report");
-        let answer = AdminAnswer::Report(report());
-        let (kind, body) = envelope::open(encode(&answer)).unwrap();
+        let response = AdminResponse::Report(report());
+        let (kind, body) = envelope::split(encode(&response)).unwrap();
         assert_eq!(kind, envelope::ADMIN);
-        assert_eq!(decode::<AdminAnswer>(&body), Some(answer));
+        assert_eq!(decode::<AdminResponse>(&body), Some(response));
         assert_eq!(decode::<AdminRequest>(&[]), None);
         assert_eq!(decode::<AdminRequest>(&[2, 0x93]), None);
         assert_eq!(decode::<AdminRequest>(b"\x01\xA5Other"), None);
     }
 
     #[test]
-    fn fields_of_a_later_release_are_passed_over() {
+    fn fields_from_newer_release_are_ignored() {
         #[derive(Serialize)]
-        struct Later {
+        struct FutureReport {
             version: &'static str,
-            not_ready: Option<String>,
-            disk: Option<DiskUse>,
+            #[serde(rename = "not_ready")]
+            not_ready_reason: Option<String>,
+            disk: Option<DiskUsage>,
             groups: Vec<GroupReport>,
-            addition: u8,
+            #[serde(rename = "addition")]
+            new_field: u8,
         }
         let groups = report().groups;
-        let later = Later { version: "1", not_ready: None, disk: None, groups, addition: 9 };
-        let bytes = encode(&later);
+        let future =
+            FutureReport { version: "1", not_ready_reason: None, disk: None, groups, new_field: 9 };
+        let bytes = encode(&future);
         assert_eq!(decode::<NodeReport>(&bytes[1..]), Some(report()));
     }
 }

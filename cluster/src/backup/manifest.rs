@@ -1,9 +1,9 @@
 //! What a backup holds: plain data, the same in JSON as here. Fields are added, never renamed.
 
-use heliograph_contracts::admin::GroupCopy;
+use heliograph_contracts::admin::BackupSnapshot;
 use serde::{Deserialize, Serialize};
 
-use super::Tally;
+use super::BackupStats;
 
 /// The version of the manifest and of the directory it describes.
 pub const BACKUP_FORMAT: u32 = 1;
@@ -21,30 +21,34 @@ pub struct Manifest {
     pub cluster_id: String,
     /// When the first group was asked for, milliseconds since the Unix epoch by the clock of the
     /// machine that took it: what was accepted before is in it.
-    pub begun_ms: u64,
+    #[serde(rename = "begun_ms")]
+    pub started_ms: u64,
     /// When the last group was there: what was acknowledged after it is in it still.
-    pub ended_ms: u64,
+    #[serde(rename = "ended_ms")]
+    pub finished_ms: u64,
     /// How many shards the mailboxes are spread over.
     pub shards: u16,
     /// What all shards hold together.
-    pub total: Tally,
+    pub total: BackupStats,
     /// In words, for whoever finds it: what it holds, and until when.
     pub notice: String,
     /// Meta first, then the shards.
-    pub groups: Vec<Copied>,
+    pub groups: Vec<ManifestGroup>,
 }
 
 /// One group of a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Copied {
+pub struct ManifestGroup {
     /// `"meta"` or `"shard 3"`.
     pub name: String,
     /// Whose copy it is, and of which position.
-    pub copy: GroupCopy,
+    #[serde(rename = "copy")]
+    pub snapshot: BackupSnapshot,
     /// BLAKE3 of the copy's blocks as they were received, hexadecimal.
     pub blake3: String,
     /// What it holds.
-    pub tally: Tally,
+    #[serde(rename = "tally")]
+    pub stats: BackupStats,
     /// How many blobs lie beside it. Others that its rows name were let go while it was made.
     #[serde(default)]
     pub blobs: u64,

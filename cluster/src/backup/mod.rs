@@ -1,7 +1,7 @@
 //! Copies of a running cluster, and new clusters out of them.
 //!
 //! - [`manifest`](Manifest): what a backup holds, plain data.
-//! - [`tally`](Tally): counts what a group's rows say.
+//! - [`tally`](BackupStats): counts what a group's rows say.
 //! - `contents`: the blobs that the rows of a group name, which lie beside its copy.
 //! - `restore`: makes one node's stores out of a backup.
 //!
@@ -17,7 +17,7 @@ mod manifest;
 mod restore;
 mod tally;
 
-pub use contents::HeldBlob;
-pub use manifest::{BACKUP_FORMAT, Copied, Manifest};
-pub use restore::{RestoreError, Restored, check, restore};
-pub use tally::Tally;
+pub use contents::ReferencedBlob;
+pub use manifest::{BACKUP_FORMAT, Manifest, ManifestGroup};
+pub use restore::{RestoreError, RestoreSummary, restore, validate_restore};
+pub use tally::BackupStats;

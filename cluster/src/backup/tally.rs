@@ -6,7 +6,7 @@ use crate::machine::{RowKind, row_kind};
 
 /// What a shard, or all of them, hold.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tally {
+pub struct BackupStats {
     /// Registered devices.
     pub devices: u64,
     /// API keys that are valid.
@@ -19,9 +19,9 @@ pub struct Tally {
     pub last_expiry_ms: u64,
 }
 
-impl Tally {
+impl BackupStats {
     /// Counts one row of a shard.
-    pub fn add(&mut self, key: &[u8], value: &[u8]) {
+    pub fn add_row(&mut self, key: &[u8], value: &[u8]) {
         match row_kind(key) {
             Some(RowKind::Device) => self.devices += 1,
             Some(RowKind::ApiKey) => self.api_keys += 1,
@@ -35,7 +35,7 @@ impl Tally {
     }
 
     /// Adds another shard's.
-    pub fn join(&mut self, other: &Self) {
+    pub fn merge(&mut self, other: &Self) {
         self.devices += other.devices;
         self.api_keys += other.api_keys;
         self.messages += other.messages;

@@ -4,12 +4,12 @@ use heliograph_contracts::RelayError;
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    read::{Missing, read},
+    read::{BlobReadError, read},
     write::write,
 };
 use crate::{
     context::Context,
-    model::{Blob, ShardId, Uploaded},
+    model::{Blob, ShardId, UploadedBlob},
 };
 
 /// Writes the content of a message, which `from` holds, for a row of `to` to hold. `None` where nobody has it any
@@ -22,13 +22,13 @@ pub(crate) async fn copy(
     (from, to): (ShardId, ShardId),
     blob: &Blob,
     deadline: Instant,
-) -> Result<Option<Uploaded>, RelayError> {
-    let turn = timeout_at(deadline, context.keeper.copying.acquire()).await;
-    let _turn = turn.ok().and_then(Result::ok).ok_or(RelayError::Overloaded)?;
+) -> Result<Option<UploadedBlob>, RelayError> {
+    let permit = timeout_at(deadline, context.blob_repairer.copy_permits.acquire()).await;
+    let _permit = permit.ok().and_then(Result::ok).ok_or(RelayError::Overloaded)?;
     match read(context, from, blob, 0, deadline).await {
         Ok(content) => write(context, to, &content, deadline).await.map(Some),
         // The linked device is told that the content is missing.
-        Err(Missing::Gone | Missing::Lost | Missing::WrittenOff) => Ok(None),
-        Err(Missing::Unavailable) => Err(RelayError::Unavailable),
+        Err(BlobReadError::NotFound | BlobReadError::Lost | BlobReadError::WrittenOff) => Ok(None),
+        Err(BlobReadError::Unavailable) => Err(RelayError::Unavailable),
     }
 }

@@ -21,20 +21,20 @@ impl ReportedTimes {
     }
 
     fn now_ms(&self, shard: ShardId) -> Option<u64> {
-        let (time_ms, at) = *self.0.lock().get(&shard)?;
-        Some(time_ms.saturating_add(u64::try_from(at.elapsed().as_millis()).ok()?))
+        let (time_ms, reported_at) = *self.0.lock().get(&shard)?;
+        Some(time_ms.saturating_add(u64::try_from(reported_at.elapsed().as_millis()).ok()?))
     }
 }
 
 /// Returns this node's estimate of the current time of `shard`.
 pub(crate) fn shard_time_ms(context: &Context, shard: ShardId) -> u64 {
-    let wall_ms = context.surroundings.clock.wall_ms();
+    let wall_ms = context.env.clock.wall_ms();
     let estimate =
-        |replica: &ShardHandle| replica.calendar().shard_time(wall_ms).max(replica.time_ms());
+        |replica: &ShardHandle| replica.calendar().to_shard_time_ms(wall_ms).max(replica.time_ms());
     let local_ms = match context.shards.get(shard) {
         Some(replica) => estimate(&replica),
         // Clock jumps affect all shards alike, so the other shards are the best guide.
         None => context.shards.all().iter().map(estimate).max().unwrap_or(wall_ms),
     };
-    local_ms.max(context.keeper.reported_times.now_ms(shard).unwrap_or(0))
+    local_ms.max(context.blob_repairer.reported_times.now_ms(shard).unwrap_or(0))
 }

@@ -22,12 +22,12 @@ mod write;
 
 pub(crate) use self::{
     copy::copy,
-    keeper::{Keeper, keep, scrub},
+    keeper::{BlobRepairer, run_repair_loop, scrub},
     lease::shard_time_ms,
-    port::BlobPort,
-    read::{Missing, read, read_piece},
-    shelf::serve,
-    voters::ready_to_vote,
+    port::ClusterBlobs,
+    read::{BlobReadError, read, read_chunk},
+    shelf::handle_rpc,
+    voters::prepare_voter_change,
     write::write,
 };
 
@@ -39,19 +39,19 @@ use heliograph_transport::NodeId;
 use crate::{context::Context, replica::Replica};
 
 /// Between two rounds of questions to the same replicas.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The nodes that have, or may have, a replica of `group` with a vote; this one first.
-fn holders(context: &Context, group: GroupId) -> Vec<NodeId> {
+fn replica_nodes(context: &Context, group: GroupId) -> Vec<NodeId> {
     let Some(topology) = context.topology() else { return Vec::new() };
     let Some(placement) = topology.placement_of(group) else { return Vec::new() };
-    let all = [&placement.held[..], &placement.target, &placement.former].concat();
-    let mut nodes: Vec<NodeId> = Vec::with_capacity(all.len());
-    for Replica { node, .. } in all {
+    let replicas = [&placement.voters[..], &placement.target, &placement.abandoned].concat();
+    let mut nodes: Vec<NodeId> = Vec::with_capacity(replicas.len());
+    for Replica { node, .. } in replicas {
         if !nodes.contains(&node) {
             nodes.push(node);
         }
     }
-    nodes.sort_by_key(|node| *node != context.local());
+    nodes.sort_by_key(|node| *node != context.local_id());
     nodes
 }

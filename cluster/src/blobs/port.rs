@@ -1,4 +1,4 @@
-//! [`Blobs`] over the cluster.
+//! [`BlobService`] over the cluster.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use heliograph_contracts::{
-    blobs::{BlobError, Blobs, Upload},
+    blobs::{BlobError, BlobService, Upload},
     entities::EntityId,
 };
 use heliograph_storage::{BlobId, BlobKey};
@@ -18,33 +18,35 @@ use heliograph_transport::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    holders,
     lease::shard_time_ms,
-    read::{Missing, read},
-    wire::{Asking, BlobAnswer, BlobRequest},
-    write::{Coverage, Missed, coverage, draw, put_piece},
+    read::{BlobReadError, read},
+    replica_nodes,
+    wire::{BlobCall, BlobRequest, BlobResponse},
+    write::{
+        ChunkWriteError, QuorumCoverage, generate_id_and_key, quorum_coverage, replicate_chunk,
+    },
 };
 use crate::{
     context::Context,
     features::Feature,
     groups::group_of,
-    machine::blobs::until_ms,
-    model::{Blob, PIECE_BYTES, ShardId, Uploaded, pieces},
-    raft::offload,
+    machine::blobs::commit_deadline_ms,
+    model::{Blob, CHUNK_BYTES, ShardId, UploadedBlob, chunk_count},
+    raft::spawn_blocking,
 };
 
 /// How long an upload may take: a day.
-const LEASE: Duration = Blob::UPLOAD_LEASE;
+const UPLOAD_TTL: Duration = Blob::UPLOAD_LEASE;
 
 /// See the module.
-pub(crate) struct BlobPort(pub(crate) Arc<Context>);
+pub(crate) struct ClusterBlobs(pub(crate) Arc<Context>);
 
-impl BlobPort {
+impl ClusterBlobs {
     /// The shard of an entity, once every node of the cluster knows blobs.
-    fn shard(&self, holder: &EntityId) -> Result<ShardId, BlobError> {
-        let topology = self.0.topology().filter(|topology| topology.has(Feature::Blobs));
+    fn shard(&self, owner: &EntityId) -> Result<ShardId, BlobError> {
+        let topology = self.0.topology().filter(|topology| topology.has_feature(Feature::Blobs));
         let topology = topology.ok_or(BlobError::Unavailable)?;
-        Ok(topology.shard_of(topology.key_hasher().slot(&holder.key)))
+        Ok(topology.shard_of(topology.key_hasher().slot(&owner.key)))
     }
 
     async fn put(
@@ -52,132 +54,150 @@ impl BlobPort {
         shard: ShardId,
         upload: &Upload,
         index: u32,
-        piece: Bytes,
+        chunk: Bytes,
         deadline: Instant,
     ) -> Result<(), BlobError> {
-        let turn = timeout_at(deadline, self.0.keeper.coming.acquire()).await;
-        let _turn = turn.ok().and_then(Result::ok).ok_or(BlobError::Unavailable)?;
+        let permit = timeout_at(deadline, self.0.blob_repairer.upload_permits.acquire()).await;
+        let _permit = permit.ok().and_then(Result::ok).ok_or(BlobError::Unavailable)?;
         let key = BlobKey::new(upload.key);
-        let piece = offload(move || Bytes::from(key.seal(index, &piece))).await;
+        let chunk = spawn_blocking(move || Bytes::from(key.encrypt(index, &chunk))).await;
         let (group, blob) = (group_of(shard), BlobId(upload.id));
-        let put = BlobRequest::Put { group, blob, index, piece };
-        let seems_leased = until_ms(blob) >= shard_time_ms(&self.0, shard);
-        match put_piece(&self.0, shard, put, deadline).await {
+        let put = BlobRequest::Put { group, blob, index, chunk };
+        let lease_seems_valid = commit_deadline_ms(blob) >= shard_time_ms(&self.0, shard);
+        match replicate_chunk(&self.0, shard, put, deadline).await {
             Ok(_) => Ok(()),
             // The node had misjudged the shard's time and now knows it, so a new upload succeeds.
-            Err(Missed::Behind) if seems_leased => Err(BlobError::Unavailable),
-            Err(Missed::Behind) => Err(BlobError::Gone),
-            Err(Missed::Short) => Err(BlobError::NoSpace),
-            Err(Missed::Silent) => Err(BlobError::Unavailable),
+            Err(ChunkWriteError::ClockBehind) if lease_seems_valid => Err(BlobError::Unavailable),
+            Err(ChunkWriteError::ClockBehind) => Err(BlobError::Gone),
+            Err(ChunkWriteError::NoSpace) => Err(BlobError::NoSpace),
+            Err(ChunkWriteError::NoQuorum) => Err(BlobError::Unavailable),
         }
     }
 
     /// Has all replicas complete an upload, until a majority has the same.
-    async fn complete(
+    async fn complete_upload(
         &self,
         shard: ShardId,
         upload: &Upload,
         bytes: u64,
         deadline: Instant,
-    ) -> Result<Uploaded, BlobError> {
+    ) -> Result<UploadedBlob, BlobError> {
         let topology = self.0.topology().ok_or(BlobError::Unavailable)?;
         let placement = topology.placement(shard).ok_or(BlobError::Unavailable)?;
         let (group, blob) = (group_of(shard), BlobId(upload.id));
-        let request = BlobRequest::Root { group, blob, pieces: pieces(bytes), completes: true };
-        let asking = Asking::new(request);
-        let nodes = holders(&self.0, group).into_iter();
-        let mut answers: FuturesUnordered<_> =
-            nodes.map(|node| asking.ask(&self.0, node, deadline)).collect();
+        let request = BlobRequest::GetRoot {
+            group,
+            blob,
+            chunk_count: chunk_count(bytes),
+            fetch_missing: true,
+        };
+        let call = BlobCall::new(request);
+        let nodes = replica_nodes(&self.0, group).into_iter();
+        let mut responses: FuturesUnordered<_> =
+            nodes.map(|node| call.send(&self.0, node, deadline)).collect();
         let mut roots: BTreeMap<Bytes, BTreeSet<u64>> = BTreeMap::new();
         let mut failure = BlobError::Unavailable;
-        while let Ok(Some(answer)) = timeout_at(deadline, answers.next()).await {
-            match answer {
-                Some(BlobAnswer::Has { replica, root: Some(root) }) => {
+        while let Ok(Some(response)) = timeout_at(deadline, responses.next()).await {
+            match response {
+                Some(BlobResponse::Root { replica, root: Some(root) }) => {
                     roots.entry(root).or_default().insert(replica);
                 }
-                Some(BlobAnswer::Has { root: None, .. }) => failure = BlobError::Incomplete,
+                Some(BlobResponse::Root { root: None, .. }) => failure = BlobError::Incomplete,
                 _ => {}
             }
-            if roots.values().any(|on| coverage(placement, on) == Coverage::All) {
+            if roots
+                .values()
+                .any(|replicas| quorum_coverage(placement, replicas) == QuorumCoverage::Full)
+            {
                 break;
             }
         }
         if roots.len() > 1 {
             failure = BlobError::Incomplete;
         }
-        let found = roots.into_iter().find(|(_, on)| coverage(placement, on) != Coverage::None);
-        let (root, on) = found.ok_or(failure)?;
+        let majority = roots
+            .into_iter()
+            .find(|(_, replicas)| quorum_coverage(placement, replicas) != QuorumCoverage::None);
+        let (root, replicas) = majority.ok_or(failure)?;
         let root = root[..].try_into().map_err(|_| BlobError::Unavailable)?;
         let blob = Blob { id: upload.id, key: upload.key, bytes };
-        Ok(Uploaded { blob, root, on: on.into_iter().collect(), of_newcomer: false })
+        Ok(UploadedBlob {
+            blob,
+            root,
+            replicas: replicas.into_iter().collect(),
+            from_new_device: false,
+        })
     }
 }
 
-impl Blobs for BlobPort {
-    fn begin(&self, holder: &EntityId) -> Result<Upload, BlobError> {
-        let (id, key) = draw(&self.0, self.shard(holder)?, LEASE);
+impl BlobService for ClusterBlobs {
+    fn start_upload(&self, owner: &EntityId) -> Result<Upload, BlobError> {
+        let (id, key) = generate_id_and_key(&self.0, self.shard(owner)?, UPLOAD_TTL);
         Ok(Upload { id: id.0, key })
     }
 
-    fn write<'a>(
+    fn write_chunk<'a>(
         &'a self,
-        holder: &'a EntityId,
+        owner: &'a EntityId,
         upload: &'a Upload,
         index: u32,
-        piece: Bytes,
+        chunk: Bytes,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<(), BlobError>> {
         Box::pin(async move {
-            if piece.len() > PIECE_BYTES {
+            if chunk.len() > CHUNK_BYTES {
                 return Err(BlobError::TooLarge);
             }
-            self.put(self.shard(holder)?, upload, index, piece, deadline).await
+            self.put(self.shard(owner)?, upload, index, chunk, deadline).await
         })
     }
 
-    fn finish<'a>(
+    fn finish_upload<'a>(
         &'a self,
-        holder: &'a EntityId,
+        owner: &'a EntityId,
         upload: &'a Upload,
         bytes: u64,
         deadline: Instant,
-    ) -> BoxFuture<'a, Result<Uploaded, BlobError>> {
-        Box::pin(async move { self.complete(self.shard(holder)?, upload, bytes, deadline).await })
+    ) -> BoxFuture<'a, Result<UploadedBlob, BlobError>> {
+        Box::pin(
+            async move { self.complete_upload(self.shard(owner)?, upload, bytes, deadline).await },
+        )
     }
 
-    fn abandon<'a>(
+    fn abort_upload<'a>(
         &'a self,
-        holder: &'a EntityId,
+        owner: &'a EntityId,
         upload: &'a Upload,
         bytes: u64,
         deadline: Instant,
     ) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let Ok(shard) = self.shard(holder) else { return };
+            let Ok(shard) = self.shard(owner) else { return };
             let (group, blob) = (group_of(shard), BlobId(upload.id));
-            let asking = Asking::new(BlobRequest::Abandon { group, blob, pieces: pieces(bytes) });
-            let nodes = holders(&self.0, group).into_iter();
-            join_all(nodes.map(|node| asking.ask(&self.0, node, deadline))).await;
+            let call =
+                BlobCall::new(BlobRequest::Abort { group, blob, chunk_count: chunk_count(bytes) });
+            let nodes = replica_nodes(&self.0, group).into_iter();
+            join_all(nodes.map(|node| call.send(&self.0, node, deadline))).await;
         })
     }
 
     fn read<'a>(
         &'a self,
-        holder: &'a EntityId,
+        owner: &'a EntityId,
         blob: &'a Blob,
         range: Range<u64>,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Bytes, BlobError>> {
         Box::pin(async move {
-            let Some((index, part)) = blob.part(&range) else { return Ok(Bytes::new()) };
-            match read(&self.0, self.shard(holder)?, blob, index, deadline).await {
+            let Some((index, part)) = blob.locate(&range) else { return Ok(Bytes::new()) };
+            match read(&self.0, self.shard(owner)?, blob, index, deadline).await {
                 // A piece may be shorter than its writer said.
-                Ok(piece) => {
-                    Ok(piece.slice(part.start.min(piece.len())..part.end.min(piece.len())))
+                Ok(chunk) => {
+                    Ok(chunk.slice(part.start.min(chunk.len())..part.end.min(chunk.len())))
                 }
-                Err(Missing::Gone) => Err(BlobError::Gone),
-                Err(Missing::Lost | Missing::WrittenOff) => Err(BlobError::Lost),
-                Err(Missing::Unavailable) => Err(BlobError::Unavailable),
+                Err(BlobReadError::NotFound) => Err(BlobError::Gone),
+                Err(BlobReadError::Lost | BlobReadError::WrittenOff) => Err(BlobError::Lost),
+                Err(BlobReadError::Unavailable) => Err(BlobError::Unavailable),
             }
         })
     }

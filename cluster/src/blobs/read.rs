@@ -7,25 +7,25 @@ use heliograph_storage::{BlobId, BlobKey, GroupId};
 use tokio::time::Instant;
 
 use super::{
-    PAUSE, holders,
-    wire::{Asking, BlobAnswer, BlobRequest},
+    RETRY_BACKOFF, replica_nodes,
+    wire::{BlobCall, BlobRequest, BlobResponse},
 };
 use crate::{
     context::Context,
     groups::group_of,
     model::{Blob, ShardId},
-    raft::offload,
+    raft::spawn_blocking,
 };
 
 /// How long one replica may take for a piece before the next is asked: at 1 MB/s it is there.
-const ATTEMPT: Duration = Duration::from_secs(3);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Why a blob cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Missing {
+pub(crate) enum BlobReadError {
     /// Every replica says that it does not have it: nobody holds it any more.
     #[error("no replica has it")]
-    Gone,
+    NotFound,
     /// The shard still holds the blob, and every replica has confirmed that it has no copy.
     #[error("every copy is lost")]
     Lost,
@@ -44,30 +44,33 @@ pub(crate) async fn read(
     blob: &Blob,
     index: u32,
     deadline: Instant,
-) -> Result<Bytes, Missing> {
+) -> Result<Bytes, BlobReadError> {
     let key = BlobKey::new(blob.key);
-    let place = (group_of(shard), BlobId(blob.id), index);
-    let open = move |sealed: Bytes| key.open(index, &sealed).map(Bytes::from);
-    read_piece(context, place, deadline, open).await
+    let chunk_id = (group_of(shard), BlobId(blob.id), index);
+    let decrypt = move |ciphertext: Bytes| key.decrypt(index, &ciphertext).map(Bytes::from);
+    read_chunk(context, chunk_id, deadline, decrypt).await
 }
 
 /// Reads a piece, and what `open` makes of it.
-pub(crate) async fn read_piece(
+pub(crate) async fn read_chunk(
     context: &Context,
     (group, blob, index): (GroupId, BlobId, u32),
     deadline: Instant,
-    open: impl Fn(Bytes) -> Option<Bytes> + Clone + Send + 'static,
-) -> Result<Bytes, Missing> {
-    let turn = tokio::time::timeout_at(deadline, context.keeper.going.acquire()).await;
-    let _turn = turn.ok().and_then(Result::ok).ok_or(Missing::Unavailable)?;
+    decrypt: impl Fn(Bytes) -> Option<Bytes> + Clone + Send + 'static,
+) -> Result<Bytes, BlobReadError> {
+    let permit =
+        tokio::time::timeout_at(deadline, context.blob_repairer.download_permits.acquire()).await;
+    let _permit = permit.ok().and_then(Result::ok).ok_or(BlobReadError::Unavailable)?;
     loop {
-        match find_piece(context, (group, blob, index), ATTEMPT, deadline, open.clone()).await {
-            Err(Missing::Unavailable) if Instant::now() + PAUSE < deadline => {
-                tokio::time::sleep(PAUSE).await;
+        match find_chunk(context, (group, blob, index), ATTEMPT_TIMEOUT, deadline, decrypt.clone())
+            .await
+        {
+            Err(BlobReadError::Unavailable) if Instant::now() + RETRY_BACKOFF < deadline => {
+                tokio::time::sleep(RETRY_BACKOFF).await;
             }
-            Err(Missing::Lost) => {
-                context.keeper.report_lost_read(group);
-                return Err(Missing::Lost);
+            Err(BlobReadError::Lost) => {
+                context.blob_repairer.report_lost_read(group);
+                return Err(BlobReadError::Lost);
             }
             result => return result,
         }
@@ -78,56 +81,61 @@ pub(crate) async fn read_piece(
 ///
 /// A loss is reported only after two rounds. In a single round, a replica could repair its copy
 /// just after it responded, from a replica that then loses its own copy before it is asked.
-pub(super) async fn find_piece(
+pub(super) async fn find_chunk(
     context: &Context,
     (group, blob, index): (GroupId, BlobId, u32),
     timeout: Duration,
     deadline: Instant,
-    open: impl Fn(Bytes) -> Option<Bytes> + Clone + Send + 'static,
-) -> Result<Bytes, Missing> {
-    let asking = Asking::new(BlobRequest::Get { group, blob, index });
+    decrypt: impl Fn(Bytes) -> Option<Bytes> + Clone + Send + 'static,
+) -> Result<Bytes, BlobReadError> {
+    let call = BlobCall::new(BlobRequest::Get { group, blob, index });
     for _ in 0..2 {
-        let mut answers = Vec::new();
-        for node in holders(context, group) {
-            let until = deadline.min(Instant::now() + timeout);
-            let asked = tokio::time::timeout_at(until, asking.ask(context, node, until)).await;
-            match asked.ok().flatten() {
-                Some(BlobAnswer::Piece(sealed)) => {
-                    let open = open.clone();
-                    if let Some(piece) = offload(move || open(sealed)).await {
-                        return Ok(piece);
+        let mut responses = Vec::new();
+        for node in replica_nodes(context, group) {
+            let attempt_deadline = deadline.min(Instant::now() + timeout);
+            let result = tokio::time::timeout_at(
+                attempt_deadline,
+                call.send(context, node, attempt_deadline),
+            )
+            .await;
+            match result.ok().flatten() {
+                Some(BlobResponse::Chunk(ciphertext)) => {
+                    let decrypt = decrypt.clone();
+                    if let Some(chunk) = spawn_blocking(move || decrypt(ciphertext)).await {
+                        return Ok(chunk);
                     }
                     tracing::error!(%node, "a piece of a blob does not open: this is a defect");
                     // A copy that cannot be decrypted is as useless as a deleted one.
-                    answers.push(Some(BlobAnswer::Absent));
+                    responses.push(Some(BlobResponse::FileMissing));
                 }
-                answer => answers.push(answer),
+                response => responses.push(response),
             }
         }
-        match classify(&answers) {
-            Missing::Lost => {}
-            missing => return Err(missing),
+        match classify(&responses) {
+            BlobReadError::Lost => {}
+            error => return Err(error),
         }
     }
-    Err(Missing::Lost)
+    Err(BlobReadError::Lost)
 }
 
 /// Decides why no replica returned a piece. `None` stands for a replica that did not respond.
 ///
-/// Both `Gone` and `Lost` need the agreement of every replica. Replicas disagree while a release
+/// Both `NotFound` and `Lost` need the agreement of every replica. Replicas disagree while a release
 /// is being applied, and a replica that does not respond may have the last copy.
-fn classify(answers: &[Option<BlobAnswer>]) -> Missing {
-    let all = |wanted| {
-        !answers.is_empty() && answers.iter().all(|answer| answer.as_ref() == Some(wanted))
+fn classify(responses: &[Option<BlobResponse>]) -> BlobReadError {
+    let all = |expected| {
+        !responses.is_empty()
+            && responses.iter().all(|response| response.as_ref() == Some(expected))
     };
-    if answers.contains(&Some(BlobAnswer::WrittenOff)) {
-        Missing::WrittenOff
-    } else if all(&BlobAnswer::Missing) {
-        Missing::Gone
-    } else if all(&BlobAnswer::Absent) {
-        Missing::Lost
+    if responses.contains(&Some(BlobResponse::WrittenOff)) {
+        BlobReadError::WrittenOff
+    } else if all(&BlobResponse::NotFound) {
+        BlobReadError::NotFound
+    } else if all(&BlobResponse::FileMissing) {
+        BlobReadError::Lost
     } else {
-        Missing::Unavailable
+        BlobReadError::Unavailable
     }
 }
 
@@ -137,17 +145,17 @@ mod tests {
 
     #[test]
     fn blob_is_lost_or_gone_only_if_every_replica_agrees() {
-        let [absent, missing, written_off] =
-            [BlobAnswer::Absent, BlobAnswer::Missing, BlobAnswer::WrittenOff].map(Some);
-        for (answers, expected) in [
-            (vec![absent.clone(); 3], Missing::Lost),
-            (vec![missing.clone(); 3], Missing::Gone),
-            (vec![absent.clone(), absent.clone(), None], Missing::Unavailable),
-            (vec![absent.clone(), missing.clone(), missing], Missing::Unavailable),
-            (vec![absent, written_off, None], Missing::WrittenOff),
-            (vec![], Missing::Unavailable),
+        let [absent, not_found, written_off] =
+            [BlobResponse::FileMissing, BlobResponse::NotFound, BlobResponse::WrittenOff].map(Some);
+        for (responses, expected) in [
+            (vec![absent.clone(); 3], BlobReadError::Lost),
+            (vec![not_found.clone(); 3], BlobReadError::NotFound),
+            (vec![absent.clone(), absent.clone(), None], BlobReadError::Unavailable),
+            (vec![absent.clone(), not_found.clone(), not_found], BlobReadError::Unavailable),
+            (vec![absent, written_off, None], BlobReadError::WrittenOff),
+            (vec![], BlobReadError::Unavailable),
         ] {
-            assert_eq!(classify(&answers), expected, "{answers:?}");
+            assert_eq!(classify(&responses), expected, "{responses:?}");
         }
     }
 }

@@ -7,76 +7,81 @@ use heliograph_storage::{BlobId, GroupId};
 
 use super::{
     keeper,
-    wire::{self, BlobAnswer, BlobRequest},
+    wire::{self, BlobRequest, BlobResponse},
 };
-use crate::{context::Context, features::Feature, machine::blobs::until_ms, raft::offload};
+use crate::{
+    context::Context, features::Feature, machine::blobs::commit_deadline_ms, raft::spawn_blocking,
+};
 
 /// Answers a peer (without the envelope); `None` refuses.
-pub(crate) async fn serve(context: Arc<Context>, request: Bytes) -> Option<Bytes> {
-    let answer = answer(&context, wire::decode(&request)?).await?;
-    // Release 0.2 cannot decode `Absent` and would take `Missing` for a released blob. A rejected
+pub(crate) async fn handle_rpc(context: Arc<Context>, request: Bytes) -> Option<Bytes> {
+    let response = handle_request(&context, wire::decode(&request)?).await?;
+    // Release 0.2 cannot decode `FileMissing` and would take `NotFound` for a released blob. A rejected
     // request makes the reader retry, which is the safe outcome.
-    if answer == BlobAnswer::Absent && !context.is_active(Feature::LostBlobs) {
+    if response == BlobResponse::FileMissing && !context.is_feature_enabled(Feature::LostBlobs) {
         return None;
     }
-    Some(wire::encode_answer(&answer))
+    Some(wire::encode_response(&response))
 }
 
 /// Answers a node, which may be this one; `None` where there is no such replica, or its disk fails.
-pub(super) async fn answer(context: &Context, request: BlobRequest) -> Option<BlobAnswer> {
+pub(super) async fn handle_request(
+    context: &Context,
+    request: BlobRequest,
+) -> Option<BlobResponse> {
     match request {
-        BlobRequest::Put { group, blob, index, piece } => {
-            put(context, (group, blob, index), piece).await
+        BlobRequest::Put { group, blob, index, chunk } => {
+            put_chunk(context, (group, blob, index), chunk).await
         }
         BlobRequest::Get { group, blob, index } => {
             let replica = context.group(group)?;
-            keeper::piece(context, &replica, (blob, index)).await
+            keeper::read_local_chunk(context, &replica, (blob, index)).await
         }
-        BlobRequest::Root { group, blob, pieces, completes } => {
+        BlobRequest::GetRoot { group, blob, chunk_count, fetch_missing } => {
             let replica = context.group(group)?;
             let root = || {
-                let store = Arc::clone(&context.storages.blobs);
-                offload(move || store.root(group, blob, pieces))
+                let store = Arc::clone(&context.stores.blobs);
+                spawn_blocking(move || store.root_checksum(group, blob, chunk_count))
             };
-            let mut root_here = root().await;
-            if completes && root_here.is_none() {
-                keeper::complete_upload(context, &replica, blob, pieces).await?;
-                root_here = root().await;
+            let mut local_root = root().await;
+            if fetch_missing && local_root.is_none() {
+                keeper::complete_upload(context, &replica, blob, chunk_count).await?;
+                local_root = root().await;
             }
-            let root = root_here.map(|root| Bytes::copy_from_slice(&root));
-            Some(BlobAnswer::Has { replica: *replica.raft.node_id(), root })
+            let root = local_root.map(|root| Bytes::copy_from_slice(&root));
+            Some(BlobResponse::Root { replica: *replica.raft.node_id(), root })
         }
-        BlobRequest::IsWhole { group, replica, index } => {
+        BlobRequest::IsComplete { group, replica, index } => {
             let group = context.group(group).filter(|group| *group.raft.node_id() == replica)?;
-            let whole_at = context.keeper.whole_at(context, &group).await;
-            Some(BlobAnswer::Whole(whole_at.is_some_and(|at| at >= index)))
+            let complete_at = context.blob_repairer.complete_at(context, &group).await;
+            Some(BlobResponse::Complete(complete_at.is_some_and(|at| at >= index)))
         }
-        BlobRequest::Abandon { group, blob, pieces } => {
+        BlobRequest::Abort { group, blob, chunk_count } => {
             let replica = context.group(group)?;
-            keeper::abandon(context, &replica, (blob, pieces)).await?;
-            Some(BlobAnswer::Missing)
+            keeper::abort_upload(context, &replica, (blob, chunk_count)).await?;
+            Some(BlobResponse::NotFound)
         }
     }
 }
 
-async fn put(
+async fn put_chunk(
     context: &Context,
     (group, blob, index): (GroupId, BlobId, u32),
-    piece: Bytes,
-) -> Option<BlobAnswer> {
+    chunk: Bytes,
+) -> Option<BlobResponse> {
     let replica = context.group(group)?;
-    let now_ms = replica.core.time_ms();
-    if until_ms(blob) < now_ms {
-        return Some(BlobAnswer::Over { now_ms });
+    let now_ms = replica.state.time_ms();
+    if commit_deadline_ms(blob) < now_ms {
+        return Some(BlobResponse::LeaseExpired { now_ms });
     }
-    if context.fitness.is_short_for_blobs() {
-        return Some(BlobAnswer::Short);
+    if context.disk_health.is_low_on_blob_space() {
+        return Some(BlobResponse::NoSpace);
     }
-    let _turn = context.keeper.turns.acquire().await.ok()?;
-    let _pieces = replica.core.pieces().await?;
-    let store = Arc::clone(&context.storages.blobs);
-    let put = offload(move || store.put(group, blob, index, &piece)).await;
+    let _permit = context.blob_repairer.disk_permits.acquire().await.ok()?;
+    let _blob_guard = replica.state.blob_lock().await?;
+    let store = Arc::clone(&context.stores.blobs);
+    let result = spawn_blocking(move || store.put(group, blob, index, &chunk)).await;
     // Whoever looks at the stores hears of a failure.
-    put.ok()?;
-    Some(BlobAnswer::Kept { replica: *replica.raft.node_id() })
+    result.ok()?;
+    Some(BlobResponse::Stored { replica: *replica.raft.node_id() })
 }

@@ -9,72 +9,75 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::{
-    PAUSE,
-    wire::{Asking, BlobAnswer, BlobRequest},
+    RETRY_BACKOFF,
+    wire::{BlobCall, BlobRequest, BlobResponse},
 };
 use crate::{
     context::Context,
     groups::shard_of,
     machine::Command,
-    raft::{BlobPause, RaftGroup, node_of},
+    raft::{BlobPauseGuard, RaftGroup, node_of},
 };
 
 /// How long no blobs are taken at most while voters say whether they have them all.
-const PAUSE_MAX: Duration = Duration::from_secs(3);
+const COMPLETENESS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Makes sure that `voters` can follow on those in force; `None` where they lack blobs. No blobs are taken
 /// until the answer is dropped.
-pub(crate) async fn ready_to_vote(
+pub(crate) async fn prepare_voter_change(
     context: &Context,
     group: &Arc<RaftGroup>,
     voters: &BTreeSet<u64>,
-) -> Option<BlobPause> {
-    let until = Instant::now() + PAUSE_MAX;
+) -> Option<BlobPauseGuard> {
+    let deadline = Instant::now() + COMPLETENESS_TIMEOUT;
     // Before anybody has to wait: a replica may have much to fetch, or has not applied its log yet.
-    if !become_whole(context, group, voters, 0, until).await {
+    if !wait_until_complete(context, group, voters, 0, deadline).await {
         return None;
     }
-    let (until, pause) = (Instant::now() + PAUSE_MAX, group.pause_blobs());
+    let (deadline, pause_guard) = (Instant::now() + COMPLETENESS_TIMEOUT, group.pause_blobs());
     // Behind all that was proposed before.
     let shard = context.shards.get(shard_of(group.id)?)?;
-    shard.propose(Command::Expire { limit: 0 }, until).await.ok()?;
-    let index = group.core.applied().index();
-    become_whole(context, group, voters, index, until).await.then_some(pause)
+    shard.propose(Command::Expire { limit: 0 }, deadline).await.ok()?;
+    let index = group.state.applied().index();
+    wait_until_complete(context, group, voters, index, deadline).await.then_some(pause_guard)
 }
 
-/// Asks until [`are_whole`] says so, or it is `until`.
-async fn become_whole(
-    context: &Context,
-    group: &RaftGroup,
-    voters: &BTreeSet<u64>,
-    index: u64,
-    until: Instant,
-) -> bool {
-    while Instant::now() < until {
-        if are_whole(context, group, voters, index, until).await {
-            return true;
-        }
-        tokio::time::sleep(PAUSE).await;
-    }
-    false
-}
-
-/// Whether all that are to get a vote have all blobs up to `index`, and a majority of all.
-async fn are_whole(
+/// Asks until [`have_all_blobs`] says so, or it is `until`.
+async fn wait_until_complete(
     context: &Context,
     group: &RaftGroup,
     voters: &BTreeSet<u64>,
     index: u64,
     deadline: Instant,
 ) -> bool {
-    let asked = voters.iter().map(|replica| {
-        let request = BlobRequest::IsWhole { group: group.id, replica: *replica, index };
-        Asking::new(request).ask(context, node_of(*replica), deadline)
+    while Instant::now() < deadline {
+        if have_all_blobs(context, group, voters, index, deadline).await {
+            return true;
+        }
+        tokio::time::sleep(RETRY_BACKOFF).await;
+    }
+    false
+}
+
+/// Whether all that are to get a vote have all blobs up to `index`, and a majority of all.
+async fn have_all_blobs(
+    context: &Context,
+    group: &RaftGroup,
+    voters: &BTreeSet<u64>,
+    index: u64,
+    deadline: Instant,
+) -> bool {
+    let calls = voters.iter().map(|replica| {
+        let request = BlobRequest::IsComplete { group: group.id, replica: *replica, index };
+        BlobCall::new(request).send(context, node_of(*replica), deadline)
     });
-    let answers = join_all(asked).await;
-    let whole =
-        voters.iter().zip(answers).filter(|(_, answer)| *answer == Some(BlobAnswer::Whole(true)));
-    let whole: BTreeSet<u64> = whole.map(|(replica, _)| *replica).collect();
-    let votes: BTreeSet<u64> = group.raft.voter_ids().collect();
-    voters.difference(&votes).all(|coming| whole.contains(coming)) && whole.len() > voters.len() / 2
+    let responses = join_all(calls).await;
+    let complete = voters
+        .iter()
+        .zip(responses)
+        .filter(|(_, response)| *response == Some(BlobResponse::Complete(true)));
+    let complete: BTreeSet<u64> = complete.map(|(replica, _)| *replica).collect();
+    let current_voters: BTreeSet<u64> = group.raft.voter_ids().collect();
+    voters.difference(&current_voters).all(|new_voter| complete.contains(new_voter))
+        && complete.len() > voters.len() / 2
 }

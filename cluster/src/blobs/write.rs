@@ -5,38 +5,39 @@ use std::{collections::BTreeSet, time::Duration};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use heliograph_contracts::RelayError;
-use heliograph_storage::{BLOB_KEY_BYTES, BlobId, BlobKey, checksum_of, root_of};
+use heliograph_storage::{BLOB_KEY_BYTES, BlobId, BlobKey, checksum_of, compute_root_checksum};
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    PAUSE, holders,
+    RETRY_BACKOFF,
     lease::shard_time_ms,
-    wire::{Asking, BlobAnswer, BlobRequest},
+    replica_nodes,
+    wire::{BlobCall, BlobRequest, BlobResponse},
 };
 use crate::{
     context::Context,
     groups::group_of,
     machine::blobs::blob_id,
-    model::{Blob, PIECE_BYTES, ShardId, Uploaded},
-    raft::{offload, raft_id},
+    model::{Blob, CHUNK_BYTES, ShardId, UploadedBlob},
+    raft::{raft_id, spawn_blocking},
     replica::{Placement, Replica},
 };
 
 /// How long a blob may be taken once its first piece is on its way. Far longer than any request takes, and
 /// what nobody takes is gone after it.
-const LEASE: Duration = Duration::from_secs(10 * 60);
+const UPLOAD_TTL: Duration = Duration::from_secs(10 * 60);
 /// How long replicas that are to vote soon are waited for when those that vote have a piece: they may vote
 /// already, and this node not know.
-const GRACE: Duration = Duration::from_millis(500);
+const NEW_VOTER_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 /// Why not enough replicas have a blob.
-pub(super) enum Missed {
+pub(super) enum ChunkWriteError {
     /// This node's clock was behind that of the shard: noted, names drawn from now on are good.
-    Behind,
+    ClockBehind,
     /// They have no space for blobs.
-    Short,
+    NoSpace,
     /// They do not answer.
-    Silent,
+    NoQuorum,
 }
 
 /// Writes `content` to the replicas of `shard`, for a row of it to hold.
@@ -49,34 +50,34 @@ pub(crate) async fn write(
     shard: ShardId,
     content: &Bytes,
     deadline: Instant,
-) -> Result<Uploaded, RelayError> {
-    let turn = timeout_at(deadline, context.keeper.coming.acquire()).await;
-    let _turn = turn.ok().and_then(Result::ok).ok_or(RelayError::Overloaded)?;
+) -> Result<UploadedBlob, RelayError> {
+    let permit = timeout_at(deadline, context.blob_repairer.upload_permits.acquire()).await;
+    let _permit = permit.ok().and_then(Result::ok).ok_or(RelayError::Overloaded)?;
     loop {
         match try_write(context, shard, content, deadline).await {
             Ok(uploaded) => return Ok(uploaded),
-            Err(Missed::Behind) => {}
-            Err(Missed::Short) => return Err(RelayError::NoSpace),
-            Err(Missed::Silent) if Instant::now() + PAUSE >= deadline => {
+            Err(ChunkWriteError::ClockBehind) => {}
+            Err(ChunkWriteError::NoSpace) => return Err(RelayError::NoSpace),
+            Err(ChunkWriteError::NoQuorum) if Instant::now() + RETRY_BACKOFF >= deadline => {
                 return Err(RelayError::Unavailable);
             }
-            Err(Missed::Silent) => tokio::time::sleep(PAUSE).await,
+            Err(ChunkWriteError::NoQuorum) => tokio::time::sleep(RETRY_BACKOFF).await,
         }
     }
 }
 
 /// A name that may be held for so long, and a key.
-pub(super) fn draw(
+pub(super) fn generate_id_and_key(
     context: &Context,
     shard: ShardId,
     lease: Duration,
 ) -> (BlobId, [u8; BLOB_KEY_BYTES]) {
-    let surroundings = &context.surroundings;
+    let env = &context.env;
     let now_ms = shard_time_ms(context, shard);
     let lease_ms = u64::try_from(lease.as_millis()).unwrap_or(u64::MAX);
     let mut key = [0; BLOB_KEY_BYTES];
-    surroundings.entropy.fill(&mut key);
-    (blob_id(now_ms + lease_ms, surroundings.random()), key)
+    env.entropy.fill(&mut key);
+    (blob_id(now_ms + lease_ms, env.random_u64()), key)
 }
 
 async fn try_write(
@@ -84,83 +85,96 @@ async fn try_write(
     shard: ShardId,
     content: &Bytes,
     deadline: Instant,
-) -> Result<Uploaded, Missed> {
-    let (id, key) = draw(context, shard, LEASE);
-    let (mut on, mut checksums) = (None, Vec::new());
-    for (index, from) in (0_u32..).zip((0..content.len()).step_by(PIECE_BYTES)) {
-        let piece = content.slice(from..content.len().min(from + PIECE_BYTES));
+) -> Result<UploadedBlob, ChunkWriteError> {
+    let (id, key) = generate_id_and_key(context, shard, UPLOAD_TTL);
+    let (mut stored_on, mut checksums) = (None, Vec::new());
+    for (index, offset) in (0_u32..).zip((0..content.len()).step_by(CHUNK_BYTES)) {
+        let chunk = content.slice(offset..content.len().min(offset + CHUNK_BYTES));
         let cipher = BlobKey::new(key);
-        let (checksum, piece) = offload(move || {
-            let piece = cipher.seal(index, &piece);
-            (checksum_of(id, index, &piece), Bytes::from(piece))
+        let (checksum, chunk) = spawn_blocking(move || {
+            let chunk = cipher.encrypt(index, &chunk);
+            (checksum_of(id, index, &chunk), Bytes::from(chunk))
         })
         .await;
         checksums.push(checksum);
-        let put = BlobRequest::Put { group: group_of(shard), blob: id, index, piece };
-        let having = put_piece(context, shard, put, deadline).await?;
+        let request = BlobRequest::Put { group: group_of(shard), blob: id, index, chunk };
+        let acked = replicate_chunk(context, shard, request, deadline).await?;
         // Who has one piece and not the next is of no help.
-        on = Some(on.map_or(having.clone(), |on: BTreeSet<u64>| &on & &having));
+        stored_on =
+            Some(stored_on.map_or(acked.clone(), |stored_on: BTreeSet<u64>| &stored_on & &acked));
     }
     let blob = Blob { id: id.0, key, bytes: content.len() as u64 };
-    let on = on.into_iter().flatten().collect();
-    Ok(Uploaded { blob, root: root_of(checksums), on, of_newcomer: false })
+    let stored_on = stored_on.into_iter().flatten().collect();
+    Ok(UploadedBlob {
+        blob,
+        root: compute_root_checksum(checksums),
+        replicas: stored_on,
+        from_new_device: false,
+    })
 }
 
 /// Sends a piece to all replicas; answers who has it once those are enough.
-pub(super) async fn put_piece(
+pub(super) async fn replicate_chunk(
     context: &Context,
     shard: ShardId,
-    put: BlobRequest,
+    request: BlobRequest,
     deadline: Instant,
-) -> Result<BTreeSet<u64>, Missed> {
-    let topology = context.topology().ok_or(Missed::Silent)?;
-    let placement = topology.placement(shard).ok_or(Missed::Silent)?;
-    let asking = Asking::new(put);
-    let nodes = holders(context, group_of(shard)).into_iter();
-    let mut answers: FuturesUnordered<_> =
-        nodes.map(|node| asking.ask(context, node, deadline)).collect();
-    let (mut on, mut until) = (BTreeSet::new(), deadline);
-    let mut missed = Missed::Silent;
-    while let Ok(Some(answer)) = timeout_at(until, answers.next()).await {
-        match answer {
-            Some(BlobAnswer::Kept { replica }) => {
-                on.insert(replica);
+) -> Result<BTreeSet<u64>, ChunkWriteError> {
+    let topology = context.topology().ok_or(ChunkWriteError::NoQuorum)?;
+    let placement = topology.placement(shard).ok_or(ChunkWriteError::NoQuorum)?;
+    let call = BlobCall::new(request);
+    let nodes = replica_nodes(context, group_of(shard)).into_iter();
+    let mut responses: FuturesUnordered<_> =
+        nodes.map(|node| call.send(context, node, deadline)).collect();
+    let (mut stored_on, mut wait_deadline) = (BTreeSet::new(), deadline);
+    let mut error = ChunkWriteError::NoQuorum;
+    while let Ok(Some(response)) = timeout_at(wait_deadline, responses.next()).await {
+        match response {
+            Some(BlobResponse::Stored { replica }) => {
+                stored_on.insert(replica);
             }
-            Some(BlobAnswer::Over { now_ms }) => {
-                context.keeper.reported_times.record(shard, now_ms);
-                return Err(Missed::Behind);
+            Some(BlobResponse::LeaseExpired { now_ms }) => {
+                context.blob_repairer.reported_times.record(shard, now_ms);
+                return Err(ChunkWriteError::ClockBehind);
             }
-            Some(BlobAnswer::Short) => missed = Missed::Short,
+            Some(BlobResponse::NoSpace) => error = ChunkWriteError::NoSpace,
             _ => {}
         }
-        match coverage(placement, &on) {
-            Coverage::All => return Ok(on),
-            Coverage::Held if until == deadline => until = deadline.min(Instant::now() + GRACE),
+        match quorum_coverage(placement, &stored_on) {
+            QuorumCoverage::Full => return Ok(stored_on),
+            QuorumCoverage::Partial if wait_deadline == deadline => {
+                wait_deadline = deadline.min(Instant::now() + NEW_VOTER_GRACE_PERIOD)
+            }
             _ => {}
         }
     }
-    if coverage(placement, &on) == Coverage::None { Err(missed) } else { Ok(on) }
+    if quorum_coverage(placement, &stored_on) == QuorumCoverage::None {
+        Err(error)
+    } else {
+        Ok(stored_on)
+    }
 }
 
 /// Of whom a majority has a piece.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Coverage {
+pub(super) enum QuorumCoverage {
     None,
     /// Of those that vote by the registry.
-    Held,
+    Partial,
     /// And of those that are to vote.
-    All,
+    Full,
 }
 
-pub(super) fn coverage(placement: &Placement, on: &BTreeSet<u64>) -> Coverage {
+pub(super) fn quorum_coverage(placement: &Placement, stored_on: &BTreeSet<u64>) -> QuorumCoverage {
     let has_majority = |replicas: &[Replica]| {
-        let has = |replica: &&Replica| on.contains(&raft_id(replica.node, replica.incarnation));
-        replicas.iter().filter(has).count() > replicas.len() / 2
+        let has_chunk =
+            |replica: &&Replica| stored_on.contains(&raft_id(replica.node, replica.incarnation));
+        replicas.iter().filter(has_chunk).count() > replicas.len() / 2
     };
-    match (has_majority(&placement.held), has_majority(&placement.target)) {
-        (true, true) => Coverage::All,
-        (false, false) => Coverage::None,
-        _ => Coverage::Held,
+    match (has_majority(&placement.voters), has_majority(&placement.target)) {
+        (true, true) => QuorumCoverage::Full,
+        (false, false) => QuorumCoverage::None,
+        _ => QuorumCoverage::Partial,
     }
 }
 
@@ -171,17 +185,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_votes_and_who_is_to_vote_counts() {
+    fn coverage_counts_current_and_target_voters() {
         let node = |id| NodeId(id);
-        let mut placement = Placement::formed(&[node(1), node(2), node(3)]);
-        let on = |ids: &[(u16, u32)]| -> BTreeSet<u64> {
+        let mut placement = Placement::initial(&[node(1), node(2), node(3)]);
+        let stored_on = |ids: &[(u16, u32)]| -> BTreeSet<u64> {
             ids.iter().map(|(id, incarnation)| raft_id(node(*id), *incarnation)).collect()
         };
-        assert_eq!(coverage(&placement, &on(&[(1, 0)])), Coverage::None);
-        assert_eq!(coverage(&placement, &on(&[(1, 0), (3, 0)])), Coverage::All);
+        assert_eq!(quorum_coverage(&placement, &stored_on(&[(1, 0)])), QuorumCoverage::None);
+        assert_eq!(
+            quorum_coverage(&placement, &stored_on(&[(1, 0), (3, 0)])),
+            QuorumCoverage::Full
+        );
         placement.retarget(&[node(1), node(2), node(4)]);
-        assert_eq!(coverage(&placement, &on(&[(1, 0), (3, 0)])), Coverage::Held);
-        assert_eq!(coverage(&placement, &on(&[(1, 0), (3, 0), (4, 1)])), Coverage::All);
-        assert_eq!(coverage(&placement, &on(&[(1, 0), (4, 0)])), Coverage::None, "its former self");
+        assert_eq!(
+            quorum_coverage(&placement, &stored_on(&[(1, 0), (3, 0)])),
+            QuorumCoverage::Partial
+        );
+        assert_eq!(
+            quorum_coverage(&placement, &stored_on(&[(1, 0), (3, 0), (4, 1)])),
+            QuorumCoverage::Full
+        );
+        assert_eq!(
+            quorum_coverage(&placement, &stored_on(&[(1, 0), (4, 0)])),
+            QuorumCoverage::None,
+            "its former self"
+        );
     }
 }

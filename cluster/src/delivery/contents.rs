@@ -4,53 +4,57 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use heliograph_contracts::{CloseReason, Outgoing, Push, RelayError};
+use heliograph_contracts::{CloseReason, NewMessage, Push, RelayError};
 use tokio::time::Instant;
 
 use super::{
     outbound,
-    router::Router,
+    router::ShardRouter,
     session_entry::SessionEntry,
-    sessions::Sessions,
-    wire::{RelayAnswer, RelayRequest},
+    sessions::SessionManager,
+    wire::{RelayRequest, RelayResponse},
 };
 use crate::{
-    blobs::{self, Missing},
+    blobs::{self, BlobReadError},
     features::Feature,
-    machine::{Enqueue, Origin, Outcome},
-    model::{CONTENT_BYTES_MAX, Message, ROW_CONTENT_BYTES_MAX, ShardId},
+    machine::{Enqueue, MessageOrigin, Outcome},
+    model::{MAX_CONTENT_BYTES, MAX_INLINE_CONTENT_BYTES, Message, ShardId},
 };
 
 /// How long a connection waits for a content before it is told to come again: those who have it may be
 /// starting.
-const PATIENCE: Duration = Duration::from_secs(30);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What a shard is asked for a message that stands alone, and its content where that is to be uploaded: boxed, since
 /// every message on its way has room for it.
-pub(super) fn prepare(
-    message: Outgoing,
-    router: &Router,
+pub(super) fn prepare_enqueue(
+    message: NewMessage,
+    router: &ShardRouter,
 ) -> Result<(Enqueue, Option<Box<Bytes>>), RelayError> {
     let (bytes, topology) = (message.content.len(), router.topology()?);
-    if bytes > CONTENT_BYTES_MAX {
+    if bytes > MAX_CONTENT_BYTES {
         return Err(RelayError::TooLarge);
     }
-    let is_large = bytes > ROW_CONTENT_BYTES_MAX;
-    if is_large && !topology.has(Feature::Blobs) {
+    let is_large = bytes > MAX_INLINE_CONTENT_BYTES;
+    if is_large && !topology.has_feature(Feature::Blobs) {
         return Err(match router.context().is_catching_up() {
             true => RelayError::Unavailable,
             false => RelayError::TooLarge,
         });
     }
-    let origin = if message.is_newcomer { Origin::Newcomer } else { Origin::Settled };
-    let mut enqueue = outbound::enqueue(message, origin, &topology);
+    let origin = if message.is_new_device {
+        MessageOrigin::NewDevice
+    } else {
+        MessageOrigin::EstablishedDevice
+    };
+    let mut enqueue = outbound::build_enqueue(message, origin, &topology);
     let content = is_large.then(|| Box::new(std::mem::take(&mut enqueue.content)));
     Ok((enqueue, content))
 }
 
 /// Uploads the content of a request that has none yet.
 pub(super) async fn upload(
-    router: &Router,
+    router: &ShardRouter,
     request: &mut RelayRequest,
     content: &Bytes,
     deadline: Instant,
@@ -67,14 +71,17 @@ pub(super) async fn upload(
 
 /// Whether the shard wants the content written anew: others vote now, or its time is over. Then the request
 /// has none any more.
-pub(super) fn is_to_be_repeated(request: &mut RelayRequest, answer: &RelayAnswer) -> bool {
-    let is_refused = *answer == RelayAnswer::Done(Outcome::NotUploaded);
+pub(super) fn reset_if_upload_rejected(
+    request: &mut RelayRequest,
+    response: &RelayResponse,
+) -> bool {
+    let is_rejected = *response == RelayResponse::Done(Outcome::NotUploaded);
     if let RelayRequest::Enqueue(enqueue) = request
-        && is_refused
+        && is_rejected
     {
         enqueue.blob = None;
     }
-    is_refused
+    is_rejected
 }
 
 /// Fetches the content of a message. Returns `None` if the message has left its mailbox meanwhile.
@@ -83,8 +90,8 @@ pub(super) fn is_to_be_repeated(request: &mut RelayRequest, answer: &RelayAnswer
 ///
 /// # Errors
 /// [`RelayError::Unavailable`] if a replica that may have the content does not respond in time.
-pub(super) async fn whole(
-    router: &Router,
+pub(super) async fn load_content(
+    router: &ShardRouter,
     shard: ShardId,
     message: &Message,
     deadline: Instant,
@@ -101,93 +108,97 @@ pub(super) async fn whole(
             };
             Ok(Some(message))
         }
-        Err(Missing::Lost | Missing::WrittenOff) => Ok(Some(message)),
-        Err(Missing::Gone) => Ok(None),
-        Err(Missing::Unavailable) => Err(RelayError::Unavailable),
+        Err(BlobReadError::Lost | BlobReadError::WrittenOff) => Ok(Some(message)),
+        Err(BlobReadError::NotFound) => Ok(None),
+        Err(BlobReadError::Unavailable) => Err(RelayError::Unavailable),
     }
 }
 
 /// Hands a push to its connection, in its turn: where a content has to be fetched, all that follows waits.
-pub(super) fn hand_on(
-    owner: &Arc<Sessions>,
+pub(super) fn push_in_order(
+    manager: &Arc<SessionManager>,
     entry: &Arc<SessionEntry>,
     push: Push,
 ) -> Result<(), Push> {
-    let mut waiting = entry.waiting.lock();
-    match &mut *waiting {
-        Some(waiting) => waiting.push_back(push),
-        None if !is_elsewhere(&push) => return entry.sink.push(push),
+    let mut queue = entry.push_queue.lock();
+    match &mut *queue {
+        Some(queue) => queue.push_back(push),
+        None if !needs_blob_fetch(&push) => return entry.sink.push(push),
         None => {
-            *waiting = Some(VecDeque::from([push]));
-            owner.spawn(fetch(Arc::clone(owner), Arc::clone(entry)));
+            *queue = Some(VecDeque::from([push]));
+            manager.spawn(drain_push_queue(Arc::clone(manager), Arc::clone(entry)));
         }
     }
     Ok(())
 }
 
-fn is_elsewhere(push: &Push) -> bool {
-    matches!(push, Push::Messages(messages) if messages.iter().any(|one| one.blob.is_some()))
+fn needs_blob_fetch(push: &Push) -> bool {
+    matches!(push, Push::Messages(messages) if messages.iter().any(|message| message.blob.is_some()))
 }
 
 /// Fetches contents for a connection, until nothing waits.
-async fn fetch(owner: Arc<Sessions>, entry: Arc<SessionEntry>) {
-    while let Some(push) = next(&entry) {
-        let pushed = match push {
-            Push::Messages(messages) => fetch_each(&owner, &entry, messages).await,
-            push => entry.sink.push(push).or_else(|push| refused(&entry, push)),
+async fn drain_push_queue(manager: Arc<SessionManager>, entry: Arc<SessionEntry>) {
+    while let Some(push) = pop_queued(&entry) {
+        let result = match push {
+            Push::Messages(messages) => fetch_and_push(&manager, &entry, messages).await,
+            push => entry.sink.push(push).or_else(|push| on_push_rejected(&entry, push)),
         };
-        if let Err(reason) = pushed {
-            owner.close(&entry, reason);
+        if let Err(reason) = result {
+            manager.close(&entry, reason);
             return;
         }
     }
 }
 
 /// The connection did not take this. Where it is patient, what waits behind it comes again with it.
-fn refused(entry: &SessionEntry, push: Push) -> Result<(), CloseReason> {
+fn on_push_rejected(entry: &SessionEntry, push: Push) -> Result<(), CloseReason> {
     // Nothing joins those who wait meanwhile: deliveries hold the same lock.
-    let is_patient = entry.with(|core| {
-        let waiting = entry.waiting.lock().as_mut().map(std::mem::take).unwrap_or_default();
-        std::iter::once(push).chain(waiting).all(|push| entry.refused(core, &push).is_ok())
+    let can_redeliver = entry.with_state(|state| {
+        let queue = entry.push_queue.lock().as_mut().map(std::mem::take).unwrap_or_default();
+        std::iter::once(push).chain(queue).all(|push| entry.on_push_rejected(state, &push).is_ok())
     });
-    if is_patient { Ok(()) } else { Err(CloseReason::SlowReader) }
+    if can_redeliver { Ok(()) } else { Err(CloseReason::SlowReader) }
 }
 
 /// What waits first. Where that is nothing, whatever comes is pushed at once again.
-fn next(entry: &SessionEntry) -> Option<Push> {
-    let mut waiting = entry.waiting.lock();
-    let push = waiting.as_mut().and_then(VecDeque::pop_front);
+fn pop_queued(entry: &SessionEntry) -> Option<Push> {
+    let mut queue = entry.push_queue.lock();
+    let push = queue.as_mut().and_then(VecDeque::pop_front);
     if push.is_none() {
-        *waiting = None;
+        *queue = None;
     }
     push
 }
 
-async fn fetch_each(
-    owner: &Arc<Sessions>,
+async fn fetch_and_push(
+    manager: &Arc<SessionManager>,
     entry: &Arc<SessionEntry>,
     mut messages: Vec<Arc<Message>>,
 ) -> Result<(), CloseReason> {
-    for at in 0..messages.len() {
+    for index in 0..messages.len() {
         if entry.is_closed() {
             return Ok(());
         }
         // Those who are slow to take theirs must not have them all in memory.
-        let Ok(_turn) = entry.link.fetching.acquire().await else { return Ok(()) };
-        let message =
-            match whole(owner.router(), entry.link.shard, &messages[at], Instant::now() + PATIENCE)
-                .await
-            {
-                Ok(Some(whole)) => Arc::new(whole),
-                Ok(None) => {
-                    // It left its mailbox meanwhile: nobody waits for it.
-                    entry.written(&[(messages[at].priority, messages[at].seq)]);
-                    continue;
-                }
-                Err(_) => return Err(CloseReason::TryAgainLater),
-            };
+        let Ok(_permit) = entry.subscriber.fetch_permits.acquire().await else { return Ok(()) };
+        let message = match load_content(
+            manager.router(),
+            entry.subscriber.shard,
+            &messages[index],
+            Instant::now() + FETCH_TIMEOUT,
+        )
+        .await
+        {
+            Ok(Some(loaded)) => Arc::new(loaded),
+            Ok(None) => {
+                // It left its mailbox meanwhile: nobody waits for it.
+                entry.on_written(&[(messages[index].priority, messages[index].seq)]);
+                continue;
+            }
+            Err(_) => return Err(CloseReason::TryAgainLater),
+        };
         if entry.sink.push(Push::Messages(vec![message])).is_err() {
-            return refused(entry, Push::Messages(messages.split_off(at)));
+            return on_push_rejected(entry, Push::Messages(messages.split_off(index)));
         }
     }
     Ok(())

@@ -1,37 +1,43 @@
 //! Devices as operators see them, over all shards.
 
-use heliograph_contracts::{DeviceCursor, DeviceFacts, DevicePage, Feature, RelayError, StoredFor};
+use heliograph_contracts::{
+    DeviceCursor, DeviceInfo, DevicePage, Feature, RelayError, SenderUsage,
+};
 use tokio::time::Instant;
 
 use super::{
-    handle::ClusterHandle,
-    router::Kind,
-    wire::{RelayAnswer, RelayRequest},
+    handle::RelayHandle,
+    router::RequestClass,
+    wire::{RelayRequest, RelayResponse},
 };
 use crate::{
-    machine::{Ban, Tally, sender_hash},
-    model::{DeviceId, MailboxKey, SLOTS, Slot},
+    machine::{Ban, UsageTotals, sender_hash},
+    model::{DeviceId, MailboxKey, SLOT_COUNT, Slot},
 };
 
-impl ClusterHandle {
+impl RelayHandle {
     /// The next devices. Shards follow each other by their slots.
     pub(super) async fn list_devices(
         &self,
         DeviceCursor(from): DeviceCursor,
         deadline: Instant,
     ) -> Result<DevicePage, RelayError> {
-        let topology = self.knowing_senders()?;
+        let topology = self.require_senders_feature()?;
         let mut from = MailboxKey(from);
         loop {
             let shard = topology.shard_of(from.slot());
             let request = RelayRequest::Devices { from, is_single: false };
-            let answer = self.router.ask_shard(shard, Kind::Prompt, &request, deadline).await?;
-            let RelayAnswer::Devices { devices, next } = answer.answer else {
+            let routed =
+                self.router.call_shard(shard, RequestClass::Normal, &request, deadline).await?;
+            let RelayResponse::Devices { devices, next } = routed.response else {
                 return Err(RelayError::Unavailable);
             };
-            let mut others = (from.slot().0..SLOTS).map(Slot);
-            let next_shard =
-                || others.find(|slot| topology.shard_of(*slot) != shard).map(Slot::first_mailbox);
+            let mut remaining_slots = (from.slot().0..SLOT_COUNT).map(Slot);
+            let next_shard = || {
+                remaining_slots
+                    .find(|slot| topology.shard_of(*slot) != shard)
+                    .map(Slot::first_mailbox)
+            };
             let next = next.or_else(next_shard);
             match next {
                 Some(next) if devices.is_empty() => from = next,
@@ -47,37 +53,41 @@ impl ClusterHandle {
         &self,
         device: DeviceId,
         deadline: Instant,
-    ) -> Result<Option<DeviceFacts>, RelayError> {
-        let from = self.knowing_senders()?.key_hasher().mailbox(&device);
+    ) -> Result<Option<DeviceInfo>, RelayError> {
+        let from = self.require_senders_feature()?.key_hasher().mailbox(&device);
         let request = RelayRequest::Devices { from, is_single: true };
-        match self.router.ask(&from, Kind::Prompt, &request, deadline).await?.answer {
-            RelayAnswer::Devices { mut devices, .. } => Ok(devices.pop()),
+        match self.router.call(&from, RequestClass::Normal, &request, deadline).await?.response {
+            RelayResponse::Devices { mut devices, .. } => Ok(devices.pop()),
             _ => Err(RelayError::Unavailable),
         }
     }
 
     /// What waits of devices for others, in their order.
-    pub(super) async fn stored_of(
+    pub(super) async fn collect_sender_usage(
         &self,
         devices: Vec<DeviceId>,
         deadline: Instant,
-    ) -> Result<Vec<StoredFor>, RelayError> {
-        let topology = self.knowing_senders()?;
-        let mut sums = vec![Tally::default(); devices.len()];
-        if !topology.has(Feature::Shaping) {
+    ) -> Result<Vec<SenderUsage>, RelayError> {
+        let topology = self.require_senders_feature()?;
+        let mut totals = vec![UsageTotals::default(); devices.len()];
+        if !topology.has_feature(Feature::RuntimeSettings) {
             return Err(RelayError::Unavailable);
         }
-        let senders: Vec<u64> = devices.iter().map(|one| sender_hash(one.as_str())).collect();
+        let senders: Vec<u64> = devices.iter().map(|device| sender_hash(device.as_str())).collect();
         for shard in topology.shards() {
-            let request = RelayRequest::Stored { shard, senders: senders.clone() };
-            let answer = self.router.ask_shard(shard, Kind::Prompt, &request, deadline).await?;
-            let RelayAnswer::Stored(tallies) = answer.answer else {
+            let request = RelayRequest::SenderUsage { shard, senders: senders.clone() };
+            let routed =
+                self.router.call_shard(shard, RequestClass::Normal, &request, deadline).await?;
+            let RelayResponse::SenderUsage(shard_usage) = routed.response else {
                 return Err(RelayError::Unavailable);
             };
-            sums.iter_mut().zip(tallies).for_each(|(sum, tally)| *sum = sum.and(tally));
+            totals
+                .iter_mut()
+                .zip(shard_usage)
+                .for_each(|(total, usage)| *total = total.saturating_add(usage));
         }
-        let stored = |Tally { messages, bytes }| StoredFor { messages, bytes };
-        Ok(sums.into_iter().map(stored).collect())
+        let to_stored = |UsageTotals { messages, bytes }| SenderUsage { messages, bytes };
+        Ok(totals.into_iter().map(to_stored).collect())
     }
 
     pub(super) async fn ban_device(
@@ -86,21 +96,22 @@ impl ClusterHandle {
         is_banned: bool,
         deadline: Instant,
     ) -> Result<u64, RelayError> {
-        let topology = self.knowing_senders()?;
+        let topology = self.require_senders_feature()?;
         let mailbox = topology.key_hasher().mailbox(&device);
         let ban = Ban { mailbox, device: device.clone(), is_banned };
         let request = RelayRequest::Ban(Box::new(ban));
-        match self.router.ask(&mailbox, Kind::Prompt, &request, deadline).await?.answer {
-            RelayAnswer::Revoked => {}
+        match self.router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response {
+            RelayResponse::Revoked => {}
             _ => return Err(RelayError::Unavailable),
         }
         let mut dropped = 0;
         for shard in topology.shards().filter(|_| is_banned) {
             let mut from = Slot(0);
             loop {
-                let request = RelayRequest::DropFrom { shard, sender: device.clone(), from };
-                let answer = self.router.ask_shard(shard, Kind::Prompt, &request, deadline).await?;
-                let RelayAnswer::Dropped(count, next) = answer.answer else {
+                let request = RelayRequest::PurgeSender { shard, sender: device.clone(), from };
+                let routed =
+                    self.router.call_shard(shard, RequestClass::Normal, &request, deadline).await?;
+                let RelayResponse::Purged(count, next) = routed.response else {
                     return Err(RelayError::Unavailable);
                 };
                 dropped += u64::from(count);
@@ -114,9 +125,11 @@ impl ClusterHandle {
     }
 
     /// The topology of a cluster whose nodes all know that senders are told apart.
-    pub(super) fn knowing_senders(&self) -> Result<std::sync::Arc<crate::Topology>, RelayError> {
+    pub(super) fn require_senders_feature(
+        &self,
+    ) -> Result<std::sync::Arc<crate::Topology>, RelayError> {
         let topology = self.router.topology()?;
-        match topology.has(Feature::Senders) {
+        match topology.has_feature(Feature::SenderControls) {
             true => Ok(topology),
             false => Err(RelayError::Unavailable),
         }

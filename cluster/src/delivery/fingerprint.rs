@@ -1,6 +1,6 @@
 //! The keyed fingerprints by which a shard knows a message again (design decision 20).
 
-use heliograph_contracts::Outgoing;
+use heliograph_contracts::NewMessage;
 
 use crate::model::{DeviceId, MessageId};
 
@@ -17,67 +17,71 @@ pub(crate) struct Fingerprints {
 
 impl Fingerprints {
     /// Those of `message` under the cluster's key. The same on every node.
-    pub(crate) fn of(message: &Outgoing, key: &[u8; 32]) -> Self {
+    pub(crate) fn new(message: &NewMessage, key: &[u8; 32]) -> Self {
         Self {
-            message: of_message(&message.recipient, &message.message_id, key),
-            sender: of_sender(&message.sender, key),
-            content: of_content(&message.content[message.annex_bytes as usize..], key),
+            message: hash_message_id(&message.recipient, &message.message_id, key),
+            sender: hash_sender(&message.sender, key),
+            content: hash_content(&message.content[message.metadata_bytes as usize..], key),
         }
     }
 }
 
 /// Returns the fingerprint of a message's content.
-pub(crate) fn of_content(content: &[u8], key: &[u8; 32]) -> u64 {
-    narrow(&digest(key, b"content", [content]))
+pub(crate) fn hash_content(content: &[u8], key: &[u8; 32]) -> u64 {
+    truncate_to_u64(&digest(key, b"content", [content]))
 }
 
 /// That of a device as a sender.
-pub(crate) fn of_sender(sender: &DeviceId, key: &[u8; 32]) -> u64 {
-    narrow(&digest(key, b"sender", [sender.as_str().as_bytes()]))
+pub(crate) fn hash_sender(sender: &DeviceId, key: &[u8; 32]) -> u64 {
+    truncate_to_u64(&digest(key, b"sender", [sender.as_str().as_bytes()]))
 }
 
 /// That of a recipient and a message id.
-pub(crate) fn of_message(recipient: &DeviceId, id: &MessageId, key: &[u8; 32]) -> u128 {
-    let whole = digest(key, b"message", [recipient.as_str().as_bytes(), id.as_str().as_bytes()]);
-    let mut wide = [0; 16];
-    wide.copy_from_slice(&whole[..16]);
-    u128::from_le_bytes(wide)
+pub(crate) fn hash_message_id(recipient: &DeviceId, id: &MessageId, key: &[u8; 32]) -> u128 {
+    let hash = digest(key, b"message", [recipient.as_str().as_bytes(), id.as_str().as_bytes()]);
+    let mut bytes = [0; 16];
+    bytes.copy_from_slice(&hash[..16]);
+    u128::from_le_bytes(bytes)
 }
 
 /// What a device is called outside the cluster on one day.
 pub(crate) fn pseudonym(device: &DeviceId, day: u64, key: &[u8; 32]) -> u64 {
-    narrow(&digest(key, b"pseudonym", [&day.to_le_bytes()[..], device.as_str().as_bytes()]))
+    truncate_to_u64(&digest(
+        key,
+        b"pseudonym",
+        [&day.to_le_bytes()[..], device.as_str().as_bytes()],
+    ))
 }
 
 /// What is hashed in one go. 1 KiB: a chunk of BLAKE3; nearly all ids and most contents fit.
-const WHOLE_BYTES_MAX: usize = 1024;
+const MAX_ONE_SHOT_BYTES: usize = 1024;
 
-fn digest<const N: usize>(key: &[u8; 32], kind: &[u8], parts: [&[u8]; N]) -> [u8; 32] {
+fn digest<const N: usize>(key: &[u8; 32], domain: &[u8], parts: [&[u8]; N]) -> [u8; 32] {
     // With its length: what is at a part's end cannot move to the next one's beginning.
     let lengths = parts.map(|part| (part.len() as u64).to_le_bytes());
-    let pieces = || {
+    let chunks = || {
         let parts = lengths.iter().zip(parts).flat_map(|(length, part)| [&length[..], part]);
-        std::iter::once(kind).chain(parts)
+        std::iter::once(domain).chain(parts)
     };
-    let bytes: usize = pieces().map(<[u8]>::len).sum();
-    if bytes <= WHOLE_BYTES_MAX {
+    let bytes: usize = chunks().map(<[u8]>::len).sum();
+    if bytes <= MAX_ONE_SHOT_BYTES {
         // A hasher is two kilobytes of tables to be set up; a chunk needs none.
-        let mut whole = [0; WHOLE_BYTES_MAX];
-        let mut at = 0;
-        for piece in pieces() {
-            whole[at..at + piece.len()].copy_from_slice(piece);
-            at += piece.len();
+        let mut buffer = [0; MAX_ONE_SHOT_BYTES];
+        let mut offset = 0;
+        for chunk in chunks() {
+            buffer[offset..offset + chunk.len()].copy_from_slice(chunk);
+            offset += chunk.len();
         }
-        return *blake3::keyed_hash(key, &whole[..bytes]).as_bytes();
+        return *blake3::keyed_hash(key, &buffer[..bytes]).as_bytes();
     }
     let mut hasher = blake3::Hasher::new_keyed(key);
-    for piece in pieces() {
-        hasher.update(piece);
+    for chunk in chunks() {
+        hasher.update(chunk);
     }
     *hasher.finalize().as_bytes()
 }
 
-fn narrow(digest: &[u8; 32]) -> u64 {
+fn truncate_to_u64(digest: &[u8; 32]) -> u64 {
     let mut bytes = [0; 8];
     bytes.copy_from_slice(&digest[..8]);
     u64::from_le_bytes(bytes)
@@ -90,25 +94,30 @@ mod tests {
     use super::*;
     use crate::model::{DeviceId, MessageId, Priority};
 
-    fn of(sender: &str, recipient: &str, id: &str, content: &'static str) -> Fingerprints {
-        let message = Outgoing {
+    fn fingerprints(
+        sender: &str,
+        recipient: &str,
+        id: &str,
+        content: &'static str,
+    ) -> Fingerprints {
+        let message = NewMessage {
             sender: DeviceId::new(sender).unwrap(),
-            is_newcomer: false,
-            notes_contacts: false,
+            is_new_device: false,
+            auto_approves_contacts: false,
             recipient: DeviceId::new(recipient).unwrap(),
             message_id: MessageId::new(id).unwrap(),
             priority: Priority::Normal,
             ttl: None,
             content: Bytes::from_static(content.as_bytes()),
-            annex_bytes: 0,
+            metadata_bytes: 0,
             receipt: None,
         };
-        Fingerprints::of(&message, &[3; 32])
+        Fingerprints::new(&message, &[3; 32])
     }
 
     #[test]
-    fn a_digest_is_that_of_its_pieces_whatever_its_size() {
-        for bytes in [0, 1, 500, WHOLE_BYTES_MAX - 15, WHOLE_BYTES_MAX - 14, 5_000] {
+    fn digest_matches_incremental_hash_at_every_size() {
+        for bytes in [0, 1, 500, MAX_ONE_SHOT_BYTES - 15, MAX_ONE_SHOT_BYTES - 14, 5_000] {
             let content = vec![7; bytes];
             let mut hasher = blake3::Hasher::new_keyed(&[3; 32]);
             hasher.update(b"content");
@@ -120,22 +129,22 @@ mod tests {
     }
 
     #[test]
-    fn each_part_tells_on_its_own_fingerprint_alone() {
-        let base = of("a", "b", "id", "x");
-        assert_eq!(of("a", "b", "id", "x"), base);
-        let other_sender = of("c", "b", "id", "x");
+    fn each_field_affects_only_its_own_fingerprint() {
+        let base = fingerprints("a", "b", "id", "x");
+        assert_eq!(fingerprints("a", "b", "id", "x"), base);
+        let other_sender = fingerprints("c", "b", "id", "x");
         assert_ne!(other_sender.sender, base.sender);
         assert_eq!((other_sender.message, other_sender.content), (base.message, base.content));
-        let other_content = of("a", "b", "id", "y");
+        let other_content = fingerprints("a", "b", "id", "y");
         assert_ne!(other_content.content, base.content);
         assert_eq!((other_content.message, other_content.sender), (base.message, base.sender));
-        assert_ne!(of("a", "bi", "d", "x").message, base.message);
+        assert_ne!(fingerprints("a", "bi", "d", "x").message, base.message);
     }
 
     #[test]
-    fn fingerprints_keep_their_values() {
+    fn fingerprint_values_are_stable() {
         // They are in the rows of running clusters.
-        let base = of("a", "b", "id", "x");
+        let base = fingerprints("a", "b", "id", "x");
         let Fingerprints { message, sender, content } = base;
         assert_eq!(
             format!("{message:032x} {sender:016x} {content:016x}"),

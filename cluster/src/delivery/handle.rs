@@ -3,11 +3,11 @@
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use heliograph_contracts::{
-    Accepted, Accepts, AckItem, ApiKey, CloseReason, Condition, ContactChange, ContactState,
-    Deposit, DeviceCursor, DeviceFacts, DevicePage, Fate, Fetch, Link, LiveFrame, LiveOutcome,
-    MessageRef, Outgoing, Principal, Push, PushSink, Quota, RecoveryCode, RecoveryRight,
-    Registration, Relay, RelayError, RelayStatus, ResumeHint, ResumeTicket, RevokeScope, Session,
-    StoredFor, Subnet, Terms, Window,
+    AcceptPolicy, Accepted, AckItem, ApiKey, ClientPolicy, CloseReason, ContactChange,
+    ContactState, DeliveryWindow, DeviceCursor, DeviceInfo, DeviceLink, DevicePage, EphemeralFrame,
+    EphemeralOutcome, FetchOptions, MessageRef, MessageStatus, NewMessage, Principal, Push,
+    PushSink, Quota, QuotaCheck, RecoveryCode, RecoveryProof, Registration, Relay, RelayError,
+    RelayHealth, RelayStatus, ResumeHint, ResumeTicket, RevokeScope, SenderUsage, Session, Subnet,
 };
 use heliograph_transport::BoxFuture;
 use tokio::time::Instant;
@@ -15,76 +15,84 @@ use tokio::time::Instant;
 use super::{
     contents,
     keys::KeyParts,
-    live::Live,
-    outbound::{self, Outbound},
-    router::{Kind, Router},
-    service::ACK_ITEMS_MAX,
-    sessions::Sessions,
-    tickets::Tickets,
-    wire::{RelayAnswer, RelayRequest},
+    live::EphemeralRouter,
+    outbound::{self, OrderedSender},
+    router::{RequestClass, ShardRouter},
+    service::MAX_ACK_ITEMS,
+    sessions::SessionManager,
+    tickets::TicketVerifier,
+    wire::{RelayRequest, RelayResponse},
 };
 use crate::{
     context::Context,
     features::Feature,
     machine::Outcome,
-    model::{CONTENT_BYTES_MAX, DeviceId, Message, Priority, ROW_CONTENT_BYTES_MAX},
-    shape::Shape,
+    model::{DeviceId, MAX_CONTENT_BYTES, MAX_INLINE_CONTENT_BYTES, Message, Priority},
+    shape::RuntimeSettings,
 };
 
 /// What a front door of this node is given: [`Relay`] over router, sessions, keys and live frames.
-pub(crate) struct ClusterHandle {
-    pub(super) router: Arc<Router>,
-    pub(super) sessions: Arc<Sessions>,
-    pub(super) live: Arc<Live>,
-    pub(super) tickets: Tickets,
+pub(crate) struct RelayHandle {
+    pub(super) router: Arc<ShardRouter>,
+    pub(super) sessions: Arc<SessionManager>,
+    pub(super) ephemeral: Arc<EphemeralRouter>,
+    pub(super) tickets: TicketVerifier,
     pub(super) context: Arc<Context>,
 }
 
-impl std::fmt::Debug for ClusterHandle {
+impl std::fmt::Debug for RelayHandle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("ClusterHandle")
     }
 }
 
-impl ClusterHandle {
-    fn is_in(&self, address: IpAddr, networks: impl Fn(&Shape) -> &Vec<Subnet>) -> bool {
+impl RelayHandle {
+    fn is_in_networks(
+        &self,
+        address: IpAddr,
+        networks: impl Fn(&RuntimeSettings) -> &Vec<Subnet>,
+    ) -> bool {
         let topology = self.router.topology().ok();
-        let own = &self.context.config.settings;
-        let settings = topology.as_ref().map_or(own, |known| &known.settings);
-        Subnet::any_contains(networks(&settings.shape), address)
+        let local = &self.context.config.settings;
+        let settings = topology.as_ref().map_or(local, |current| &current.settings);
+        Subnet::any_contains(networks(&settings.runtime), address)
     }
 
-    async fn store(&self, message: Outgoing, deadline: Instant) -> Result<Accepted, RelayError> {
-        let sending = self.context.sending(&message);
-        if message.notes_contacts {
+    async fn store_message(
+        &self,
+        message: NewMessage,
+        deadline: Instant,
+    ) -> Result<Accepted, RelayError> {
+        let trace = self.context.trace_send(&message);
+        if message.auto_approves_contacts {
             // Boxed: what few messages need shall not make all of them larger.
-            Box::pin(self.sessions.noted.note(&self.router, &message, deadline)).await?;
+            Box::pin(self.sessions.contacts.record(&self.router, &message, deadline)).await?;
         }
-        let (enqueue, content) = contents::prepare(message, &self.router)?;
+        let (enqueue, content) = contents::prepare_enqueue(message, &self.router)?;
         let mailbox = enqueue.mailbox;
         let mut request = RelayRequest::Enqueue(enqueue);
-        let answer = loop {
+        let result = loop {
             if let Some(content) = &content {
                 let upload = contents::upload(&self.router, &mut request, content, deadline);
                 if let Err(error) = Box::pin(upload).await {
                     break Err(error);
                 }
             }
-            match self.router.ask(&mailbox, Kind::Prompt, &request, deadline).await {
+            match self.router.call(&mailbox, RequestClass::Normal, &request, deadline).await {
                 Ok(routed)
                     if content.is_some()
-                        && contents::is_to_be_repeated(&mut request, &routed.answer) => {}
-                Ok(routed) => break outbound::accepted(routed.answer),
+                        && contents::reset_if_upload_rejected(&mut request, &routed.response) => {}
+                Ok(routed) => break outbound::to_send_result(routed.response),
                 Err(error) => break Err(error),
             }
         };
-        if let Some(sending) = sending {
-            sending.answered(&answer);
+        if let Some(trace) = trace {
+            trace.end_send(&result);
         }
-        answer
+        result
     }
 
-    async fn forget(
+    async fn acknowledge_messages(
         &self,
         device: DeviceId,
         items: Vec<AckItem>,
@@ -92,25 +100,30 @@ impl ClusterHandle {
     ) -> Result<u32, RelayError> {
         let mailbox = self.router.topology()?.key_hasher().mailbox(&device);
         let mut total = 0;
-        for items in items.chunks(ACK_ITEMS_MAX) {
+        for items in items.chunks(MAX_ACK_ITEMS) {
             let request = RelayRequest::Acknowledge { mailbox, items: items.to_vec() };
-            match self.router.ask(&mailbox, Kind::Prompt, &request, deadline).await?.answer {
-                RelayAnswer::Done(Outcome::Acknowledged { count }) => total += count,
+            match self
+                .router
+                .call(&mailbox, RequestClass::Normal, &request, deadline)
+                .await?
+                .response
+            {
+                RelayResponse::Done(Outcome::Acknowledged { count }) => total += count,
                 _ => return Err(RelayError::Unavailable),
             }
-            if self.context.config.traces.is_some() {
-                let named = items.iter().filter_map(|item| match item {
+            if self.context.config.tracer.is_some() {
+                let ids = items.iter().filter_map(|item| match item {
                     AckItem::Id(id) => Some(id),
                     AckItem::Seq(..) => None,
                 });
-                named.for_each(|id| self.context.acknowledged(&device, id));
+                ids.for_each(|id| self.context.trace_ack(&device, id));
             }
         }
         Ok(total)
     }
 }
 
-impl Relay for ClusterHandle {
+impl Relay for RelayHandle {
     fn register(
         &self,
         request: Registration,
@@ -119,43 +132,44 @@ impl Relay for ClusterHandle {
         Box::pin(self.register_device(request, deadline))
     }
 
-    fn release(
+    fn reassign_device(
         &self,
         device: &DeviceId,
         public_key: [u8; 32],
         since_ms: u64,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RelayError>> {
-        let done = self.release_device(device.clone(), (public_key, since_ms.max(1)), deadline);
-        Box::pin(async { done.await.map(drop) })
+        let release =
+            self.request_reassignment(device.clone(), (public_key, since_ms.max(1)), deadline);
+        Box::pin(async { release.await.map(drop) })
     }
 
-    fn reserve(
+    fn reserve_device(
         &self,
         device: &DeviceId,
         public_key: [u8; 32],
         deadline: Instant,
     ) -> BoxFuture<'_, Result<bool, RelayError>> {
-        Box::pin(self.release_device(device.clone(), (public_key, 0), deadline))
+        Box::pin(self.request_reassignment(device.clone(), (public_key, 0), deadline))
     }
 
-    fn recover(
+    fn recover_device(
         &self,
         request: Registration,
         code: &RecoveryCode,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<ApiKey, RelayError>> {
-        Box::pin(self.recover_device(request, code.clone(), deadline))
+        Box::pin(self.redeem_recovery_code(request, code.clone(), deadline))
     }
 
     fn set_recovery_code(
         &self,
         device: &DeviceId,
         code: &RecoveryCode,
-        right: &RecoveryRight,
+        proof: &RecoveryProof,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RelayError>> {
-        Box::pin(self.set_code(device.clone(), code.clone(), right.clone(), deadline))
+        Box::pin(self.store_recovery_code(device.clone(), code.clone(), proof.clone(), deadline))
     }
 
     fn authenticate(
@@ -164,25 +178,25 @@ impl Relay for ClusterHandle {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Principal, RelayError>> {
         match KeyParts::parse(key) {
-            Some(key) => Box::pin(self.check_key(key, deadline)),
+            Some(key) => Box::pin(self.verify_key(key, deadline)),
             None => Box::pin(std::future::ready(Err(RelayError::Unauthenticated))),
         }
     }
 
-    fn addresses(&self) -> Vec<String> {
-        let others = self.context.neighbours.addresses(Instant::now());
-        self.context.config.client_url.iter().cloned().chain(others).collect()
+    fn websocket_urls(&self) -> Vec<String> {
+        let peers = self.context.peer_table.client_urls(Instant::now());
+        self.context.config.client_url.iter().cloned().chain(peers).collect()
     }
 
-    fn farewell(&self, principal: &Principal) -> Option<ResumeHint> {
-        self.hint(principal)
+    fn resume_hint(&self, principal: &Principal) -> Option<ResumeHint> {
+        self.issue_resume_hint(principal)
     }
 
-    fn resume(&self, ticket: &ResumeTicket) -> Result<Principal, RelayError> {
-        self.take_ticket(ticket)
+    fn redeem_ticket(&self, ticket: &ResumeTicket) -> Result<Principal, RelayError> {
+        self.authenticate_ticket(ticket)
     }
 
-    fn confirm(
+    fn verify_principal(
         &self,
         principal: &Principal,
         deadline: Instant,
@@ -190,15 +204,15 @@ impl Relay for ClusterHandle {
         Box::pin(self.confirm_key(principal.clone(), deadline))
     }
 
-    fn rotate(
+    fn rotate_key(
         &self,
         principal: &Principal,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<ApiKey, RelayError>> {
-        Box::pin(self.rotate_key(principal.clone(), deadline))
+        Box::pin(self.request_key_rotation(principal.clone(), deadline))
     }
 
-    fn revoke(
+    fn revoke_keys(
         &self,
         principal: &Principal,
         scope: RevokeScope,
@@ -206,25 +220,25 @@ impl Relay for ClusterHandle {
     ) -> BoxFuture<'_, Result<(), RelayError>> {
         let key_id = match scope {
             RevokeScope::ThisKey => Some(principal.key_id),
-            RevokeScope::EveryKey => None,
+            RevokeScope::AllKeys => None,
         };
-        Box::pin(self.revoke_keys(principal.device.clone(), key_id, deadline))
+        Box::pin(self.request_key_revocation(principal.device.clone(), key_id, deadline))
     }
 
     fn send(
         &self,
-        message: Outgoing,
+        message: NewMessage,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Accepted, RelayError>> {
-        Box::pin(self.store(message, deadline))
+        Box::pin(self.store_message(message, deadline))
     }
 
-    fn may_keep(
+    fn check_quota(
         &self,
-        deposit: Deposit,
+        check: QuotaCheck,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Duration, RelayError>> {
-        Box::pin(self.judge(deposit, deadline))
+        Box::pin(self.check_send_quota(check, deadline))
     }
 
     fn disk_used_percent(&self) -> u8 {
@@ -234,7 +248,7 @@ impl Relay for ClusterHandle {
     fn receive(
         &self,
         device: &DeviceId,
-        fetch: Fetch,
+        fetch: FetchOptions,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Vec<Message>, RelayError>> {
         Box::pin(self.fetch(device.clone(), fetch, deadline))
@@ -246,33 +260,33 @@ impl Relay for ClusterHandle {
         items: Vec<AckItem>,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<u32, RelayError>> {
-        Box::pin(self.forget(device.clone(), items, deadline))
+        Box::pin(self.acknowledge_messages(device.clone(), items, deadline))
     }
 
-    fn change_contacts(
+    fn update_contacts(
         &self,
         device: &DeviceId,
         change: ContactChange,
         key_id: Option<u64>,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RelayError>> {
-        Box::pin(self.change_contacts_of(device.clone(), change, key_id, deadline))
+        Box::pin(self.apply_contact_change(device.clone(), change, key_id, deadline))
     }
 
     fn contact(
         &self,
         device: &DeviceId,
-        of: &DeviceId,
+        contact: &DeviceId,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<(Accepts, Option<ContactState>), RelayError>> {
-        Box::pin(self.ask_contact(device.clone(), of.clone(), deadline))
+    ) -> BoxFuture<'_, Result<(AcceptPolicy, Option<ContactState>), RelayError>> {
+        Box::pin(self.get_contact(device.clone(), contact.clone(), deadline))
     }
 
     fn link(
         &self,
         device: &DeviceId,
         public_key: [u8; 32],
-        link: Link,
+        link: DeviceLink,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RelayError>> {
         Box::pin(self.add_link(device.clone(), public_key, link, deadline))
@@ -291,31 +305,31 @@ impl Relay for ClusterHandle {
         &self,
         device: &DeviceId,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<Vec<Link>, RelayError>> {
-        Box::pin(self.ask_links(device.clone(), deadline))
+    ) -> BoxFuture<'_, Result<Vec<DeviceLink>, RelayError>> {
+        Box::pin(self.list_links(device.clone(), deadline))
     }
 
-    fn fate(
+    fn message_status(
         &self,
         message: MessageRef,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<Option<Fate>, RelayError>> {
-        Box::pin(self.ask_fate(message, false, deadline))
+    ) -> BoxFuture<'_, Result<Option<MessageStatus>, RelayError>> {
+        Box::pin(self.query_status(message, false, deadline))
     }
 
     fn cancel(
         &self,
         message: MessageRef,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<Option<Fate>, RelayError>> {
-        Box::pin(self.ask_fate(message, true, deadline))
+    ) -> BoxFuture<'_, Result<Option<MessageStatus>, RelayError>> {
+        Box::pin(self.query_status(message, true, deadline))
     }
 
-    fn next_asleep(&self) -> BoxFuture<'_, DeviceId> {
-        Box::pin(self.router.service().next_asleep())
+    fn next_device_to_wake(&self) -> BoxFuture<'_, DeviceId> {
+        Box::pin(self.router.service().next_device_to_wake())
     }
 
-    fn devices(
+    fn list_devices(
         &self,
         from: DeviceCursor,
         deadline: Instant,
@@ -327,19 +341,19 @@ impl Relay for ClusterHandle {
         &self,
         device: &DeviceId,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<Option<DeviceFacts>, RelayError>> {
+    ) -> BoxFuture<'_, Result<Option<DeviceInfo>, RelayError>> {
         Box::pin(self.find_device(device.clone(), deadline))
     }
 
-    fn stored_by(
+    fn sender_usage(
         &self,
         devices: &[DeviceId],
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<Vec<StoredFor>, RelayError>> {
-        Box::pin(self.stored_of(devices.to_vec(), deadline))
+    ) -> BoxFuture<'_, Result<Vec<SenderUsage>, RelayError>> {
+        Box::pin(self.collect_sender_usage(devices.to_vec(), deadline))
     }
 
-    fn ban(
+    fn set_banned(
         &self,
         device: &DeviceId,
         is_banned: bool,
@@ -352,13 +366,13 @@ impl Relay for ClusterHandle {
         &self,
         principal: &Principal,
         received: &[(Priority, u64)],
-        window: Window,
+        window: DeliveryWindow,
         sink: Arc<dyn PushSink>,
     ) -> Arc<dyn Session> {
-        let refusal = if self.context.is_draining() {
-            CloseReason::NodeRestarts
+        let reason = if self.context.is_draining() {
+            CloseReason::NodeRestarting
         } else {
-            let connected_ms = self.context.surroundings.clock.wall_ms();
+            let connected_ms = self.context.env.clock.wall_ms();
             let sink = Arc::clone(&sink);
             let session = self.sessions.connect(principal, received, window, sink, connected_ms);
             match session {
@@ -367,89 +381,96 @@ impl Relay for ClusterHandle {
             }
         };
         // A queue that is full already has no connection behind it.
-        let _ = sink.push(Push::Close(refusal));
-        let outbound = Outbound::new(self.context.surroundings.random());
-        Arc::new(Refused { router: Arc::clone(&self.router), outbound })
+        let _ = sink.push(Push::Close(reason));
+        let outbound = OrderedSender::new(self.context.env.random_u64());
+        Arc::new(RejectedSession { router: Arc::clone(&self.router), outbound })
     }
 
-    fn live(
+    fn send_ephemeral(
         &self,
-        frame: LiveFrame,
+        frame: EphemeralFrame,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<LiveOutcome, RelayError>> {
-        Box::pin(self.live.forward(frame, deadline))
+    ) -> BoxFuture<'_, Result<EphemeralOutcome, RelayError>> {
+        Box::pin(self.ephemeral.forward(frame, deadline))
     }
 
     fn status(&self) -> RelayStatus {
         let shards_without_leader =
             u32::try_from(self.context.shards_without_leader()).unwrap_or(u32::MAX);
         let is_degraded = shards_without_leader > 0
-            || !self.context.storage_is_sound()
-            || self.context.fitness.is_stalled()
+            || !self.context.is_storage_healthy()
+            || self.context.disk_health.is_stalled()
             || self.router.topology().is_err();
-        let condition = if self.context.is_draining() {
-            Condition::Draining
+        let health = if self.context.is_draining() {
+            RelayHealth::Draining
         } else if is_degraded {
-            Condition::Degraded
+            RelayHealth::Degraded
         } else {
-            Condition::Online
+            RelayHealth::Online
         };
-        let not_ready = self.context.sends_away_reason();
-        RelayStatus { condition, shards_without_leader, not_ready }
+        let not_ready_reason = self.context.redirect_reason();
+        RelayStatus { health, shards_without_leader, not_ready_reason }
     }
 
     fn quota(&self, device: &DeviceId) -> Quota {
         let Ok(topology) = self.router.topology() else { return Quota::default() };
-        let quotas = &topology.settings.shape.quotas;
-        let own = || quotas.get(&topology.key_hasher().mailbox(device)).copied();
-        if quotas.is_empty() { Quota::default() } else { own().unwrap_or_default() }
+        let quotas = &topology.settings.runtime.quotas;
+        let lookup = || quotas.get(&topology.key_hasher().mailbox(device)).copied();
+        if quotas.is_empty() { Quota::default() } else { lookup().unwrap_or_default() }
     }
 
-    fn is_shared(&self, address: IpAddr) -> bool {
-        self.is_in(address, |shape| &shape.shared_networks)
+    fn is_shared_address(&self, address: IpAddr) -> bool {
+        self.is_in_networks(address, |cluster_settings| &cluster_settings.shared_networks)
     }
 
-    fn call_urls(&self) -> [Vec<String>; 2] {
+    fn ice_server_urls(&self) -> [Vec<String>; 2] {
         let topology = self.router.topology().ok();
-        let own = &self.context.config.settings.shape;
-        let shape = topology.as_ref().map_or(own, |known| &known.settings.shape);
-        let urls = [(&shape.stun_urls, &own.stun_urls), (&shape.turn_urls, &own.turn_urls)];
-        urls.map(|(set, file)| set.as_ref().or(file.as_ref()).cloned().unwrap_or_default())
+        let local = &self.context.config.settings.runtime;
+        let cluster_settings = topology.as_ref().map_or(local, |current| &current.settings.runtime);
+        let urls = [
+            (&cluster_settings.stun_urls, &local.stun_urls),
+            (&cluster_settings.turn_urls, &local.turn_urls),
+        ];
+        urls.map(|(runtime, configured)| {
+            runtime.as_ref().or(configured.as_ref()).cloned().unwrap_or_default()
+        })
     }
 
-    fn is_banned(&self, address: IpAddr) -> bool {
-        self.is_in(address, |shape| &shape.banned_networks)
+    fn is_banned_address(&self, address: IpAddr) -> bool {
+        self.is_in_networks(address, |cluster_settings| &cluster_settings.banned_networks)
     }
 
-    fn terms(&self) -> Terms {
+    fn client_policy(&self) -> ClientPolicy {
         let topology = self.router.topology().ok();
         // Until there is a cluster what it will form with.
-        let own = &self.context.config.settings;
-        let settings = topology.as_ref().map_or(own, |known| &known.settings);
-        let mut terms = Terms::from(settings);
-        let (shape, file) = (&settings.shape, &own.shape);
-        terms.registration = shape.registration.or(file.registration).unwrap_or_default();
-        terms.acknowledgement = shape.acknowledgement.or(file.acknowledgement).unwrap_or_default();
-        if shape.timestamp_skew_ms.is_none() {
-            terms.timestamp_skew = Duration::from_millis(file.timestamp_skew_ms());
+        let local = &self.context.config.settings;
+        let settings = topology.as_ref().map_or(local, |current| &current.settings);
+        let mut policy = ClientPolicy::from(settings);
+        let (cluster_settings, configured) = (&settings.runtime, &local.runtime);
+        policy.registration =
+            cluster_settings.registration.or(configured.registration).unwrap_or_default();
+        policy.acknowledgement =
+            cluster_settings.acknowledgement.or(configured.acknowledgement).unwrap_or_default();
+        if cluster_settings.timestamp_skew_ms.is_none() {
+            policy.max_timestamp_skew = Duration::from_millis(configured.timestamp_skew_ms());
         }
         if self.context.is_catching_up() {
-            terms.content_bytes_max = CONTENT_BYTES_MAX;
-        } else if !topology.is_some_and(|known| known.has(Feature::Blobs)) {
-            terms.content_bytes_max = terms.content_bytes_max.min(ROW_CONTENT_BYTES_MAX);
+            policy.max_content_bytes = MAX_CONTENT_BYTES;
+        } else if !topology.is_some_and(|current| current.has_feature(Feature::Blobs)) {
+            policy.max_content_bytes = policy.max_content_bytes.min(MAX_INLINE_CONTENT_BYTES);
         }
-        terms
+        policy
     }
 }
 
 /// The session of a connection that was told to close at once, and may say something before it goes.
-struct Refused {
-    router: Arc<Router>,
-    outbound: Outbound,
+struct RejectedSession {
+    router: Arc<ShardRouter>,
+    outbound: OrderedSender,
 }
 
-impl Session for Refused {
-    fn written(&self, _items: &[(Priority, u64)]) {}
+impl Session for RejectedSession {
+    fn mark_delivered(&self, _items: &[(Priority, u64)]) {}
 
     fn acknowledge(&self, _items: &[AckItem]) -> u32 {
         0
@@ -457,11 +478,11 @@ impl Session for Refused {
 
     fn retain(&self, _items: &[(Priority, u64)]) {}
 
-    fn go_on(&self, _pause: Duration) {}
+    fn resume_after(&self, _delay: Duration) {}
 
     fn send(
         self: Arc<Self>,
-        message: Outgoing,
+        message: NewMessage,
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Accepted, RelayError>> {
         Box::pin(async move { self.outbound.send(&self.router, message, deadline).await })

@@ -1,50 +1,53 @@
 //! Devices and their API keys, as front doors of this node ask for them.
 
-use heliograph_contracts::{ApiKey, Principal, Proof, Registration, RelayError};
+use heliograph_contracts::{ApiKey, Principal, Registration, RegistrationProof, RelayError};
 use tokio::time::Instant;
 
 use super::{
-    handle::ClusterHandle,
-    keys::{Kept, KeyParts},
+    handle::RelayHandle,
+    keys::{CacheInsertResult, KeyParts},
     links::Grant,
-    router::Kind,
-    wire::{KeyRecord, RelayAnswer, RelayRequest, SenderRecord},
+    router::RequestClass,
+    wire::{KeyRecord, RelayRequest, RelayResponse, SenderRecord},
 };
 use crate::{
     features::Feature,
-    machine::{Outcome, Register, Release, Rotate, Rules},
+    machine::{Outcome, Register, RegistrationRules, ReleaseDevice, RotateKey},
     metrics,
     model::{DeviceId, MailboxKey, Slot},
 };
 
 /// How often a key's id may be taken by another device of the slot: with 64 random bits once is
 /// too often already.
-const KEY_ID_ATTEMPTS: usize = 3;
+const MAX_KEY_ID_ATTEMPTS: usize = 3;
 /// How often a revocation may come between the question for a key and the answer.
-const AUTHENTICATE_ATTEMPTS: usize = 8;
+const MAX_AUTHENTICATE_ATTEMPTS: usize = 8;
 
-impl ClusterHandle {
+impl RelayHandle {
     pub(super) async fn register_device(
         &self,
         request: Registration,
         deadline: Instant,
     ) -> Result<ApiKey, RelayError> {
-        let device = self.registration(request)?;
-        let mailbox = device.mailbox;
+        let command = self.build_register_command(request)?;
+        let mailbox = command.mailbox;
         let register = |key_id, key_hash| {
-            RelayRequest::Register(Register { key_id, key_hash, ..device.clone() })
+            RelayRequest::Register(Register { key_id, key_hash, ..command.clone() })
         };
-        self.give_key(&mailbox, register, deadline).await
+        self.issue_key(&mailbox, register, deadline).await
     }
 
     /// What the shard of a device that registers is asked, but for the API key's id and hash.
-    pub(super) fn registration(&self, request: Registration) -> Result<Register, RelayError> {
+    pub(super) fn build_register_command(
+        &self,
+        request: Registration,
+    ) -> Result<Register, RelayError> {
         let topology = self.router.topology()?;
         let mailbox = topology.key_hasher().mailbox(&request.device);
-        let rules = match (topology.has(Feature::FirstUse), request.proof) {
-            (false, _) => Rules::Former,
-            (true, Proof::ApiKey) => Rules::WithKey,
-            (true, _) => Rules::FirstUse,
+        let policy = match (topology.has_feature(Feature::ReregisterUntilFirstUse), request.proof) {
+            (false, _) => RegistrationRules::Legacy,
+            (true, RegistrationProof::ApiKey) => RegistrationRules::WithApiKey,
+            (true, _) => RegistrationRules::FirstUse,
         };
         Ok(Register {
             mailbox,
@@ -53,91 +56,103 @@ impl ClusterHandle {
             signed: request.proof.is_signed(),
             key_id: 0,
             key_hash: [0; 32],
-            rules,
-            clears: request.proof == Proof::Signature && topology.has(Feature::NewOwners),
+            policy,
+            clears_contacts: request.proof == RegistrationProof::Signature
+                && topology.has_feature(Feature::OwnerChangeReset),
         })
     }
 
     /// Has a device get another API key, by a request that names the key's id and hash.
-    pub(super) async fn give_key(
+    pub(super) async fn issue_key(
         &self,
         mailbox: &MailboxKey,
         request: impl Fn(u64, [u8; 32]) -> RelayRequest,
         deadline: Instant,
     ) -> Result<ApiKey, RelayError> {
         let topology = self.router.topology()?;
-        for _ in 0..KEY_ID_ATTEMPTS {
-            let key = KeyParts::fresh(mailbox.slot(), &self.context.surroundings);
+        for _ in 0..MAX_KEY_ID_ATTEMPTS {
+            let key = KeyParts::generate(mailbox.slot(), &self.context.env);
             let request = request(key.key_id, key.hash(&topology.settings.secret_key));
-            match self.router.ask(mailbox, Kind::Prompt, &request, deadline).await?.answer {
-                RelayAnswer::Done(Outcome::Registered | Outcome::Recovered { .. }) => {
-                    return Ok(key.text());
+            match self
+                .router
+                .call(mailbox, RequestClass::Normal, &request, deadline)
+                .await?
+                .response
+            {
+                RelayResponse::Done(Outcome::Registered | Outcome::Recovered { .. }) => {
+                    return Ok(key.to_api_key());
                 }
-                RelayAnswer::Done(Outcome::RecoveryInvalid) => {
-                    return Err(RelayError::RecoveryInvalid);
+                RelayResponse::Done(Outcome::RecoveryInvalid) => {
+                    return Err(RelayError::InvalidRecoveryCode);
                 }
-                RelayAnswer::Done(Outcome::DeviceTaken) => return Err(RelayError::DeviceTaken),
-                RelayAnswer::Done(Outcome::Banned) => return Err(RelayError::Banned),
-                RelayAnswer::Done(Outcome::KeyIdTaken) => {}
+                RelayResponse::Done(Outcome::DeviceTaken) => return Err(RelayError::DeviceTaken),
+                RelayResponse::Done(Outcome::Banned) => return Err(RelayError::Banned),
+                RelayResponse::Done(Outcome::KeyIdTaken) => {}
                 _ => return Err(RelayError::Unavailable),
             }
         }
         Err(RelayError::Unavailable)
     }
 
-    pub(super) async fn rotate_key(
+    pub(super) async fn request_key_rotation(
         &self,
         principal: Principal,
         deadline: Instant,
     ) -> Result<ApiKey, RelayError> {
-        let mailbox = self.knowing_senders()?.key_hasher().mailbox(&principal.device);
+        let mailbox = self.require_senders_feature()?.key_hasher().mailbox(&principal.device);
         let rotate = |key_id, key_hash| {
-            let before = principal.key_id;
-            RelayRequest::Rotate(Box::new(Rotate { mailbox, before, key_id, key_hash }))
+            let old_key_id = principal.key_id;
+            RelayRequest::Rotate(Box::new(RotateKey { mailbox, old_key_id, key_id, key_hash }))
         };
-        self.give_key(&mailbox, rotate, deadline).await.map_err(|error| match error {
+        self.issue_key(&mailbox, rotate, deadline).await.map_err(|error| match error {
             // The key ended a moment ago.
             RelayError::DeviceTaken => RelayError::Unauthenticated,
             error => error,
         })
     }
 
-    pub(super) async fn release_device(
+    pub(super) async fn request_reassignment(
         &self,
         device: DeviceId,
-        (public_key, since_ms): ([u8; 32], u64),
+        (public_key, requested_ms): ([u8; 32], u64),
         deadline: Instant,
     ) -> Result<bool, RelayError> {
         let topology = self.router.topology()?;
-        if !topology.has(Feature::FirstUse) {
+        if !topology.has_feature(Feature::ReregisterUntilFirstUse) {
             return Err(RelayError::Unavailable);
         }
         let mailbox = topology.key_hasher().mailbox(&device);
-        let clears = topology.has(Feature::NewOwners);
-        let release =
-            RelayRequest::Release(Release { mailbox, device, public_key, since_ms, clears });
-        match self.router.ask(&mailbox, Kind::Prompt, &release, deadline).await?.answer {
-            RelayAnswer::Done(Outcome::KeysRevoked { .. }) => Ok(false),
-            RelayAnswer::Done(Outcome::Registered) => Ok(true),
-            RelayAnswer::Done(Outcome::DeviceTaken) => Err(RelayError::DeviceTaken),
-            RelayAnswer::Done(Outcome::Banned) => Err(RelayError::Banned),
+        let clears_contacts = topology.has_feature(Feature::OwnerChangeReset);
+        let release = RelayRequest::Release(ReleaseDevice {
+            mailbox,
+            device,
+            public_key,
+            requested_ms,
+            clears_contacts,
+        });
+        match self.router.call(&mailbox, RequestClass::Normal, &release, deadline).await?.response {
+            RelayResponse::Done(Outcome::KeysRevoked { .. }) => Ok(false),
+            RelayResponse::Done(Outcome::Registered) => Ok(true),
+            RelayResponse::Done(Outcome::DeviceTaken) => Err(RelayError::DeviceTaken),
+            RelayResponse::Done(Outcome::Banned) => Err(RelayError::Banned),
             _ => Err(RelayError::Unavailable),
         }
     }
 
-    pub(super) async fn check_key(
+    pub(super) async fn verify_key(
         &self,
         key: KeyParts,
         deadline: Instant,
     ) -> Result<Principal, RelayError> {
         let topology = self.router.topology()?;
         let record = self.find_key(key.slot, key.key_id, deadline).await?;
-        if !key.is(&record, &topology.settings.secret_key) {
+        if !key.matches(&record, &topology.settings.secret_key) {
             return Err(RelayError::Unauthenticated);
         }
-        let SenderRecord { registered_ms, notes_contacts } = record.sender.unwrap_or_default();
+        let SenderRecord { registered_ms, auto_approves_contacts } =
+            record.sender.unwrap_or_default();
         let (device, key_id) = (record.device, key.key_id);
-        Ok(Principal { device, key_id, registered_ms, notes_contacts })
+        Ok(Principal { device, key_id, registered_ms, auto_approves_contacts })
     }
 
     /// What the shard keeps of a key, from the cache or from the shard.
@@ -150,38 +165,40 @@ impl ClusterHandle {
         let topology = self.router.topology()?;
         let keys = &self.sessions.keys;
         if let Some((record, shard, grant)) = keys.get(slot, key_id)
-            && self.sessions.counts(shard, grant)
+            && self.sessions.is_grant_valid(shard, grant)
         {
             ::metrics::counter!(metrics::KEY_HITS_TOTAL).increment(1);
             return Ok(record);
         }
         ::metrics::counter!(metrics::KEY_MISSES_TOTAL).increment(1);
         let shard = topology.shard_of(slot);
-        for _ in 0..AUTHENTICATE_ATTEMPTS {
-            let revocations = keys.revocations(slot);
-            let boot = self.sessions.boot();
-            let request = RelayRequest::Authenticate { boot, slot, key_id };
-            let routed = self.router.ask_shard(shard, Kind::Prompt, &request, deadline).await?;
-            let RelayAnswer::Key { lease, term, key: record } = routed.answer else {
+        for _ in 0..MAX_AUTHENTICATE_ATTEMPTS {
+            let epoch = keys.revocation_epoch(slot);
+            let boot_id = self.sessions.boot_id();
+            let request = RelayRequest::Authenticate { boot_id, slot, key_id };
+            let routed =
+                self.router.call_shard(shard, RequestClass::Normal, &request, deadline).await?;
+            let RelayResponse::Key { lease, term, key: record } = routed.response else {
                 return Err(RelayError::Unavailable);
             };
             let Some(record) = record else { return Err(RelayError::Unauthenticated) };
             let Some(lease) = lease else { return Ok(record) };
             let grant = Grant { node: routed.node, lease, term };
-            if !self.sessions.granted(shard, grant, routed.asked) {
+            if !self.sessions.on_granted(shard, grant, routed.sent_at) {
                 continue;
             }
-            let counts = |shard, grant| self.sessions.counts(shard, grant);
-            let under = (shard, grant);
-            let kept = keys.keep((slot, key_id), record.clone(), under, revocations, counts);
-            if kept == Kept::Yes {
+            let is_grant_valid = |shard, grant| self.sessions.is_grant_valid(shard, grant);
+            let shard_grant = (shard, grant);
+            let result =
+                keys.insert((slot, key_id), record.clone(), shard_grant, epoch, is_grant_valid);
+            if result == CacheInsertResult::Valid {
                 return Ok(record);
             }
         }
         Err(RelayError::Unavailable)
     }
 
-    pub(super) async fn revoke_keys(
+    pub(super) async fn request_key_revocation(
         &self,
         device: DeviceId,
         key_id: Option<u64>,
@@ -189,8 +206,8 @@ impl ClusterHandle {
     ) -> Result<(), RelayError> {
         let mailbox = self.router.topology()?.key_hasher().mailbox(&device);
         let request = RelayRequest::Revoke { mailbox, key_id };
-        match self.router.ask(&mailbox, Kind::Prompt, &request, deadline).await?.answer {
-            RelayAnswer::Revoked => Ok(()),
+        match self.router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response {
+            RelayResponse::Revoked => Ok(()),
             _ => Err(RelayError::Unavailable),
         }
     }

@@ -7,19 +7,19 @@ use std::{
 };
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
-use heliograph_contracts::{ApiKey, Surroundings};
+use heliograph_contracts::{ApiKey, Env};
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq;
 
 use super::{links::Grant, wire::KeyRecord};
-use crate::model::{MailboxKey, SLOTS, ShardId, Slot};
+use crate::model::{MailboxKey, SLOT_COUNT, ShardId, Slot};
 
 /// What every key's text begins with.
 const PREFIX: &str = "hg1_";
 /// Slot (2), key id (8), secret (32).
 const KEY_BYTES: usize = 42;
 /// Keys a node keeps: ten times the connections it is sized for.
-const CACHED_MAX: usize = 100_000;
+const MAX_CACHED_KEYS: usize = 100_000;
 
 /// An API key's parts.
 pub(crate) struct KeyParts {
@@ -30,10 +30,10 @@ pub(crate) struct KeyParts {
 
 impl KeyParts {
     /// A new key for a device of `slot`.
-    pub(crate) fn fresh(slot: Slot, surroundings: &Surroundings) -> Self {
+    pub(crate) fn generate(slot: Slot, env: &Env) -> Self {
         let mut secret = [0; 32];
-        surroundings.entropy.fill(&mut secret);
-        Self { slot, key_id: surroundings.random(), secret }
+        env.entropy.fill(&mut secret);
+        Self { slot, key_id: env.random_u64(), secret }
     }
 
     /// Reads a key's text; `None` for what is none.
@@ -48,11 +48,11 @@ impl KeyParts {
         let slot = u16::from_be_bytes([bytes[0], bytes[1]]);
         let key_id = u64::from_be_bytes(bytes[2..10].try_into().ok()?);
         let secret = bytes[10..].try_into().ok()?;
-        (slot < SLOTS).then_some(Self { slot: Slot(slot), key_id, secret })
+        (slot < SLOT_COUNT).then_some(Self { slot: Slot(slot), key_id, secret })
     }
 
     /// The text, for its owner.
-    pub(crate) fn text(&self) -> ApiKey {
+    pub(crate) fn to_api_key(&self) -> ApiKey {
         let mut bytes = Vec::with_capacity(KEY_BYTES);
         bytes.extend_from_slice(&self.slot.0.to_be_bytes());
         bytes.extend_from_slice(&self.key_id.to_be_bytes());
@@ -72,13 +72,13 @@ impl KeyParts {
     }
 
     /// Whether this is the key that the shard keeps; takes the same time for every wrong secret.
-    pub(crate) fn is(&self, record: &KeyRecord, secret_key: &[u8; 32]) -> bool {
+    pub(crate) fn matches(&self, record: &KeyRecord, secret_key: &[u8; 32]) -> bool {
         self.hash(secret_key).ct_eq(&record.hash).into()
     }
 }
 
 #[derive(Clone)]
-struct Cached {
+struct CachedKey {
     record: KeyRecord,
     shard: ShardId,
     grant: Grant,
@@ -87,9 +87,9 @@ struct Cached {
 /// Keys of devices that use this node. An entry counts only while its grant does.
 #[derive(Default)]
 pub(crate) struct KeyCache {
-    entries: Mutex<BTreeMap<(Slot, u64), Cached>>,
+    entries: Mutex<BTreeMap<(Slot, u64), CachedKey>>,
     /// Count revocations, by slot: what was asked for before one must not be kept after it.
-    drops: [AtomicU64; 32],
+    epochs: [AtomicU64; 32],
 }
 
 impl KeyCache {
@@ -100,52 +100,52 @@ impl KeyCache {
         Some((cached.record.clone(), cached.shard, cached.grant))
     }
 
-    fn drops(&self, slot: Slot) -> &AtomicU64 {
-        &self.drops[usize::from(slot.0) % self.drops.len()]
+    fn epochs(&self, slot: Slot) -> &AtomicU64 {
+        &self.epochs[usize::from(slot.0) % self.epochs.len()]
     }
 
     /// To be taken before a key of this slot is asked for.
-    pub(crate) fn revocations(&self, slot: Slot) -> u64 {
-        self.drops(slot).load(Ordering::Acquire)
+    pub(crate) fn revocation_epoch(&self, slot: Slot) -> u64 {
+        self.epochs(slot).load(Ordering::Acquire)
     }
 
     /// Keeps a key that was asked for when `revocations` had this value; when there is no room,
     /// those whose grant does not count make some.
-    pub(crate) fn keep(
+    pub(crate) fn insert(
         &self,
         (slot, key_id): (Slot, u64),
         record: KeyRecord,
         (shard, grant): (ShardId, Grant),
-        revocations: u64,
-        counts: impl Fn(ShardId, Grant) -> bool,
-    ) -> Kept {
+        revocation_epoch: u64,
+        is_grant_valid: impl Fn(ShardId, Grant) -> bool,
+    ) -> CacheInsertResult {
         let mut entries = self.entries.lock();
-        if self.drops(slot).load(Ordering::Acquire) != revocations {
-            return Kept::Overtaken;
+        if self.epochs(slot).load(Ordering::Acquire) != revocation_epoch {
+            return CacheInsertResult::Stale;
         }
-        if entries.len() >= CACHED_MAX {
-            entries.retain(|_, cached| counts(cached.shard, cached.grant));
+        if entries.len() >= MAX_CACHED_KEYS {
+            entries.retain(|_, cached| is_grant_valid(cached.shard, cached.grant));
         }
-        if entries.len() < CACHED_MAX {
-            entries.insert((slot, key_id), Cached { record, shard, grant });
+        if entries.len() < MAX_CACHED_KEYS {
+            entries.insert((slot, key_id), CachedKey { record, shard, grant });
         }
-        Kept::Yes
+        CacheInsertResult::Valid
     }
 
     /// Forgets revoked keys.
-    pub(crate) fn drop_keys(&self, mailbox: &MailboxKey, key_id: Option<u64>) {
+    pub(crate) fn invalidate(&self, mailbox: &MailboxKey, key_id: Option<u64>) {
         let mut entries = self.entries.lock();
         let slot = mailbox.slot();
-        self.drops(slot).fetch_add(1, Ordering::AcqRel);
+        self.epochs(slot).fetch_add(1, Ordering::AcqRel);
         match key_id {
             Some(key_id) => drop(entries.remove(&(slot, key_id))),
             None => {
-                let of_device: Vec<_> = entries
+                let device_keys: Vec<_> = entries
                     .range((slot, 0)..=(slot, u64::MAX))
                     .filter(|(_, cached)| cached.record.mailbox == *mailbox)
                     .map(|(key, _)| *key)
                     .collect();
-                for key in of_device {
+                for key in device_keys {
                     entries.remove(&key);
                 }
             }
@@ -155,53 +155,53 @@ impl KeyCache {
 
 /// Whether an answer about a key may be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kept {
+pub(crate) enum CacheInsertResult {
     /// It may.
-    Yes,
+    Valid,
     /// A revocation came between question and answer: ask again.
-    Overtaken,
+    Stale,
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{DeviceId, KeyHasher};
+    use crate::model::{DeviceId, RoutingHasher};
 
     fn parts(slot: u16) -> KeyParts {
         KeyParts { slot: Slot(slot), key_id: 0x0102_0304_0506_0708, secret: [7; 32] }
     }
 
     #[test]
-    fn the_text_of_a_key_keeps_its_form() {
-        let text = parts(0x0abc).text();
+    fn api_key_text_format_is_stable() {
+        let text = parts(0x0abc).to_api_key();
         assert_eq!(text.expose(), "hg1_CrwBAgMEBQYHCAcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcH");
-        let read = KeyParts::parse(&text).unwrap();
-        assert_eq!((read.slot, read.key_id), (Slot(0x0abc), 0x0102_0304_0506_0708));
-        assert_eq!(read.secret, [7; 32]);
+        let parsed = KeyParts::parse(&text).unwrap();
+        assert_eq!((parsed.slot, parsed.key_id), (Slot(0x0abc), 0x0102_0304_0506_0708));
+        assert_eq!(parsed.secret, [7; 32]);
     }
 
     #[test]
-    fn other_texts_are_no_keys() {
-        let good = parts(1).text().expose().to_owned();
-        let wrong = [
+    fn malformed_api_keys_fail_to_parse() {
+        let valid = parts(1).to_api_key().expose().to_owned();
+        let invalid = [
             String::new(),
             "hg1_".to_owned(),
-            good[4..].to_owned(),
-            format!("{good}A"),
-            format!("{good}AAAA"),
-            good[..59].to_owned(),
-            good.replace("hg1_", "hg2_"),
+            valid[4..].to_owned(),
+            format!("{valid}A"),
+            format!("{valid}AAAA"),
+            valid[..59].to_owned(),
+            valid.replace("hg1_", "hg2_"),
             format!("hg1_{}", "!".repeat(56)),
             "k".repeat(10_000),
-            parts(SLOTS).text().expose().to_owned(),
+            parts(SLOT_COUNT).to_api_key().expose().to_owned(),
         ];
-        for text in wrong {
+        for text in invalid {
             assert!(KeyParts::parse(&ApiKey::from_text(&text)).is_none());
         }
     }
 
     #[test]
-    fn only_the_very_key_passes() {
+    fn only_exact_key_matches_record() {
         let record = |key: &KeyParts| KeyRecord {
             device: DeviceId::new("d").unwrap(),
             mailbox: MailboxKey([0; 16]),
@@ -209,33 +209,33 @@ mod tests {
             sender: None,
         };
         let key = parts(1);
-        assert!(key.is(&record(&key), &[1; 32]));
-        assert!(!key.is(&record(&key), &[2; 32]));
-        assert!(!key.is(&record(&parts(2)), &[1; 32]));
+        assert!(key.matches(&record(&key), &[1; 32]));
+        assert!(!key.matches(&record(&key), &[2; 32]));
+        assert!(!key.matches(&record(&parts(2)), &[1; 32]));
         let other = KeyParts { secret: [8; 32], ..parts(1) };
-        assert!(!other.is(&record(&key), &[1; 32]));
+        assert!(!other.matches(&record(&key), &[1; 32]));
     }
 
     #[test]
-    fn a_key_asked_for_before_a_revocation_is_not_kept_after_it() {
-        let mailbox = KeyHasher::new([0; 32]).mailbox(&DeviceId::new("d").unwrap());
+    fn key_fetched_before_revocation_is_not_cached() {
+        let mailbox = RoutingHasher::new([0; 32]).mailbox(&DeviceId::new("d").unwrap());
         let record =
             KeyRecord { device: DeviceId::new("d").unwrap(), mailbox, hash: [0; 32], sender: None };
         let grant = Grant { node: heliograph_transport::NodeId(1), lease: 1, term: 1 };
-        let under = (ShardId(0), grant);
+        let shard_grant = (ShardId(0), grant);
         let cache = KeyCache::default();
-        let before = cache.revocations(mailbox.slot());
-        let keep = |id, before| {
-            cache.keep((mailbox.slot(), id), record.clone(), under, before, |_, _| true)
+        let epoch = cache.revocation_epoch(mailbox.slot());
+        let insert = |id, epoch| {
+            cache.insert((mailbox.slot(), id), record.clone(), shard_grant, epoch, |_, _| true)
         };
-        assert_eq!(keep(1, before), Kept::Yes);
-        assert_eq!(keep(2, before), Kept::Yes);
-        cache.drop_keys(&mailbox, Some(1));
+        assert_eq!(insert(1, epoch), CacheInsertResult::Valid);
+        assert_eq!(insert(2, epoch), CacheInsertResult::Valid);
+        cache.invalidate(&mailbox, Some(1));
         assert!(cache.get(mailbox.slot(), 1).is_none());
         assert!(cache.get(mailbox.slot(), 2).is_some());
-        assert_eq!(keep(1, before), Kept::Overtaken);
+        assert_eq!(insert(1, epoch), CacheInsertResult::Stale);
         assert!(cache.get(mailbox.slot(), 1).is_none());
-        cache.drop_keys(&mailbox, None);
+        cache.invalidate(&mailbox, None);
         assert!(cache.get(mailbox.slot(), 2).is_none());
     }
 }

@@ -1,35 +1,36 @@
 //! Links between the devices of one person, as nodes ask for them. What they do is up to the shards:
 //! [`crate::machine::LinkRow`].
 
-use heliograph_contracts::{Link, RelayError};
+use heliograph_contracts::{DeviceLink, RelayError};
 use tokio::time::Instant;
 
 use super::{
-    handle::ClusterHandle,
-    router::Kind,
-    service::{Service, unreadable},
-    wire::{Failure, RelayAnswer, RelayRequest},
+    handle::RelayHandle,
+    router::RequestClass,
+    service::{ShardService, storage_error},
+    wire::{LeaderError, RelayRequest, RelayResponse},
 };
 use crate::{
     machine::{Command, LinkCommand, LinkRow, Outcome, queries},
     model::{DeviceId, MailboxKey},
 };
 
-impl ClusterHandle {
+impl RelayHandle {
     pub(super) async fn add_link(
         &self,
         device: DeviceId,
         public_key: [u8; 32],
-        Link { id, device: other, preface, told }: Link,
+        DeviceLink { id, device: other, content_prefix, peer_data }: DeviceLink,
         deadline: Instant,
     ) -> Result<(), RelayError> {
-        let topology = self.knowing_senders()?;
+        let topology = self.require_senders_feature()?;
         let hasher = topology.key_hasher();
-        let (mailbox, theirs) = (hasher.mailbox(&device), hasher.mailbox(&other));
-        let shard = topology.shard_of(theirs.slot());
+        let (mailbox, other_mailbox) = (hasher.mailbox(&device), hasher.mailbox(&other));
+        let shard = topology.shard_of(other_mailbox.slot());
         let shard = (shard != topology.shard_of(mailbox.slot())).then_some(shard);
-        let link = LinkRow { id, device: other, mailbox: theirs, shard, preface, told };
-        self.change_link(LinkCommand::Add { mailbox, public_key, link }, deadline).await
+        let link =
+            LinkRow { id, device: other, mailbox: other_mailbox, shard, content_prefix, peer_data };
+        self.send_link_command(LinkCommand::Add { mailbox, public_key, link }, deadline).await
     }
 
     pub(super) async fn remove_link(
@@ -38,48 +39,58 @@ impl ClusterHandle {
         id: u64,
         deadline: Instant,
     ) -> Result<(), RelayError> {
-        let mailbox = self.knowing_senders()?.key_hasher().mailbox(&device);
-        self.change_link(LinkCommand::Remove { mailbox, id }, deadline).await
+        let mailbox = self.require_senders_feature()?.key_hasher().mailbox(&device);
+        self.send_link_command(LinkCommand::Remove { mailbox, id }, deadline).await
     }
 
-    async fn change_link(&self, command: LinkCommand, deadline: Instant) -> Result<(), RelayError> {
+    async fn send_link_command(
+        &self,
+        command: LinkCommand,
+        deadline: Instant,
+    ) -> Result<(), RelayError> {
         let mailbox = command.mailbox();
         let request = RelayRequest::Link(command.into());
-        match self.router.ask(&mailbox, Kind::Prompt, &request, deadline).await?.answer {
-            RelayAnswer::Done(Outcome::Linked) => Ok(()),
-            RelayAnswer::Done(Outcome::LinksFull) => Err(RelayError::LinksFull),
-            RelayAnswer::Done(Outcome::DeviceTaken) => Err(RelayError::DeviceTaken),
-            RelayAnswer::Done(Outcome::Banned) => Err(RelayError::Banned),
+        match self.router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response {
+            RelayResponse::Done(Outcome::LinkUpdated) => Ok(()),
+            RelayResponse::Done(Outcome::TooManyLinks) => Err(RelayError::TooManyLinks),
+            RelayResponse::Done(Outcome::DeviceTaken) => Err(RelayError::DeviceTaken),
+            RelayResponse::Done(Outcome::Banned) => Err(RelayError::Banned),
             _ => Err(RelayError::Unavailable),
         }
     }
 
-    pub(super) async fn ask_links(
+    pub(super) async fn list_links(
         &self,
         device: DeviceId,
         deadline: Instant,
-    ) -> Result<Vec<Link>, RelayError> {
-        let mailbox = self.knowing_senders()?.key_hasher().mailbox(&device);
+    ) -> Result<Vec<DeviceLink>, RelayError> {
+        let mailbox = self.require_senders_feature()?.key_hasher().mailbox(&device);
         let request = RelayRequest::Links { mailbox };
-        let answer = self.router.ask(&mailbox, Kind::Prompt, &request, deadline).await?.answer;
-        let RelayAnswer::Links(links) = answer else { return Err(RelayError::Unavailable) };
-        let link = |LinkRow { id, device, preface, told, .. }| Link { id, device, preface, told };
+        let response =
+            self.router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response;
+        let RelayResponse::Links(links) = response else { return Err(RelayError::Unavailable) };
+        let link = |LinkRow { id, device, content_prefix, peer_data, .. }| DeviceLink {
+            id,
+            device,
+            content_prefix,
+            peer_data,
+        };
         Ok(links.into_iter().map(link).collect())
     }
 }
 
-impl Service {
-    pub(super) async fn change_links(
+impl ShardService {
+    pub(super) async fn propose_link_command(
         &self,
         command: Box<LinkCommand>,
         deadline: Instant,
-    ) -> Result<RelayAnswer, Failure> {
+    ) -> Result<RelayResponse, LeaderError> {
         self.propose(command.mailbox().slot(), Command::Link(command), deadline).await
     }
 
-    pub(super) fn links(&self, mailbox: &MailboxKey) -> Result<RelayAnswer, Failure> {
-        let (shard, _) = self.acting_for(mailbox.slot())?;
-        let links = shard.read(|rows| queries::links(rows, mailbox)).map_err(unreadable)?;
-        Ok(RelayAnswer::Links(links))
+    pub(super) fn read_links(&self, mailbox: &MailboxKey) -> Result<RelayResponse, LeaderError> {
+        let (shard, _) = self.require_slot_leader(mailbox.slot())?;
+        let links = shard.read(|rows| queries::links(rows, mailbox)).map_err(storage_error)?;
+        Ok(RelayResponse::Links(links))
     }
 }

@@ -7,148 +7,155 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use heliograph_contracts::{Feature, LiveFrame, LiveOutcome, RelayError};
+use heliograph_contracts::{EphemeralFrame, EphemeralOutcome, Feature, RelayError};
 use heliograph_transport::NodeId;
 use parking_lot::Mutex;
 use tokio::{sync::OnceCell, time::Instant};
 
 use super::{
     fingerprint,
-    router::{Kind, Router},
-    sessions::Sessions,
-    wire::{RelayAnswer, RelayNotice, RelayRequest},
+    router::{RequestClass, ShardRouter},
+    sessions::SessionManager,
+    wire::{RelayNotice, RelayRequest, RelayResponse},
 };
 use crate::{metrics, model::MailboxKey};
 
 /// How long a device's nodes are believed. A call then asks its leader once a second, not fifty
 /// times; a device that moves misses a second at most.
-const BELIEVED: Duration = Duration::from_secs(1);
+const LOCATION_TTL: Duration = Duration::from_secs(1);
 /// How long it is believed that a device has no connection.
-const ABSENT: Duration = Duration::from_millis(250);
+const OFFLINE_TTL: Duration = Duration::from_millis(250);
 /// Recipients remembered; past it all are forgotten, which costs each one question.
-const RECIPIENTS_MAX: usize = 65_536;
+const MAX_CACHED_RECIPIENTS: usize = 65_536;
 
 /// Where a recipient is for a sender.
-struct Whereabouts {
+struct RecipientLocation {
     nodes: Vec<NodeId>,
     /// Whether the sender may know that there are none.
-    is_told: bool,
+    is_presence_visible: bool,
 }
 
-struct Located {
-    asked: Instant,
-    found: OnceCell<Whereabouts>,
+struct LocationEntry {
+    requested_at: Instant,
+    location: OnceCell<RecipientLocation>,
 }
 
-impl Located {
+impl LocationEntry {
     fn is_fresh(&self, now: Instant) -> bool {
-        let believed = match self.found.get() {
-            Some(found) if found.nodes.is_empty() => ABSENT,
-            _ => BELIEVED,
+        let ttl = match self.location.get() {
+            Some(location) if location.nodes.is_empty() => OFFLINE_TTL,
+            _ => LOCATION_TTL,
         };
-        self.asked + believed > now
+        self.requested_at + ttl > now
     }
 }
 
 /// See the module.
-pub(crate) struct Live {
-    router: Arc<Router>,
-    sessions: Arc<Sessions>,
+pub(crate) struct EphemeralRouter {
+    router: Arc<ShardRouter>,
+    sessions: Arc<SessionManager>,
     /// By recipient, and the sender's fingerprint: not everybody gets through.
-    located: Mutex<BTreeMap<(MailboxKey, u64), Arc<Located>>>,
+    cache: Mutex<BTreeMap<(MailboxKey, u64), Arc<LocationEntry>>>,
 }
 
-impl Live {
-    pub(crate) fn new(router: Arc<Router>, sessions: Arc<Sessions>) -> Self {
-        Self { router, sessions, located: Mutex::default() }
+impl EphemeralRouter {
+    pub(crate) fn new(router: Arc<ShardRouter>, sessions: Arc<SessionManager>) -> Self {
+        Self { router, sessions, cache: Mutex::default() }
     }
 
     /// Forwards a frame to the recipient's connections.
     pub(crate) async fn forward(
         &self,
-        frame: LiveFrame,
+        frame: EphemeralFrame,
         deadline: Instant,
-    ) -> Result<LiveOutcome, RelayError> {
+    ) -> Result<EphemeralOutcome, RelayError> {
         let topology = self.router.topology()?;
         let mailbox = topology.key_hasher().mailbox(&frame.recipient);
         let shard = topology.shard_of(mailbox.slot());
-        let sender = fingerprint::of_sender(&frame.sender, &topology.settings.secret_key);
-        let located = self.entry((mailbox, sender));
+        let sender = fingerprint::hash_sender(&frame.sender, &topology.settings.secret_key);
+        let entry = self.cache_entry((mailbox, sender));
         // Frames that come while the leader is asked wait for the same answer.
-        let found = located.found.get_or_try_init(|| self.locate((mailbox, sender), deadline));
-        let found = tokio::time::timeout_at(deadline, found)
+        let location = entry.location.get_or_try_init(|| self.locate((mailbox, sender), deadline));
+        let location = tokio::time::timeout_at(deadline, location)
             .await
             .unwrap_or(Err(RelayError::Unavailable))
-            .inspect_err(|_| self.forget(&mailbox))?;
-        let mut outcome =
-            if found.is_told { LiveOutcome::Unavailable } else { LiveOutcome::Untold };
-        for node in &found.nodes {
+            .inspect_err(|_| self.invalidate(&mailbox))?;
+        let mut outcome = if location.is_presence_visible {
+            EphemeralOutcome::Unavailable
+        } else {
+            EphemeralOutcome::Undisclosed
+        };
+        for node in &location.nodes {
             let is_forwarded = if *node == self.router.local() {
-                self.sessions.push_live(&mailbox, &frame.payload)
+                self.sessions.push_ephemeral(&mailbox, &frame.payload)
             } else {
                 let payload = frame.payload.clone();
-                self.router.tell(*node, shard, &RelayNotice::Live { mailbox, payload })
+                self.router.notify(*node, shard, &RelayNotice::Ephemeral { mailbox, payload })
             };
             if is_forwarded {
-                ::metrics::counter!(metrics::LIVE_FORWARDED_TOTAL).increment(1);
-                outcome = LiveOutcome::Forwarded;
+                ::metrics::counter!(metrics::EPHEMERAL_FORWARDED_TOTAL).increment(1);
+                outcome = EphemeralOutcome::Forwarded;
             } else {
-                ::metrics::counter!(metrics::LIVE_DROPPED_TOTAL).increment(1);
-                self.forget(&mailbox);
+                ::metrics::counter!(metrics::EPHEMERAL_DROPPED_TOTAL).increment(1);
+                self.invalidate(&mailbox);
             }
         }
         Ok(outcome)
     }
 
     /// A peer sends a frame for connections of this node.
-    pub(crate) fn arrived(&self, from: NodeId, mailbox: MailboxKey, payload: &Bytes) {
-        if self.sessions.push_live(&mailbox, payload) {
+    pub(crate) fn on_frame(&self, from: NodeId, mailbox: MailboxKey, payload: &Bytes) {
+        if self.sessions.push_ephemeral(&mailbox, payload) {
             return;
         }
         if let Ok(topology) = self.router.topology() {
             let shard = topology.shard_of(mailbox.slot());
-            self.router.tell(from, shard, &RelayNotice::LiveGone { mailbox });
+            self.router.notify(from, shard, &RelayNotice::RecipientOffline { mailbox });
         }
     }
 
     /// What was believed of a recipient is wrong.
-    pub(crate) fn forget(&self, mailbox: &MailboxKey) {
-        let mut located = self.located.lock();
-        let of_it: Vec<_> =
-            located.range((*mailbox, 0)..=(*mailbox, u64::MAX)).map(|(key, _)| *key).collect();
-        for key in of_it {
-            located.remove(&key);
+    pub(crate) fn invalidate(&self, mailbox: &MailboxKey) {
+        let mut cache = self.cache.lock();
+        let keys: Vec<_> =
+            cache.range((*mailbox, 0)..=(*mailbox, u64::MAX)).map(|(key, _)| *key).collect();
+        for key in keys {
+            cache.remove(&key);
         }
     }
 
-    fn entry(&self, key: (MailboxKey, u64)) -> Arc<Located> {
+    fn cache_entry(&self, key: (MailboxKey, u64)) -> Arc<LocationEntry> {
         let now = Instant::now();
-        let mut located = self.located.lock();
-        if let Some(known) = located.get(&key)
-            && known.is_fresh(now)
+        let mut cache = self.cache.lock();
+        if let Some(cached) = cache.get(&key)
+            && cached.is_fresh(now)
         {
-            return Arc::clone(known);
+            return Arc::clone(cached);
         }
-        if located.len() >= RECIPIENTS_MAX {
-            located.clear();
+        if cache.len() >= MAX_CACHED_RECIPIENTS {
+            cache.clear();
         }
-        let fresh = Arc::new(Located { asked: now, found: OnceCell::new() });
-        located.insert(key, Arc::clone(&fresh));
-        fresh
+        let entry = Arc::new(LocationEntry { requested_at: now, location: OnceCell::new() });
+        cache.insert(key, Arc::clone(&entry));
+        entry
     }
 
     async fn locate(
         &self,
         (mailbox, sender): (MailboxKey, u64),
         deadline: Instant,
-    ) -> Result<Whereabouts, RelayError> {
-        let request = match self.router.topology()?.has(Feature::Senders) {
+    ) -> Result<RecipientLocation, RelayError> {
+        let request = match self.router.topology()?.has_feature(Feature::SenderControls) {
             true => RelayRequest::LocateFor { mailbox, sender },
             false => RelayRequest::Locate { mailbox },
         };
-        match self.router.ask(&mailbox, Kind::Prompt, &request, deadline).await?.answer {
-            RelayAnswer::Nodes(nodes) => Ok(Whereabouts { nodes, is_told: true }),
-            RelayAnswer::Located { nodes, is_told } => Ok(Whereabouts { nodes, is_told }),
+        match self.router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response {
+            RelayResponse::Nodes(nodes) => {
+                Ok(RecipientLocation { nodes, is_presence_visible: true })
+            }
+            RelayResponse::Located { nodes, is_presence_visible } => {
+                Ok(RecipientLocation { nodes, is_presence_visible })
+            }
             _ => Err(RelayError::Unavailable),
         }
     }

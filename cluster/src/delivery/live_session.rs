@@ -8,53 +8,53 @@ use std::{
     time::Duration,
 };
 
-use heliograph_contracts::{Accepted, AckItem, CloseReason, Outgoing, RelayError, Session};
+use heliograph_contracts::{Accepted, AckItem, CloseReason, NewMessage, RelayError, Session};
 use heliograph_transport::BoxFuture;
 use tokio::{sync::Mutex, time::Instant};
 
-use super::{outbound::Outbound, session_entry::SessionEntry, sessions::Sessions};
+use super::{outbound::OrderedSender, session_entry::SessionEntry, sessions::SessionManager};
 use crate::model::Priority;
 
 /// See the module.
-pub(super) struct LiveSession {
+pub(super) struct SessionHandle {
     entry: Arc<SessionEntry>,
-    owner: Arc<Sessions>,
-    outbound: Outbound,
+    manager: Arc<SessionManager>,
+    outbound: OrderedSender,
     /// Keeps messages in order while their recipients are noted.
-    noting: OnceLock<Box<Mutex<()>>>,
+    contact_lock: OnceLock<Box<Mutex<()>>>,
 }
 
-impl LiveSession {
-    pub(super) fn new(entry: Arc<SessionEntry>, owner: Arc<Sessions>) -> Self {
-        let outbound = Outbound::new(entry.number.rotate_right(16) ^ owner.boot());
-        Self { entry, owner, outbound, noting: OnceLock::new() }
+impl SessionHandle {
+    pub(super) fn new(entry: Arc<SessionEntry>, manager: Arc<SessionManager>) -> Self {
+        let outbound = OrderedSender::new(entry.id.rotate_right(16) ^ manager.boot_id());
+        Self { entry, manager, outbound, contact_lock: OnceLock::new() }
     }
 
     /// Stores a message after its recipient was noted, if that `notes`: see [`super::contacts`].
-    async fn send_noted(
+    async fn send_recording_contact(
         &self,
-        message: Outgoing,
-        notes: bool,
+        message: NewMessage,
+        auto_approves: bool,
         deadline: Instant,
     ) -> Result<Accepted, RelayError> {
-        let turn = self.noting.get_or_init(Box::default).lock().await;
-        if notes {
-            self.owner.noted.note(self.owner.router(), &message, deadline).await?;
+        let guard = self.contact_lock.get_or_init(Box::default).lock().await;
+        if auto_approves {
+            self.manager.contacts.record(self.manager.router(), &message, deadline).await?;
         }
-        let mut sending = pin!(self.outbound.send(self.owner.router(), message, deadline));
+        let mut send = pin!(self.outbound.send(self.manager.router(), message, deadline));
         // Its place is taken when it is first polled.
-        let first = poll_fn(|cx| Poll::Ready(sending.as_mut().poll(cx))).await;
-        drop(turn);
-        match first {
+        let first_poll = poll_fn(|cx| Poll::Ready(send.as_mut().poll(cx))).await;
+        drop(guard);
+        match first_poll {
             Poll::Ready(result) => result,
-            Poll::Pending => sending.await,
+            Poll::Pending => send.await,
         }
     }
 }
 
-impl Session for LiveSession {
-    fn written(&self, items: &[(Priority, u64)]) {
-        self.entry.written(items);
+impl Session for SessionHandle {
+    fn mark_delivered(&self, items: &[(Priority, u64)]) {
+        self.entry.on_written(items);
     }
 
     fn acknowledge(&self, items: &[AckItem]) -> u32 {
@@ -62,63 +62,65 @@ impl Session for LiveSession {
             return 0;
         }
         if let Some(device) = &self.entry.device {
-            let context = self.owner.router().context();
-            let names = self.entry.with(|core| core.names(items));
-            names.iter().for_each(|id| context.acknowledged(device, id));
+            let context = self.manager.router().context();
+            let ids = self.entry.with_state(|state| state.message_ids(items));
+            ids.iter().for_each(|id| context.trace_ack(device, id));
         }
-        let (count, has_news) = self.entry.with(|core| core.acknowledge(items));
-        if has_news {
-            self.entry.link.mark_dirty(self.entry.number);
+        let (count, has_update) = self.entry.with_state(|state| state.acknowledge(items));
+        if has_update {
+            self.entry.subscriber.mark_dirty(self.entry.id);
         }
         count
     }
 
     fn retain(&self, items: &[(Priority, u64)]) {
         let is_revoked = self.entry.is_revoked.load(Ordering::Relaxed);
-        if !is_revoked && self.entry.with(|core| core.retain(items)) {
-            self.entry.link.mark_dirty(self.entry.number);
+        if !is_revoked && self.entry.with_state(|state| state.retain(items)) {
+            self.entry.subscriber.mark_dirty(self.entry.id);
         }
     }
 
-    fn go_on(&self, pause: Duration) {
+    fn resume_after(&self, delay: Duration) {
         let entry = Arc::clone(&self.entry);
-        self.owner.spawn(async move {
-            tokio::time::sleep(pause).await;
-            entry.link.detach(entry.number);
+        self.manager.spawn(async move {
+            tokio::time::sleep(delay).await;
+            entry.subscriber.detach(entry.id);
         });
     }
 
     fn send(
         self: Arc<Self>,
-        message: Outgoing,
+        message: NewMessage,
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Accepted, RelayError>> {
         Box::pin(async move {
             if self.entry.is_revoked.load(Ordering::Relaxed) {
                 return Err(RelayError::Unauthenticated);
             }
-            let notes = self.entry.notes_contacts.load(Ordering::Relaxed);
-            let sending = self.owner.router().context().sending(&message);
+            let auto_approves = self.entry.auto_approves_contacts.load(Ordering::Relaxed);
+            let trace = self.manager.router().context().trace_send(&message);
             // Once some were noted, others may wait for that: the next one comes behind them.
-            let result = match notes || self.noting.get().is_some() {
+            let result = match auto_approves || self.contact_lock.get().is_some() {
                 // Boxed: what few connections need shall not make all their messages larger.
-                true => Box::pin(self.send_noted(message, notes, deadline)).await,
-                false => self.outbound.send(self.owner.router(), message, deadline).await,
+                true => {
+                    Box::pin(self.send_recording_contact(message, auto_approves, deadline)).await
+                }
+                false => self.outbound.send(self.manager.router(), message, deadline).await,
             };
-            if let Some(sending) = sending {
-                sending.answered(&result);
+            if let Some(trace) = trace {
+                trace.end_send(&result);
             }
-            if result.is_err() && self.outbound.is_overrun() {
-                self.owner.close(&self.entry, CloseReason::TryAgainLater);
+            if result.is_err() && self.outbound.is_over_limit() {
+                self.manager.close(&self.entry, CloseReason::TryAgainLater);
             }
             result
         })
     }
 }
 
-impl Drop for LiveSession {
+impl Drop for SessionHandle {
     fn drop(&mut self) {
         self.entry.is_closed.store(true, Ordering::Relaxed);
-        self.owner.end(&self.entry);
+        self.manager.on_disconnected(&self.entry);
     }
 }

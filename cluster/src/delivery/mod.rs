@@ -1,8 +1,8 @@
 //! From a front door to a mailbox and back: router, sessions, subscriptions, live frames, keys.
 //!
-//! Two sides meet here. The *node of a connection* has the [`router::Router`], the
-//! [`sessions::Sessions`], the cached keys and the [`live::Live`] frames. The *leader of a shard*
-//! has the [`service::Service`] with its mailbox actors and the [`leases::Leases`] it granted.
+//! Two sides meet here. The *node of a connection* has the [`router::ShardRouter`], the
+//! [`sessions::SessionManager`], the cached keys and the [`ephemeral::Live`] frames. The *leader of a shard*
+//! has the [`service::ShardService`] with its mailbox actors and the [`leases::GrantedLeases`] it granted.
 //! Every node is both; they speak [`wire`] with each other, over the network or directly.
 
 mod contacts;
@@ -54,15 +54,15 @@ use std::{
 };
 
 use bytes::Bytes;
-use entities::{ClusterPort, Courier, Watches};
-use handle::ClusterHandle;
+use entities::{ClusterEntityBackend, OutboxDispatcher, WatchClient};
+use handle::RelayHandle;
 use heliograph_contracts::{Accepted, CloseReason, Relay, RelayError, entities::Entities};
 use heliograph_transport::{BoxFuture, NodeId, PeerEvent};
-use live::Live;
-use router::Router;
-use service::{NoticeSink, Service, ServiceParts};
-use sessions::{SessionParts, Sessions};
-use tickets::Tickets;
+use live::EphemeralRouter;
+use router::ShardRouter;
+use service::{NoticeSink, ShardService, ShardServiceDeps};
+use sessions::{SessionManager, SessionManagerDeps};
+use tickets::TicketVerifier;
 use tokio::time::Instant;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use wire::{RelayNotice, RelayRequest};
@@ -75,73 +75,73 @@ use crate::{
     peer_client::PeerClient,
 };
 
-/// The delivery side of a node: serves peers, and front doors through [`Delivery::relay`].
-pub(crate) struct Delivery {
-    service: Arc<Service>,
-    sessions: Arc<Sessions>,
-    live: Arc<Live>,
-    handle: Arc<ClusterHandle>,
+/// The delivery side of a node: serves peers, and front doors through [`RelayService::relay`].
+pub(crate) struct RelayService {
+    service: Arc<ShardService>,
+    sessions: Arc<SessionManager>,
+    ephemeral: Arc<EphemeralRouter>,
+    handle: Arc<RelayHandle>,
     entities: Entities,
     tasks: TaskTracker,
-    stopping: CancellationToken,
+    shutdown: CancellationToken,
 }
 
-impl std::fmt::Debug for Delivery {
+impl std::fmt::Debug for RelayService {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Delivery")
     }
 }
 
-impl Delivery {
+impl RelayService {
     /// Starts delivery; called before any shard runs, within a Tokio runtime.
     pub(crate) fn start(context: &Arc<Context>) -> Arc<Self> {
-        let surroundings = context.surroundings.clone();
-        let service = Service::new(ServiceParts {
-            local: context.local(),
+        let env = context.env.clone();
+        let service = ShardService::new(ShardServiceDeps {
+            local: context.local_id(),
             shards: Arc::clone(&context.shards),
             leaders: Arc::clone(&context.leaders),
             topology: context.topology.subscribe(),
             peers: PeerClient::new(Arc::clone(&context.network)),
-            surroundings: surroundings.clone(),
+            env: env.clone(),
         });
-        let (tasks, stopping) = (TaskTracker::new(), CancellationToken::new());
-        let router = Arc::new(Router::new(Arc::clone(&service), Arc::clone(context)));
-        let sessions = Sessions::new(SessionParts {
+        let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
+        let router = Arc::new(ShardRouter::new(Arc::clone(&service), Arc::clone(context)));
+        let sessions = SessionManager::new(SessionManagerDeps {
             router: Arc::clone(&router),
             tasks: tasks.clone(),
-            stopping: stopping.clone(),
-            boot: surroundings.random(),
+            shutdown: shutdown.clone(),
+            boot_id: env.random_u64(),
         });
-        let sink: Weak<Sessions> = Arc::downgrade(&sessions);
+        let sink: Weak<SessionManager> = Arc::downgrade(&sessions);
         service.set_local_sink(sink);
-        let live = Arc::new(Live::new(Arc::clone(&router), Arc::clone(&sessions)));
-        sessions.spawn(Arc::clone(&service).sweep());
-        sessions.spawn(Arc::clone(&service).end_keys());
-        sessions.spawn(Arc::clone(&service).keep_bounds());
-        sessions.spawn(Arc::clone(&service).keep_sums(Arc::clone(context)));
-        sessions.spawn(Sessions::renew(Arc::downgrade(&sessions)));
+        let ephemeral = Arc::new(EphemeralRouter::new(Arc::clone(&router), Arc::clone(&sessions)));
+        sessions.spawn(Arc::clone(&service).run_lease_sweeper());
+        sessions.spawn(Arc::clone(&service).run_revocation_notifier());
+        sessions.spawn(Arc::clone(&service).run_quota_sync());
+        sessions.spawn(Arc::clone(&service).run_usage_exchange(Arc::clone(context)));
+        sessions.spawn(SessionManager::run_lease_renewal(Arc::downgrade(&sessions)));
         let leaders = Arc::clone(&context.leaders);
-        sessions.spawn(Sessions::follow_leaders(Arc::downgrade(&sessions), leaders));
-        let watches = Watches::new(Arc::clone(&router), Arc::clone(&sessions));
-        let port = ClusterPort { router: Arc::clone(&router), surroundings, watches };
-        let entities = Entities::new(Arc::new(port));
-        let courier = Courier {
+        sessions.spawn(SessionManager::watch_leaders(Arc::downgrade(&sessions), leaders));
+        let watches = WatchClient::new(Arc::clone(&router), Arc::clone(&sessions));
+        let backend = ClusterEntityBackend { router: Arc::clone(&router), env, watches };
+        let entities = Entities::new(Arc::new(backend));
+        let dispatcher = OutboxDispatcher {
             service: Arc::clone(&service),
             router: Arc::clone(&router),
             entities: entities.clone(),
-            domains: context.config.domains.clone(),
-            holds: Arc::clone(&context.holds),
+            handlers: context.config.entity_handlers.clone(),
+            backup_barrier: Arc::clone(&context.backup_barrier),
         };
-        sessions.spawn(courier.run());
-        sessions.spawn(entities::measure(Arc::clone(context)));
-        let handle = Arc::new(ClusterHandle {
+        sessions.spawn(dispatcher.run());
+        sessions.spawn(entities::report_gauges(Arc::clone(context)));
+        let handle = Arc::new(RelayHandle {
             router,
             sessions: Arc::clone(&sessions),
-            live: Arc::clone(&live),
-            tickets: Tickets::new(context.local(), context.boot),
+            ephemeral: Arc::clone(&ephemeral),
+            tickets: TicketVerifier::new(context.local_id(), context.boot_id),
             context: Arc::clone(context),
         });
-        Arc::new(Self { service, sessions, live, handle, entities, tasks, stopping })
+        Arc::new(Self { service, sessions, ephemeral, handle, entities, tasks, shutdown })
     }
 
     /// What front doors use.
@@ -155,12 +155,12 @@ impl Delivery {
     }
 
     /// Returns whether a salvaged message waits in its mailbox or has recently left it.
-    pub(crate) async fn knows(
+    pub(crate) async fn contains_message(
         &self,
         message: &StoredMessage,
         deadline: Instant,
     ) -> Result<bool, RelayError> {
-        replay::knows(&self.handle.router, message, deadline).await
+        replay::contains_message(&self.handle.router, message, deadline).await
     }
 
     /// Stores a salvaged message again.
@@ -175,23 +175,23 @@ impl Delivery {
 
     /// The node is going away: connections that are left are told to go elsewhere, and what they
     /// acknowledged last is brought to its end, for `patience` at most.
-    pub(crate) async fn drain(&self, patience: Duration) {
-        self.sessions.close_all(CloseReason::NodeRestarts);
-        if !self.sessions.last_words(patience).await {
+    pub(crate) async fn drain(&self, timeout: Duration) {
+        self.sessions.close_all(CloseReason::NodeRestarting);
+        if !self.sessions.flush_acks(timeout).await {
             tracing::info!("last acknowledgements are unconfirmed: their messages come again");
         }
     }
 
     /// Ends all tasks and actors.
     pub(crate) async fn stop(&self) {
-        self.stopping.cancel();
+        self.shutdown.cancel();
         self.service.stop();
         self.tasks.close();
         self.tasks.wait().await;
     }
 
     /// Answers a peer's request (without its envelope); `None` for bytes this build does not know.
-    pub(crate) fn call(
+    pub(crate) fn handle_request(
         self: Arc<Self>,
         from: NodeId,
         request: Bytes,
@@ -199,42 +199,44 @@ impl Delivery {
     ) -> BoxFuture<'static, Option<Bytes>> {
         Box::pin(async move {
             let request: RelayRequest = wire::decode(&request)?;
-            let answer = self.service.serve(from, request, deadline).await;
-            Some(wire::encode_answer(&answer))
+            let response = self.service.handle(from, request, deadline).await;
+            Some(wire::encode_response(&response))
         })
     }
 
     /// Takes a peer's notice (without its envelope).
-    pub(crate) fn notify(&self, from: NodeId, payload: Bytes) {
+    pub(crate) fn on_notice(&self, from: NodeId, payload: Bytes) {
         match wire::decode(&payload) {
-            Some(RelayNotice::Orphaned { number }) => self.service.orphaned(from, number),
-            Some(RelayNotice::Live { mailbox, payload }) => {
-                self.live.arrived(from, mailbox, &payload);
+            Some(RelayNotice::Orphaned { session_id }) => {
+                self.service.on_orphaned(from, session_id)
             }
-            Some(RelayNotice::LiveGone { mailbox }) => self.live.forget(&mailbox),
-            Some(RelayNotice::Sums(sums)) => self.service.hear_sums(sums),
-            Some(notice) => self.sessions.notice(from, notice),
+            Some(RelayNotice::Ephemeral { mailbox, payload }) => {
+                self.ephemeral.on_frame(from, mailbox, &payload);
+            }
+            Some(RelayNotice::RecipientOffline { mailbox }) => self.ephemeral.invalidate(&mailbox),
+            Some(RelayNotice::SenderUsage(report)) => self.service.on_usage_report(report),
+            Some(notice) => self.sessions.on_notice(from, notice),
             None => tracing::warn!(peer = %from, "a relay notice is not of this version"),
         }
     }
 
     /// Takes a change of a peer's connection.
-    pub(crate) fn peer(&self, event: PeerEvent) {
+    pub(crate) fn on_peer_event(&self, event: PeerEvent) {
         match event {
             PeerEvent::Disconnected(node) | PeerEvent::TripwireBroken(node) => {
-                self.sessions.peer_lost(node);
+                self.sessions.on_peer_lost(node);
             }
             PeerEvent::Connected(_) => {}
         }
     }
 }
 
-impl ShardObserver for Delivery {
-    fn applied(&self, shard: ShardId, term: u64, effects: Vec<Effect>) {
-        self.service.applied(shard, term, effects);
+impl ShardObserver for RelayService {
+    fn on_applied(&self, shard: ShardId, term: u64, effects: Vec<Effect>) {
+        self.service.on_applied(shard, term, effects);
     }
 
-    fn leadership(&self, shard: ShardId, leadership: &Leadership) {
-        self.service.leadership(shard, leadership);
+    fn on_leadership_change(&self, shard: ShardId, leadership: &Leadership) {
+        self.service.on_leadership_change(shard, leadership);
     }
 }

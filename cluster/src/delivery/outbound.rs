@@ -1,5 +1,5 @@
 //! Messages on their way from a front door to their recipients' shards; those of one connection in
-//! their order ([`super::turns`]).
+//! their order ([`super::sequencer`]).
 
 use std::{
     collections::BTreeMap,
@@ -8,84 +8,84 @@ use std::{
 };
 
 use bytes::Bytes;
-use heliograph_contracts::{Accepted, Feature, Outgoing, Receipt, RelayError};
+use heliograph_contracts::{Accepted, Feature, NewMessage, Receipt, RelayError};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 use super::{
     contents,
     fingerprint::Fingerprints,
-    router::{Kind, Router},
-    turns::{self, Step, Turns},
-    wire::{RelayAnswer, RelayRequest},
+    router::{RequestClass, ShardRouter},
+    turns::{self, SendSequencer, SendStep},
+    wire::{RelayRequest, RelayResponse},
 };
 use crate::{
-    Settings, Topology,
-    machine::{self, Enqueue, Origin, Outcome, Turn},
+    ClusterSettings, Topology,
+    machine::{self, Enqueue, MessageOrigin, Outcome, SendOrder},
     model::{MailboxKey, MessageId},
 };
 
 struct State {
-    turns: Turns,
+    sequencer: SendSequencer,
     /// Of those who wait for their turn.
-    waiting: BTreeMap<u64, Waker>,
+    wakers: BTreeMap<u64, Waker>,
 }
 
 /// What a connection sends.
-pub(super) struct Outbound(Mutex<State>);
+pub(super) struct OrderedSender(Mutex<State>);
 
-impl Outbound {
+impl OrderedSender {
     /// For a new connection; `start` is random.
-    pub(super) fn new(start: u64) -> Self {
-        Self(Mutex::new(State { turns: Turns::new(start), waiting: BTreeMap::new() }))
+    pub(super) fn new(seed: u64) -> Self {
+        Self(Mutex::new(State { sequencer: SendSequencer::new(seed), wakers: BTreeMap::new() }))
     }
 
-    /// Whether the connection has to end: see [`Turns::is_overrun`].
-    pub(super) fn is_overrun(&self) -> bool {
-        self.0.lock().turns.is_overrun()
+    /// Whether the connection has to end: see [`SendSequencer::is_over_limit`].
+    pub(super) fn is_over_limit(&self) -> bool {
+        self.0.lock().sequencer.is_over_limit()
     }
 
     /// Stores a message after those that this was called for earlier, for the same recipient and
     /// priority. It is on its way when this was first polled.
     pub(super) async fn send(
         &self,
-        router: &Router,
-        message: Outgoing,
+        router: &ShardRouter,
+        message: NewMessage,
         deadline: Instant,
     ) -> Result<Accepted, RelayError> {
-        let (enqueue, content) = contents::prepare(message, router)?;
-        let id = self.0.lock().turns.join(&enqueue);
-        let mut flight = Flight::new(self, id, enqueue, content);
+        let (enqueue, content) = contents::prepare_enqueue(message, router)?;
+        let id = self.0.lock().sequencer.push(&enqueue);
+        let mut in_flight = InFlightSend::new(self, id, enqueue, content);
         loop {
             // Out of time it is left behind, if anybody was asked for it.
             let step = timeout_at(deadline, poll_fn(|cx| self.poll_step(id, cx))).await;
             match step.map_err(|_| RelayError::Unavailable)? {
-                Step::Go(after) => {
-                    if let Some(result) = flight.go(router, after, deadline).await {
+                SendStep::Send(after) => {
+                    if let Some(result) = in_flight.attempt(router, after, deadline).await {
                         return result;
                     }
                 }
-                Step::Settle(id, left) => {
-                    let mut left = Flight::new(self, id, *left, None);
-                    left.is_repeated = true;
+                SendStep::Resolve(id, abandoned) => {
+                    let mut abandoned = InFlightSend::new(self, id, *abandoned, None);
+                    abandoned.is_retry = true;
                     // Its own sender has gone: only whether there is an outcome counts.
-                    let asked = Box::pin(left.go(router, None, deadline)).await;
-                    if let Some(Err(error)) = asked
-                        && left.request.is_some()
+                    let result = Box::pin(abandoned.attempt(router, None, deadline)).await;
+                    if let Some(Err(error)) = result
+                        && abandoned.request.is_some()
                     {
                         return Err(error);
                     }
                 }
-                Step::Wait => {}
+                SendStep::Wait => {}
             }
         }
     }
 
-    fn poll_step(&self, id: u64, cx: &Context<'_>) -> Poll<Step> {
-        let State { turns, waiting } = &mut *self.0.lock();
-        match turns.step(id) {
-            Step::Wait => {
-                waiting.insert(id, cx.waker().clone());
+    fn poll_step(&self, id: u64, cx: &Context<'_>) -> Poll<SendStep> {
+        let State { sequencer, wakers } = &mut *self.0.lock();
+        match sequencer.next_step(id) {
+            SendStep::Wait => {
+                wakers.insert(id, cx.waker().clone());
                 Poll::Pending
             }
             step => Poll::Ready(step),
@@ -93,38 +93,43 @@ impl Outbound {
     }
 
     /// Notes what happened to `id`, and wakes those whose turn has come, in their order.
-    fn note(&self, id: u64, event: impl FnOnce(&mut Turns) -> Vec<u64>) {
-        let woken: Vec<_> = {
-            let State { turns, waiting } = &mut *self.0.lock();
-            waiting.remove(&id);
-            event(turns).iter().filter_map(|id| waiting.remove(id)).collect()
+    fn update(&self, id: u64, event: impl FnOnce(&mut SendSequencer) -> Vec<u64>) {
+        let ready: Vec<_> = {
+            let State { sequencer, wakers } = &mut *self.0.lock();
+            wakers.remove(&id);
+            event(sequencer).iter().filter_map(|id| wakers.remove(id)).collect()
         };
-        woken.into_iter().for_each(Waker::wake);
+        ready.into_iter().for_each(Waker::wake);
     }
 }
 
 /// A message without an outcome. Dropped, it is left behind for the next one's sender.
-struct Flight<'a> {
-    outbound: &'a Outbound,
+struct InFlightSend<'a> {
+    sender: &'a OrderedSender,
     id: u64,
     /// Whether it was asked for before.
-    is_repeated: bool,
+    is_retry: bool,
     /// An `Enqueue`; `None` once there is an outcome.
     request: Option<RelayRequest>,
     /// What is to be uploaded first.
     content: Option<Box<Bytes>>,
 }
 
-impl<'a> Flight<'a> {
-    fn new(outbound: &'a Outbound, id: u64, enqueue: Enqueue, content: Option<Box<Bytes>>) -> Self {
+impl<'a> InFlightSend<'a> {
+    fn new(
+        sender: &'a OrderedSender,
+        id: u64,
+        enqueue: Enqueue,
+        content: Option<Box<Bytes>>,
+    ) -> Self {
         let request = Some(RelayRequest::Enqueue(enqueue));
-        Self { outbound, id, is_repeated: false, request, content }
+        Self { sender, id, is_retry: false, request, content }
     }
 
     /// Asks the shard to store it; `None` where it was not its turn, or it has to be uploaded anew.
-    async fn go(
+    async fn attempt(
         &mut self,
-        router: &Router,
+        router: &ShardRouter,
         after: Option<(u128, u16)>,
         deadline: Instant,
     ) -> Option<Result<Accepted, RelayError>> {
@@ -135,30 +140,30 @@ impl<'a> Flight<'a> {
         };
         if let Err(error) = uploaded {
             // The shard has not been asked, or has refused what it was asked.
-            self.settle();
+            self.complete();
             return Some(Err(error));
         }
         let RelayRequest::Enqueue(enqueue) = &mut *request else { return None };
-        enqueue.turn = Turn::new(turns::number(self.id), after);
+        enqueue.order = SendOrder::new(turns::sequence_number(self.id), after);
         let mailbox = enqueue.mailbox;
-        let is_first = !std::mem::replace(&mut self.is_repeated, true);
-        match router.ask(&mailbox, Kind::Prompt, request, deadline).await {
-            Ok(routed) if routed.answer == RelayAnswer::Done(Outcome::OutOfTurn) => {
-                self.outbound.note(self.id, |turns| turns.refused(self.id));
+        let is_first = !std::mem::replace(&mut self.is_retry, true);
+        match router.call(&mailbox, RequestClass::Normal, request, deadline).await {
+            Ok(routed) if routed.response == RelayResponse::Done(Outcome::OutOfOrder) => {
+                self.sender.update(self.id, |sequencer| sequencer.on_out_of_order(self.id));
                 None
             }
             Ok(routed)
                 if self.content.is_some()
-                    && contents::is_to_be_repeated(request, &routed.answer) =>
+                    && contents::reset_if_upload_rejected(request, &routed.response) =>
             {
                 None
             }
             Ok(routed) => {
-                self.settle();
-                Some(accepted(routed.answer))
+                self.complete();
+                Some(to_send_result(routed.response))
             }
             Err(RelayError::Overloaded) if is_first => {
-                self.settle();
+                self.complete();
                 Some(Err(RelayError::Overloaded))
             }
             // An earlier request for it may still be on its way.
@@ -167,30 +172,35 @@ impl<'a> Flight<'a> {
         }
     }
 
-    fn settle(&mut self) {
+    fn complete(&mut self) {
         self.request = None;
-        self.outbound.note(self.id, |turns| turns.settled(self.id));
+        self.sender.update(self.id, |sequencer| sequencer.on_completed(self.id));
     }
 }
 
-impl Drop for Flight<'_> {
+impl Drop for InFlightSend<'_> {
     fn drop(&mut self) {
         let Some(RelayRequest::Enqueue(enqueue)) = self.request.take() else { return };
         if self.content.is_some() && enqueue.blob.is_none() {
             // What is not uploaded the shard does not have.
-            self.settle();
+            self.complete();
         } else {
-            self.outbound.note(self.id, |turns| turns.left(self.id, Box::new(enqueue)));
+            self.sender
+                .update(self.id, |sequencer| sequencer.on_abandoned(self.id, Box::new(enqueue)));
         }
     }
 }
 
 /// What a shard is asked for a message that stands alone. Of its origin nodes are told that all know what one is.
-pub(super) fn enqueue(message: Outgoing, origin: Origin, topology: &Topology) -> Enqueue {
-    let fingerprints = Fingerprints::of(&message, &topology.settings.secret_key);
+pub(super) fn build_enqueue(
+    message: NewMessage,
+    origin: MessageOrigin,
+    topology: &Topology,
+) -> Enqueue {
+    let fingerprints = Fingerprints::new(&message, &topology.settings.secret_key);
     let mailbox = topology.key_hasher().mailbox(&message.recipient);
     Enqueue {
-        receipt: receipt(&message, (mailbox, fingerprints.message), topology),
+        receipt: build_receipt(&message, (mailbox, fingerprints.message), topology),
         mailbox,
         ttl_ms: ttl_ms(&message, &topology.settings),
         sender: message.sender,
@@ -200,56 +210,64 @@ pub(super) fn enqueue(message: Outgoing, origin: Origin, topology: &Topology) ->
         sender_fingerprint: fingerprints.sender,
         content_fingerprint: fingerprints.content,
         content: message.content,
-        turn: Turn::default(),
+        order: SendOrder::default(),
         blob: None,
-        origin: if topology.has(Feature::Senders) { origin } else { Origin::Untold },
+        origin: if topology.has_feature(Feature::SenderControls) {
+            origin
+        } else {
+            MessageOrigin::Unspecified
+        },
     }
 }
 
 /// What is kept beside a message for its sender.
-fn receipt(
-    message: &Outgoing,
+fn build_receipt(
+    message: &NewMessage,
     (mailbox, fingerprint): (MailboxKey, u128),
     topology: &Topology,
-) -> Option<Box<machine::Receipt>> {
+) -> Option<Box<machine::ReceiptCommand>> {
     let Receipt { acknowledged, expired } =
-        message.receipt.as_deref().filter(|_| topology.has(Feature::Senders))?;
+        message.receipt.as_deref().filter(|_| topology.has_feature(Feature::SenderControls))?;
     let id = blake3::hash(&fingerprint.to_le_bytes()).to_hex();
-    let letter = Outgoing {
+    let notification = NewMessage {
         sender: message.recipient.clone(),
-        is_newcomer: false,
-        notes_contacts: false,
+        is_new_device: false,
+        auto_approves_contacts: false,
         recipient: message.sender.clone(),
         message_id: MessageId::new(&format!("receipt-{}", &id[..32])).expect("it is short"),
         priority: message.priority,
         ttl: None,
         content: acknowledged.clone(),
-        annex_bytes: 0,
+        metadata_bytes: 0,
         receipt: None,
     };
-    let letter = enqueue(letter, Origin::Asked, topology);
-    let to = topology.shard_of(letter.mailbox.slot());
-    let to = (to != topology.shard_of(mailbox.slot())).then_some(to);
-    Some(Box::new(machine::Receipt { to, letter, expired: expired.clone() }))
+    let notification = build_enqueue(notification, MessageOrigin::Receipt, topology);
+    let to = topology.shard_of(notification.mailbox.slot());
+    let shard = (to != topology.shard_of(mailbox.slot())).then_some(to);
+    Some(Box::new(machine::ReceiptCommand {
+        shard,
+        message: notification,
+        expired_content: expired.clone(),
+    }))
 }
 
 /// What the shard's answer means to the sender.
-pub(super) fn accepted(answer: RelayAnswer) -> Result<Accepted, RelayError> {
-    match answer {
-        RelayAnswer::Done(Outcome::Enqueued { seq, accepted_ms, duplicate }) => {
+pub(super) fn to_send_result(response: RelayResponse) -> Result<Accepted, RelayError> {
+    match response {
+        RelayResponse::Done(Outcome::Enqueued { seq, accepted_ms, duplicate }) => {
             Ok(Accepted { seq, accepted_ms, duplicate })
         }
-        RelayAnswer::Done(Outcome::Conflict) => Err(RelayError::MessageConflict),
-        RelayAnswer::Done(Outcome::MailboxFull) => Err(RelayError::MailboxFull),
-        RelayAnswer::Done(Outcome::NoRoom) => Err(RelayError::NoSpace),
-        RelayAnswer::Done(Outcome::SenderFull) => Err(RelayError::SenderFull),
-        RelayAnswer::Done(Outcome::TooLarge) => Err(RelayError::TooLarge),
-        RelayAnswer::Done(Outcome::NotAccepted) => Err(RelayError::NotAccepted),
+        RelayResponse::Done(Outcome::Conflict) => Err(RelayError::MessageConflict),
+        RelayResponse::Done(Outcome::MailboxFull) => Err(RelayError::MailboxFull),
+        RelayResponse::Done(Outcome::InsufficientStorage) => Err(RelayError::NoSpace),
+        RelayResponse::Done(Outcome::SenderQuotaExceeded) => Err(RelayError::SenderQuotaExceeded),
+        RelayResponse::Done(Outcome::TooLarge) => Err(RelayError::TooLarge),
+        RelayResponse::Done(Outcome::SenderNotAccepted) => Err(RelayError::NotAccepted),
         _ => Err(RelayError::Unavailable),
     }
 }
 
-fn ttl_ms(message: &Outgoing, settings: &Settings) -> u64 {
-    let Some(wish) = message.ttl else { return settings.ttl_default_ms };
-    u64::try_from(wish.as_millis()).unwrap_or(u64::MAX).min(settings.limits.ttl_max_ms)
+fn ttl_ms(message: &NewMessage, settings: &ClusterSettings) -> u64 {
+    let Some(requested) = message.ttl else { return settings.default_ttl_ms };
+    u64::try_from(requested.as_millis()).unwrap_or(u64::MAX).min(settings.shard_config.max_ttl_ms)
 }

@@ -1,23 +1,23 @@
 //! Recovery codes: how a node asks for them, and what the leader of the device's shard does.
 
 use futures_util::future::try_join_all;
-use heliograph_contracts::{ApiKey, RecoveryCode, RecoveryRight, Registration, RelayError};
+use heliograph_contracts::{ApiKey, RecoveryCode, RecoveryProof, Registration, RelayError};
 use tokio::time::Instant;
 
 use super::{
-    handle::ClusterHandle,
-    router::Kind,
-    service::Service,
-    service_grants::{News, outlive_former},
-    wire::{Failure, RelayAnswer, RelayRequest},
+    handle::RelayHandle,
+    router::RequestClass,
+    service::ShardService,
+    service_grants::{KeyEvent, wait_for_previous_leases},
+    wire::{LeaderError, RelayRequest, RelayResponse},
 };
 use crate::{
-    machine::{Command, Outcome, RecoveryCommand, RecoveryHash, Register, SetRecovery},
+    machine::{Command, Outcome, RecoveryCommand, RecoveryProofHash, Register, SetRecoveryCode},
     model::{DeviceId, MailboxKey},
 };
 
 /// What the shard keeps of a code: BLAKE3 under the cluster's key. The mailbox salts it.
-fn hash(code: &RecoveryCode, mailbox: &MailboxKey, secret_key: &[u8; 32]) -> [u8; 32] {
+fn hash_code(code: &RecoveryCode, mailbox: &MailboxKey, secret_key: &[u8; 32]) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new_keyed(secret_key);
     hasher.update(b"heliograph recovery code v1");
     hasher.update(&mailbox.0);
@@ -25,69 +25,72 @@ fn hash(code: &RecoveryCode, mailbox: &MailboxKey, secret_key: &[u8; 32]) -> [u8
     *hasher.finalize().as_bytes()
 }
 
-impl ClusterHandle {
-    pub(super) async fn recover_device(
+impl RelayHandle {
+    pub(super) async fn redeem_recovery_code(
         &self,
         request: Registration,
         code: RecoveryCode,
         deadline: Instant,
     ) -> Result<ApiKey, RelayError> {
-        let topology = self.knowing_senders()?;
-        let device = self.registration(request)?;
-        let mailbox = device.mailbox;
-        let code = hash(&code, &mailbox, &topology.settings.secret_key);
+        let topology = self.require_senders_feature()?;
+        let command = self.build_register_command(request)?;
+        let mailbox = command.mailbox;
+        let code = hash_code(&code, &mailbox, &topology.settings.secret_key);
         let recover = |key_id, key_hash| {
-            let register = Register { key_id, key_hash, ..device.clone() };
-            RelayRequest::Recovery(RecoveryCommand::Use { code, register }.into())
+            let register = Register { key_id, key_hash, ..command.clone() };
+            RelayRequest::Recovery(RecoveryCommand::Redeem { code, register }.into())
         };
-        self.give_key(&mailbox, recover, deadline).await
+        self.issue_key(&mailbox, recover, deadline).await
     }
 
-    pub(super) async fn set_code(
+    pub(super) async fn store_recovery_code(
         &self,
         device: DeviceId,
         code: RecoveryCode,
-        right: RecoveryRight,
+        proof: RecoveryProof,
         deadline: Instant,
     ) -> Result<(), RelayError> {
-        let topology = self.knowing_senders()?;
+        let topology = self.require_senders_feature()?;
         let mailbox = topology.key_hasher().mailbox(&device);
-        let hash = |code: &RecoveryCode| hash(code, &mailbox, &topology.settings.secret_key);
-        let right = match right {
-            RecoveryRight::Code(shown) => RecoveryHash::Code(hash(&shown)),
-            RecoveryRight::PublicKey(key) => RecoveryHash::PublicKey(key),
+        let hash_code =
+            |code: &RecoveryCode| hash_code(code, &mailbox, &topology.settings.secret_key);
+        let proof = match proof {
+            RecoveryProof::Code(current) => RecoveryProofHash::Code(hash_code(&current)),
+            RecoveryProof::PublicKey(key) => RecoveryProofHash::PublicKey(key),
         };
-        let set = SetRecovery { mailbox, code: hash(&code), right };
+        let set = SetRecoveryCode { mailbox, code: hash_code(&code), proof };
         let request = RelayRequest::Recovery(RecoveryCommand::Set(set).into());
-        match self.router.ask(&mailbox, Kind::Prompt, &request, deadline).await?.answer {
-            RelayAnswer::Done(Outcome::RecoverySet) => Ok(()),
-            RelayAnswer::Done(Outcome::RecoveryInvalid) => Err(RelayError::RecoveryInvalid),
-            RelayAnswer::Done(Outcome::RecoveryFull) => Err(RelayError::RecoveryFull),
-            RelayAnswer::Done(Outcome::DeviceTaken) => Err(RelayError::DeviceTaken),
-            RelayAnswer::Done(Outcome::Banned) => Err(RelayError::Banned),
+        match self.router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response {
+            RelayResponse::Done(Outcome::RecoverySet) => Ok(()),
+            RelayResponse::Done(Outcome::RecoveryInvalid) => Err(RelayError::InvalidRecoveryCode),
+            RelayResponse::Done(Outcome::TooManyRecoveryCodes) => {
+                Err(RelayError::TooManyRecoveryCodes)
+            }
+            RelayResponse::Done(Outcome::DeviceTaken) => Err(RelayError::DeviceTaken),
+            RelayResponse::Done(Outcome::Banned) => Err(RelayError::Banned),
             _ => Err(RelayError::Unavailable),
         }
     }
 }
 
-impl Service {
-    pub(super) async fn recovery(
+impl ShardService {
+    pub(super) async fn handle_recovery(
         &self,
         command: Box<RecoveryCommand>,
         deadline: Instant,
-    ) -> Result<RelayAnswer, Failure> {
+    ) -> Result<RelayResponse, LeaderError> {
         let mailbox = command.mailbox();
-        let (shard, fence) = self.acting_for(mailbox.slot())?;
-        let since = self.enter(fence);
-        let outcome = self.propose_in(&shard, Command::Recovery(command), deadline).await?;
+        let (shard, fence) = self.require_slot_leader(mailbox.slot())?;
+        let leader_since = self.enter_term(fence);
+        let outcome = self.propose_to(&shard, Command::Recovery(command), deadline).await?;
         if let Outcome::Recovered { key_ids } = &outcome {
             // By their ids: a request that comes late ends no connection of the new phone.
-            let ended = key_ids
-                .iter()
-                .map(|key_id| self.tell_holders(mailbox, News::Revoked(Some(*key_id)), deadline));
-            try_join_all(ended).await?;
-            outlive_former(since, deadline).await?;
+            let notifications = key_ids.iter().map(|key_id| {
+                self.notify_key_holders(mailbox, KeyEvent::Revoked(Some(*key_id)), deadline)
+            });
+            try_join_all(notifications).await?;
+            wait_for_previous_leases(leader_since, deadline).await?;
         }
-        Ok(RelayAnswer::Done(outcome))
+        Ok(RelayResponse::Done(outcome))
     }
 }

@@ -5,40 +5,40 @@ use tokio::time::Instant;
 
 use super::{
     contents, fingerprint, outbound,
-    router::{Kind, Router},
-    wire::{FateRequest, RelayAnswer, RelayRequest},
+    router::{RequestClass, ShardRouter},
+    wire::{MessageStatusRequest, RelayRequest, RelayResponse},
 };
 use crate::{
-    machine::{Enqueue, Origin, Turn, queries::StoredMessage},
-    model::ROW_CONTENT_BYTES_MAX,
+    machine::{Enqueue, MessageOrigin, SendOrder, queries::StoredMessage},
+    model::MAX_INLINE_CONTENT_BYTES,
 };
 
 /// Returns whether the message waits in its mailbox or has recently left it.
 ///
 /// Unlike deduplication, this also finds a waiting message that is older than the deduplication
 /// window.
-pub(super) async fn knows(
-    router: &Router,
+pub(super) async fn contains_message(
+    router: &ShardRouter,
     message: &StoredMessage,
     deadline: Instant,
 ) -> Result<bool, RelayError> {
     let key = router.topology()?.settings.secret_key;
-    let request = RelayRequest::Fate(Box::new(FateRequest {
+    let request = RelayRequest::MessageStatus(Box::new(MessageStatusRequest {
         mailbox: message.mailbox,
         sender: message.sender.clone(),
-        sender_fingerprint: fingerprint::of_sender(&message.sender, &key),
+        sender_fingerprint: fingerprint::hash_sender(&message.sender, &key),
         fingerprint: message.fingerprint,
-        cancels: false,
+        cancel: false,
     }));
-    match router.ask(&message.mailbox, Kind::Prompt, &request, deadline).await?.answer {
-        RelayAnswer::Fate(status) => Ok(status.is_some()),
+    match router.call(&message.mailbox, RequestClass::Normal, &request, deadline).await?.response {
+        RelayResponse::MessageStatus(status) => Ok(status.is_some()),
         _ => Err(RelayError::Unavailable),
     }
 }
 
 /// Appends the message to its mailbox under its original id. The content must be complete.
 pub(super) async fn replay(
-    router: &Router,
+    router: &ShardRouter,
     message: StoredMessage,
     ttl_ms: u64,
     deadline: Instant,
@@ -46,11 +46,12 @@ pub(super) async fn replay(
     let key = router.topology()?.settings.secret_key;
     let StoredMessage { mailbox, priority, sender, message_id, fingerprint, mut content, .. } =
         message;
-    let content_fingerprint = fingerprint::of_content(&content, &key);
-    let large = (content.len() > ROW_CONTENT_BYTES_MAX).then(|| std::mem::take(&mut content));
+    let content_fingerprint = fingerprint::hash_content(&content, &key);
+    let large_content =
+        (content.len() > MAX_INLINE_CONTENT_BYTES).then(|| std::mem::take(&mut content));
     let mut request = RelayRequest::Enqueue(Enqueue {
         mailbox,
-        sender_fingerprint: fingerprint::of_sender(&sender, &key),
+        sender_fingerprint: fingerprint::hash_sender(&sender, &key),
         sender,
         message_id,
         priority,
@@ -58,19 +59,20 @@ pub(super) async fn replay(
         fingerprint,
         content_fingerprint,
         content,
-        turn: Turn::default(),
+        order: SendOrder::default(),
         blob: None,
         // The message was accepted once, so the sender's quota does not apply again.
-        origin: Origin::Domain,
+        origin: MessageOrigin::Entity,
         receipt: None,
     });
     loop {
-        if let Some(content) = &large {
+        if let Some(content) = &large_content {
             contents::upload(router, &mut request, content, deadline).await?;
         }
-        let answer = router.ask(&mailbox, Kind::Prompt, &request, deadline).await?.answer;
-        if !contents::is_to_be_repeated(&mut request, &answer) {
-            return outbound::accepted(answer);
+        let response =
+            router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response;
+        if !contents::reset_if_upload_rejected(&mut request, &response) {
+            return outbound::to_send_result(response);
         }
     }
 }

@@ -8,17 +8,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use heliograph_contracts::{RelayError, Surroundings};
-use heliograph_transport::{CallError, NodeId, quic::CALLS_PER_PEER_MAX};
+use heliograph_contracts::{Env, RelayError};
+use heliograph_transport::{CallError, NodeId, quic::MAX_CALLS_PER_PEER};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
     time::Instant,
 };
 
 use super::{
-    route_plan::{Missed, RoutePlan, Step},
-    service::Service,
-    wire::{self, Failure, RelayAnswer, RelayNotice, RelayRequest},
+    route_plan::{RouteFailure, RoutePlan, RouteStep},
+    service::ShardService,
+    wire::{self, LeaderError, RelayNotice, RelayRequest, RelayResponse},
 };
 use crate::{
     LeaderTable, Topology,
@@ -31,62 +31,62 @@ use crate::{
 
 /// Requests of this node under way; a further one is refused. At 1 KiB and 10 ms each this is
 /// 800,000 requests a second and 8 MiB.
-const IN_FLIGHT_MAX: usize = 8192;
+const MAX_IN_FLIGHT_REQUESTS: usize = 8192;
 /// Long polls of this node under way: they cost nearly nothing, so there may be more.
-const WAITING_MAX: usize = 16_384;
+const MAX_LONG_POLLS: usize = 16_384;
 // All of them may be for one node, which has as much to do with this one.
-const _: () = assert!(IN_FLIGHT_MAX + WAITING_MAX <= CALLS_PER_PEER_MAX / 4 * 3);
+const _: () = assert!(MAX_IN_FLIGHT_REQUESTS + MAX_LONG_POLLS <= MAX_CALLS_PER_PEER / 4 * 3);
 
 /// Which limit a request counts against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum RequestClass {
     /// Answered as soon as may be.
-    Prompt,
+    Normal,
     /// A long poll.
-    Waiting,
+    LongPoll,
     /// The node's own: subscriptions and their updates, bounded where they are made.
     Internal,
 }
 
 /// An answer, and what is needed to count a lease from it.
 #[derive(Debug)]
-pub(crate) struct Routed {
-    pub(crate) answer: RelayAnswer,
+pub(crate) struct RoutedResponse {
+    pub(crate) response: RelayResponse,
     /// Who answered.
     pub(crate) node: NodeId,
     /// When it was asked.
-    pub(crate) asked: Instant,
+    pub(crate) sent_at: Instant,
 }
 
 /// See the module.
-pub(crate) struct Router {
+pub(crate) struct ShardRouter {
     local: NodeId,
-    service: Arc<Service>,
+    service: Arc<ShardService>,
     peers: PeerClient,
     leaders: Arc<LeaderTable>,
     topology: watch::Receiver<Option<Arc<Topology>>>,
-    surroundings: Surroundings,
-    prompt: Semaphore,
-    waiting: Semaphore,
+    env: Env,
+    request_permits: Semaphore,
+    long_poll_permits: Semaphore,
     context: Arc<Context>,
 }
 
-impl Router {
+impl ShardRouter {
     /// What this node does as a leader.
-    pub(super) fn service(&self) -> &Arc<Service> {
+    pub(super) fn service(&self) -> &Arc<ShardService> {
         &self.service
     }
 
-    pub(crate) fn new(service: Arc<Service>, context: Arc<Context>) -> Self {
-        let parts = &service.parts;
+    pub(crate) fn new(service: Arc<ShardService>, context: Arc<Context>) -> Self {
+        let deps = &service.deps;
         Self {
-            local: parts.local,
-            peers: parts.peers.clone(),
-            leaders: Arc::clone(&parts.leaders),
-            topology: parts.topology.clone(),
-            surroundings: parts.surroundings.clone(),
-            prompt: Semaphore::new(IN_FLIGHT_MAX),
-            waiting: Semaphore::new(WAITING_MAX),
+            local: deps.local,
+            peers: deps.peers.clone(),
+            leaders: Arc::clone(&deps.leaders),
+            topology: deps.topology.clone(),
+            env: deps.env.clone(),
+            request_permits: Semaphore::new(MAX_IN_FLIGHT_REQUESTS),
+            long_poll_permits: Semaphore::new(MAX_LONG_POLLS),
             service,
             context,
         }
@@ -103,66 +103,70 @@ impl Router {
     }
 
     /// Waits until the topology is as it is to be; none where the node ends before.
-    pub(crate) async fn formed(&self, is_so: impl Fn(&Topology) -> bool) -> Option<Arc<Topology>> {
+    pub(crate) async fn wait_for_topology(
+        &self,
+        predicate: impl Fn(&Topology) -> bool,
+    ) -> Option<Arc<Topology>> {
         let mut topology = self.topology.clone();
-        let formed = topology.wait_for(|topology| topology.as_deref().is_some_and(&is_so)).await;
-        formed.ok()?.clone()
+        let result =
+            topology.wait_for(|topology| topology.as_deref().is_some_and(&predicate)).await;
+        result.ok()?.clone()
     }
 
     /// Asks the leader of the mailbox's shard.
-    pub(crate) async fn ask(
+    pub(crate) async fn call(
         &self,
         mailbox: &MailboxKey,
-        kind: Kind,
+        class: RequestClass,
         request: &RelayRequest,
         deadline: Instant,
-    ) -> Result<Routed, RelayError> {
+    ) -> Result<RoutedResponse, RelayError> {
         let shard = self.topology()?.shard_of(mailbox.slot());
-        self.ask_shard(shard, kind, request, deadline).await
+        self.call_shard(shard, class, request, deadline).await
     }
 
     /// Asks the leader of a shard, until the deadline.
-    pub(crate) async fn ask_shard(
+    pub(crate) async fn call_shard(
         &self,
         shard: ShardId,
-        kind: Kind,
+        class: RequestClass,
         request: &RelayRequest,
         deadline: Instant,
-    ) -> Result<Routed, RelayError> {
-        let _permit = self.admit(kind)?;
-        let asking = self.ask_on(shard, request, deadline);
-        tokio::time::timeout_at(deadline, asking).await.unwrap_or(Err(RelayError::Unavailable))
+    ) -> Result<RoutedResponse, RelayError> {
+        let _permit = self.acquire_permit(class)?;
+        let call = self.call_with_retries(shard, request, deadline);
+        tokio::time::timeout_at(deadline, call).await.unwrap_or(Err(RelayError::Unavailable))
     }
 
     /// Asks one node once, whatever it leads.
-    pub(crate) async fn ask_node(
+    pub(crate) async fn call_node(
         &self,
         node: NodeId,
         shard: ShardId,
         request: RelayRequest,
         deadline: Instant,
-    ) -> Result<RelayAnswer, CallError> {
+    ) -> Result<RelayResponse, CallError> {
         if node == self.local {
-            return Ok(self.service.serve(node, request, deadline).await);
+            return Ok(self.service.handle(node, request, deadline).await);
         }
         let payload = wire::encode_outgoing(&request, 0);
-        let answer = self.peers.call(node, shard, payload, deadline).await?;
-        wire::decode(&answer).ok_or(CallError::Refused(node))
+        let response = self.peers.call(node, shard, payload, deadline).await?;
+        wire::decode(&response).ok_or(CallError::Rejected(node))
     }
 
     /// Tells a leader that there is no such connection here.
-    pub(crate) fn orphan(&self, leader: NodeId, shard: ShardId, number: u64) {
+    pub(crate) fn report_orphaned(&self, leader: NodeId, shard: ShardId, session_id: u64) {
         if leader == self.local {
-            self.service.orphaned(leader, number);
+            self.service.on_orphaned(leader, session_id);
         } else {
-            self.tell(leader, shard, &RelayNotice::Orphaned { number });
+            self.notify(leader, shard, &RelayNotice::Orphaned { session_id });
         }
     }
 
     /// Sends a notice; it may be lost. Answers whether it left.
-    pub(crate) fn tell(&self, to: NodeId, shard: ShardId, notice: &RelayNotice) -> bool {
+    pub(crate) fn notify(&self, to: NodeId, shard: ShardId, notice: &RelayNotice) -> bool {
         let content_bytes = match notice {
-            RelayNotice::Live { payload, .. } => payload.len(),
+            RelayNotice::Ephemeral { payload, .. } => payload.len(),
             _ => 0,
         };
         let payload = wire::encode_outgoing(notice, content_bytes);
@@ -171,7 +175,7 @@ impl Router {
 
     /// A random number.
     pub(crate) fn random(&self) -> u64 {
-        self.surroundings.random()
+        self.env.random_u64()
     }
 
     /// This node.
@@ -179,77 +183,82 @@ impl Router {
         self.local
     }
 
-    fn admit(&self, kind: Kind) -> Result<Option<Permit<'_>>, RelayError> {
-        let semaphore = match kind {
-            Kind::Prompt => &self.prompt,
-            Kind::Waiting => &self.waiting,
-            Kind::Internal => return Ok(None),
+    fn acquire_permit(&self, class: RequestClass) -> Result<Option<Permit<'_>>, RelayError> {
+        let semaphore = match class {
+            RequestClass::Normal => &self.request_permits,
+            RequestClass::LongPoll => &self.long_poll_permits,
+            RequestClass::Internal => return Ok(None),
         };
         let Ok(permit) = semaphore.try_acquire() else {
             ::metrics::counter!(metrics::REQUESTS_SHED_TOTAL).increment(1);
             return Err(RelayError::Overloaded);
         };
-        metrics::IN_FLIGHT.increment(1.0);
+        metrics::IN_FLIGHT_GAUGE.increment(1.0);
         Ok(Some(Permit { _permit: permit }))
     }
 
-    async fn ask_on(
+    async fn call_with_retries(
         &self,
         shard: ShardId,
         request: &RelayRequest,
         deadline: Instant,
-    ) -> Result<Routed, RelayError> {
+    ) -> Result<RoutedResponse, RelayError> {
         let topology = self.topology()?;
         let mut plan = RoutePlan::new(topology.replicas(shard), self.leader(shard));
         let mut payload = None;
         // An earlier attempt whose end nobody knows.
-        let mut may_be_done = false;
+        let mut maybe_applied = false;
         loop {
-            let node = match plan.step(self.leader(shard)) {
-                Step::Ask(node) => node,
-                Step::Pause(pause) => {
+            let node = match plan.next_step(self.leader(shard)) {
+                RouteStep::Try(node) => node,
+                RouteStep::Backoff(backoff) => {
                     let leader = self.leader(shard);
-                    self.pause(shard, leader, pause).await;
-                    plan.learned(self.leader(shard));
+                    self.backoff(shard, leader, backoff).await;
+                    plan.on_leader_hint(self.leader(shard));
                     continue;
                 }
             };
-            let asked = Instant::now();
+            let sent_at = Instant::now();
             let attempt = self.attempt(node, shard, request, &mut payload, deadline).await;
-            let missed = match attempt {
-                Attempt::Answered(RelayAnswer::Failed(Failure::Overloaded)) | Attempt::Busy => {
-                    let certain = RelayError::Overloaded;
-                    return Err(if may_be_done { RelayError::Unavailable } else { certain });
+            let route_failure = match attempt {
+                AttemptResult::Response(RelayResponse::Failed(LeaderError::Overloaded))
+                | AttemptResult::Overloaded => {
+                    let overloaded = RelayError::Overloaded;
+                    return Err(if maybe_applied { RelayError::Unavailable } else { overloaded });
                 }
-                Attempt::Answered(RelayAnswer::Failed(failure)) => {
-                    may_be_done |= failure == Failure::Unknown;
-                    self.weigh(shard, node, failure)
+                AttemptResult::Response(RelayResponse::Failed(error)) => {
+                    maybe_applied |= error == LeaderError::Unknown;
+                    self.classify_error(shard, node, error)
                 }
-                Attempt::Answered(answer) => return Ok(Routed { answer, node, asked }),
-                Attempt::Lost => {
-                    may_be_done = true;
-                    Missed::Lost
+                AttemptResult::Response(response) => {
+                    return Ok(RoutedResponse { response, node, sent_at });
+                }
+                AttemptResult::NoResponse => {
+                    maybe_applied = true;
+                    RouteFailure::Unreachable
                 }
             };
             ::metrics::counter!(metrics::REQUESTS_REROUTED_TOTAL).increment(1);
-            plan.missed(node, missed, self.leader(shard));
+            plan.on_failure(node, route_failure, self.leader(shard));
         }
     }
 
     /// What a failure means for the plan.
-    fn weigh(&self, shard: ShardId, node: NodeId, failure: Failure) -> Missed {
-        match failure {
-            Failure::NotLeader { leader: Some((leader, term)) } if leader != node => {
-                self.leaders.learn(shard, term, leader);
-                Missed::NotLeader(Some(leader))
+    fn classify_error(&self, shard: ShardId, node: NodeId, error: LeaderError) -> RouteFailure {
+        match error {
+            LeaderError::NotLeader { leader: Some((leader, term)) } if leader != node => {
+                self.leaders.update(shard, term, leader);
+                RouteFailure::NotLeader(Some(leader))
             }
-            Failure::NotLeader { .. } => {
-                self.leaders.forget(shard, node);
-                Missed::NotLeader(None)
+            LeaderError::NotLeader { .. } => {
+                self.leaders.invalidate(shard, node);
+                RouteFailure::NotLeader(None)
             }
-            Failure::NotActing | Failure::Unknown | Failure::Overloaded => Missed::NotActing,
+            LeaderError::NotReady | LeaderError::Unknown | LeaderError::Overloaded => {
+                RouteFailure::NotReady
+            }
             // That node steps down; the others will elect.
-            Failure::Storage => Missed::Lost,
+            LeaderError::Storage => RouteFailure::Unreachable,
         }
     }
 
@@ -260,15 +269,15 @@ impl Router {
         request: &RelayRequest,
         payload: &mut Option<Bytes>,
         deadline: Instant,
-    ) -> Attempt {
+    ) -> AttemptResult {
         if node == self.local {
             return tokio::select! {
                 biased; // an answer that is there counts, whoever leads by now
                 // Boxed: it is large, and most requests go to other nodes.
-                answer = Box::pin(self.service.serve(node, request.clone(), deadline)) => {
-                    Attempt::Answered(answer)
+                response = Box::pin(self.service.handle(node, request.clone(), deadline)) => {
+                    AttemptResult::Response(response)
                 }
-                () = self.superseded(shard, node) => Attempt::Lost,
+                () = self.wait_for_new_leader(shard, node) => AttemptResult::NoResponse,
             };
         }
         let payload = payload.get_or_insert_with(|| {
@@ -278,20 +287,22 @@ impl Router {
             };
             wire::encode_outgoing(request, content_bytes)
         });
-        let called = tokio::select! {
+        let result = tokio::select! {
             biased; // an answer that is there counts, whoever leads by now
-            called = self.peers.call(node, shard, payload.clone(), deadline) => called,
-            () = self.superseded(shard, node) => return Attempt::Lost,
+            result = self.peers.call(node, shard, payload.clone(), deadline) => result,
+            () = self.wait_for_new_leader(shard, node) => return AttemptResult::NoResponse,
         };
-        match called {
-            Ok(answer) => wire::decode(&answer).map_or(Attempt::Lost, Attempt::Answered),
-            Err(CallError::Overloaded(_)) => Attempt::Busy,
-            Err(_) => Attempt::Lost,
+        match result {
+            Ok(response) => {
+                wire::decode(&response).map_or(AttemptResult::NoResponse, AttemptResult::Response)
+            }
+            Err(CallError::Overloaded(_)) => AttemptResult::Overloaded,
+            Err(_) => AttemptResult::NoResponse,
         }
     }
 
     /// Waits until another node than `asked` is known to lead.
-    async fn superseded(&self, shard: ShardId, asked: NodeId) {
+    async fn wait_for_new_leader(&self, shard: ShardId, current: NodeId) {
         let mut changes = self.leaders.changes();
         let before = self.leaders.leader(shard);
         loop {
@@ -299,28 +310,28 @@ impl Router {
                 return std::future::pending().await;
             }
             let leader = self.leaders.leader(shard);
-            if leader != before && leader.is_some_and(|(node, _)| node != asked) {
+            if leader != before && leader.is_some_and(|(node, _)| node != current) {
                 return;
             }
         }
     }
 
     /// Waits for `pause` with jitter, or until another leader than `known` is heard of.
-    async fn pause(&self, shard: ShardId, known: Option<NodeId>, pause: std::time::Duration) {
-        let permille = 500 + u32::try_from(self.surroundings.random() % 1000).unwrap_or(0);
-        let jittered = pause * permille / 1000;
+    async fn backoff(&self, shard: ShardId, current: Option<NodeId>, backoff: std::time::Duration) {
+        let permille = 500 + u32::try_from(self.env.random_u64() % 1000).unwrap_or(0);
+        let jittered = backoff * permille / 1000;
         let mut changes = self.leaders.changes();
-        let heard = async {
+        let leader_changed = async {
             while changes.changed().await.is_ok() {
                 let leader = self.leader(shard);
-                if leader.is_some() && leader != known {
+                if leader.is_some() && leader != current {
                     return;
                 }
             }
             std::future::pending().await
         };
         // Whichever comes first.
-        let _ = tokio::time::timeout(jittered, heard).await;
+        let _ = tokio::time::timeout(jittered, leader_changed).await;
     }
 
     fn leader(&self, shard: ShardId) -> Option<NodeId> {
@@ -335,12 +346,12 @@ struct Permit<'a> {
 
 impl Drop for Permit<'_> {
     fn drop(&mut self) {
-        metrics::IN_FLIGHT.decrement(1.0);
+        metrics::IN_FLIGHT_GAUGE.decrement(1.0);
     }
 }
 
-enum Attempt {
-    Answered(RelayAnswer),
-    Busy,
-    Lost,
+enum AttemptResult {
+    Response(RelayResponse),
+    Overloaded,
+    NoResponse,
 }

@@ -2,75 +2,78 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::{Deposit, Fate, Feature, MessageRef, RelayError};
+use heliograph_contracts::{Feature, MessageRef, MessageStatus, QuotaCheck, RelayError};
 use tokio::time::Instant;
 
 use super::{
     fingerprint,
-    handle::ClusterHandle,
+    handle::RelayHandle,
     outbound,
-    router::Kind,
-    wire::{FateRequest, RelayAnswer, RelayRequest},
+    router::RequestClass,
+    wire::{MessageStatusRequest, RelayRequest, RelayResponse},
 };
-use crate::machine::{self, Origin, sender_hash};
+use crate::machine::{self, MessageOrigin, sender_hash};
 
-impl ClusterHandle {
+impl RelayHandle {
     /// What became of a message, after it was taken back if it `cancels`.
-    pub(super) async fn ask_fate(
+    pub(super) async fn query_status(
         &self,
         message: MessageRef,
-        cancels: bool,
+        cancel: bool,
         deadline: Instant,
-    ) -> Result<Option<Fate>, RelayError> {
-        let topology = self.knowing_senders()?;
+    ) -> Result<Option<MessageStatus>, RelayError> {
+        let topology = self.require_senders_feature()?;
         let MessageRef { sender, recipient, message_id } = message;
         let secret_key = &topology.settings.secret_key;
         let mailbox = topology.key_hasher().mailbox(&recipient);
-        let request = RelayRequest::Fate(Box::new(FateRequest {
+        let request = RelayRequest::MessageStatus(Box::new(MessageStatusRequest {
             mailbox,
-            sender_fingerprint: fingerprint::of_sender(&sender, secret_key),
-            fingerprint: fingerprint::of_message(&recipient, &message_id, secret_key),
+            sender_fingerprint: fingerprint::hash_sender(&sender, secret_key),
+            fingerprint: fingerprint::hash_message_id(&recipient, &message_id, secret_key),
             sender,
-            cancels,
+            cancel,
         }));
-        match self.router.ask(&mailbox, Kind::Prompt, &request, deadline).await?.answer {
-            RelayAnswer::Fate(fate) => Ok(fate),
+        match self.router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response {
+            RelayResponse::MessageStatus(status) => Ok(status),
             _ => Err(RelayError::Unavailable),
         }
     }
 
-    /// See [`heliograph_contracts::Relay::may_keep`].
-    pub(super) async fn judge(
+    /// See [`heliograph_contracts::Relay::check_quota`].
+    pub(super) async fn check_send_quota(
         &self,
-        deposit: Deposit,
+        check: QuotaCheck,
         deadline: Instant,
     ) -> Result<Duration, RelayError> {
         let topology = self.router.topology()?;
-        let ttl_max = Duration::from_millis(topology.settings.allowed.ttl_ms);
-        if !topology.has(Feature::Shaping) {
-            return Ok(ttl_max);
+        let max_ttl = Duration::from_millis(topology.settings.client_limits.max_ttl_ms);
+        if !topology.has_feature(Feature::RuntimeSettings) {
+            return Ok(max_ttl);
         }
-        let Deposit { sender, is_newcomer, recipient, bytes } = deposit;
-        let origin = if is_newcomer { Origin::Newcomer } else { Origin::Settled };
+        let QuotaCheck { sender, is_new_device, recipient, bytes } = check;
+        let origin =
+            if is_new_device { MessageOrigin::NewDevice } else { MessageOrigin::EstablishedDevice };
         let service = self.router.service();
         if !service.has_space(origin, bytes) {
             return Err(RelayError::NoSpace);
         }
-        if self.router.service().has_too_much(&topology, &sender) {
-            return Err(RelayError::SenderFull);
+        if self.router.service().is_over_quota(&topology, &sender) {
+            return Err(RelayError::SenderQuotaExceeded);
         }
-        let Some(recipient) = recipient else { return Ok(ttl_max) };
+        let Some(recipient) = recipient else { return Ok(max_ttl) };
         let mailbox = topology.key_hasher().mailbox(&recipient);
-        let request = RelayRequest::Deposit(Box::new(machine::Deposit {
+        let request = RelayRequest::CheckQuota(Box::new(machine::QuotaQuery {
             mailbox,
             sender: sender_hash(sender.as_str()),
-            sender_fingerprint: fingerprint::of_sender(&sender, &topology.settings.secret_key),
+            sender_fingerprint: fingerprint::hash_sender(&sender, &topology.settings.secret_key),
             origin,
             bytes,
         }));
-        match self.router.ask(&mailbox, Kind::Prompt, &request, deadline).await?.answer {
-            RelayAnswer::MayKeep(ms) => Ok(ttl_max.min(Duration::from_millis(ms))),
-            refused => Err(outbound::accepted(refused).err().unwrap_or(RelayError::Unavailable)),
+        match self.router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response {
+            RelayResponse::QuotaAvailable(ms) => Ok(max_ttl.min(Duration::from_millis(ms))),
+            rejected => {
+                Err(outbound::to_send_result(rejected).err().unwrap_or(RelayError::Unavailable))
+            }
         }
     }
 }

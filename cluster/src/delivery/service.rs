@@ -11,26 +11,26 @@ use std::{
 };
 
 use bytes::Bytes;
-use heliograph_contracts::Surroundings;
+use heliograph_contracts::Env;
 use heliograph_transport::NodeId;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
 use super::{
-    entities::Desk,
-    leases::{Held, Leases},
-    mailboxes::Mailboxes,
-    recipients::Recipients,
-    service_grants::News,
-    service_sums::Senders,
-    wakes::Wakes,
-    wire::{self, Failure, KeyRecord, RelayAnswer, RelayNotice, RelayRequest},
+    entities::EntityLeaderState,
+    leases::{GrantedLeases, LeasedSubscription},
+    mailboxes::MailboxRegistry,
+    recipients::RecipientCache,
+    service_grants::KeyEvent,
+    service_sums::SenderQuotas,
+    wakes::PushTriggers,
+    wire::{self, KeyRecord, LeaderError, RelayNotice, RelayRequest, RelayResponse},
 };
 use crate::{
     Fence, LeaderTable, LocalShards, ProposeError, Role, ShardHandle, Topology,
     actors::{
         mailbox::MailboxHost,
-        mailbox_handle::{MailboxEvent, MailboxHandle, Refusal},
+        mailbox_handle::{MailboxEvent, MailboxHandle, TrySendError},
     },
     machine::{Command, Outcome, SubscriptionId, queries},
     model::{MailboxKey, ShardId, Slot},
@@ -39,90 +39,90 @@ use crate::{
 };
 
 /// The longest a leader lets a read wait: the asking node asks again, perhaps another leader.
-pub(crate) const WAIT_MAX: Duration = Duration::from_secs(10);
+pub(crate) const MAX_RECEIVE_WAIT: Duration = Duration::from_secs(10);
 /// Names in one acknowledgement.
-pub(crate) const ACK_ITEMS_MAX: usize = 1000;
+pub(crate) const MAX_ACK_ITEMS: usize = 1000;
 /// Subscriptions to end are looked for this often: a quarter of a lease.
-const SWEEP: Duration = Duration::from_millis(250);
+const LEASE_SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 /// Subscriptions named in one notice that they are gone: 64 KiB.
-const GONE_MAX: usize = 4096;
+const MAX_SUBSCRIPTIONS_PER_NOTICE: usize = 4096;
 
 /// Takes the notices that are for this node itself.
 pub(crate) trait NoticeSink: Send + Sync + 'static {
     /// Takes a notice of `from`.
-    fn notice(&self, from: NodeId, notice: RelayNotice);
+    fn on_notice(&self, from: NodeId, on_notice: RelayNotice);
     /// Honours a key no more: see [`RelayRequest::DropKeys`].
-    fn drop_keys(&self, mailbox: &MailboxKey, key_id: Option<u64>);
-    /// Asks for a device's keys anew: see [`RelayRequest::RereadKeys`].
-    fn reread_keys(&self, mailbox: &MailboxKey);
+    fn on_keys_revoked(&self, mailbox: &MailboxKey, key_id: Option<u64>);
+    /// Asks for a device's keys anew: see [`RelayRequest::RefreshKeys`].
+    fn on_keys_changed(&self, mailbox: &MailboxKey);
 }
 
 /// A shard that this node leads.
 #[derive(Clone, Copy)]
-pub(super) struct Acting {
+pub(super) struct LeaderTerm {
     term: u64,
     pub(super) since: Instant,
 }
 
 /// What the service works with.
-pub(crate) struct ServiceParts {
+pub(crate) struct ShardServiceDeps {
     pub(crate) local: NodeId,
     pub(crate) shards: Arc<LocalShards>,
     pub(crate) leaders: Arc<LeaderTable>,
     pub(crate) topology: watch::Receiver<Option<Arc<Topology>>>,
     pub(crate) peers: PeerClient,
-    pub(crate) surroundings: Surroundings,
+    pub(crate) env: Env,
 }
 
-/// See [`Service::ended_keys`].
+/// See [`ShardService::revoked_keys`].
 #[derive(Default)]
-pub(super) struct EndedKeys {
-    waiting: Mutex<BTreeSet<(MailboxKey, u64)>>,
-    bell: Notify,
+pub(super) struct RevokedKeyQueue {
+    pending: Mutex<BTreeSet<(MailboxKey, u64)>>,
+    notify: Notify,
 }
 
-impl EndedKeys {
-    pub(super) fn add(&self, mailbox: MailboxKey, key_ids: &[u64]) {
-        self.waiting.lock().extend(key_ids.iter().map(|key_id| (mailbox, *key_id)));
-        self.bell.notify_one();
+impl RevokedKeyQueue {
+    pub(super) fn push(&self, mailbox: MailboxKey, key_ids: &[u64]) {
+        self.pending.lock().extend(key_ids.iter().map(|key_id| (mailbox, *key_id)));
+        self.notify.notify_one();
     }
 
-    pub(super) async fn next(&self) -> BTreeSet<(MailboxKey, u64)> {
-        self.bell.notified().await;
-        std::mem::take(&mut *self.waiting.lock())
+    pub(super) async fn next_batch(&self) -> BTreeSet<(MailboxKey, u64)> {
+        self.notify.notified().await;
+        std::mem::take(&mut *self.pending.lock())
     }
 }
 
 /// See the module.
-pub(crate) struct Service {
-    pub(super) parts: ServiceParts,
-    pub(super) mailboxes: Mailboxes,
-    pub(super) leases: Mutex<Leases>,
-    pub(super) acting: Mutex<BTreeMap<ShardId, Acting>>,
+pub(crate) struct ShardService {
+    pub(super) deps: ShardServiceDeps,
+    pub(super) mailboxes: MailboxRegistry,
+    pub(super) leases: Mutex<GrantedLeases>,
+    pub(super) leader_terms: Mutex<BTreeMap<ShardId, LeaderTerm>>,
     pub(super) local_sink: OnceLock<Weak<dyn NoticeSink>>,
-    pub(super) entities: Desk,
-    pub(super) recipients: Recipients,
+    pub(super) entities: EntityLeaderState,
+    pub(super) recipients: RecipientCache,
     /// API keys that ended, for whom nobody waits: nodes that hold them are yet to be told.
-    pub(super) ended_keys: EndedKeys,
-    pub(super) wakes: Wakes,
-    pub(super) senders: Senders,
-    myself: Weak<Self>,
+    pub(super) revoked_keys: RevokedKeyQueue,
+    pub(super) push_triggers: PushTriggers,
+    pub(super) sender_quotas: SenderQuotas,
+    weak_self: Weak<Self>,
 }
 
-impl Service {
-    pub(crate) fn new(parts: ServiceParts) -> Arc<Self> {
-        let service = Arc::new_cyclic(|myself| Self {
-            parts,
-            mailboxes: Mailboxes::default(),
+impl ShardService {
+    pub(crate) fn new(deps: ShardServiceDeps) -> Arc<Self> {
+        let service = Arc::new_cyclic(|weak_self| Self {
+            deps,
+            mailboxes: MailboxRegistry::default(),
             leases: Mutex::default(),
-            acting: Mutex::default(),
+            leader_terms: Mutex::default(),
             local_sink: OnceLock::new(),
-            entities: Desk::default(),
-            recipients: Recipients::default(),
-            ended_keys: EndedKeys::default(),
-            wakes: Wakes::default(),
-            senders: Senders::default(),
-            myself: Weak::clone(myself),
+            entities: EntityLeaderState::default(),
+            recipients: RecipientCache::default(),
+            revoked_keys: RevokedKeyQueue::default(),
+            push_triggers: PushTriggers::default(),
+            sender_quotas: SenderQuotas::default(),
+            weak_self: Weak::clone(weak_self),
         });
         let watcher: Weak<Self> = Arc::downgrade(&service);
         service.mailboxes.start(watcher);
@@ -135,14 +135,14 @@ impl Service {
     }
 
     /// Ends lapsed leases until dropped.
-    pub(crate) async fn sweep(self: Arc<Self>) {
+    pub(crate) async fn run_lease_sweeper(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(SWEEP).await;
-            let lapsed = self.leases.lock().sweep(Instant::now());
-            for held in lapsed {
-                self.unsubscribe(&held);
+            tokio::time::sleep(LEASE_SWEEP_INTERVAL).await;
+            let expired = self.leases.lock().remove_expired(Instant::now());
+            for leased in expired {
+                self.unsubscribe(&leased);
             }
-            self.entities.lookouts.sweep(Instant::now());
+            self.entities.watch_registry.remove_expired(Instant::now());
         }
     }
 
@@ -153,17 +153,20 @@ impl Service {
 
     /// Answers `request` of `from`, which may be this node.
     #[expect(clippy::too_many_lines, reason = "one match arm for each request type")]
-    pub(crate) async fn serve(
+    pub(crate) async fn handle(
         self: &Arc<Self>,
         from: NodeId,
         request: RelayRequest,
         deadline: Instant,
-    ) -> RelayAnswer {
+    ) -> RelayResponse {
         // Boxed: what most requests are, a message to be stored, shall not carry their size.
-        let answered = match request {
-            RelayRequest::Enqueue(enqueue) => match self.refusal(&enqueue) {
-                Some(refusal) => Ok(RelayAnswer::Done(refusal)),
-                None => self.propose(enqueue.mailbox.slot(), self.storing(enqueue), deadline).await,
+        let result = match request {
+            RelayRequest::Enqueue(enqueue) => match self.check_admission(&enqueue) {
+                Some(rejection) => Ok(RelayResponse::Done(rejection)),
+                None => {
+                    self.propose(enqueue.mailbox.slot(), self.enqueue_command(enqueue), deadline)
+                        .await
+                }
             },
             RelayRequest::Register(register) => {
                 self.propose(register.mailbox.slot(), Command::Register(register), deadline).await
@@ -182,8 +185,8 @@ impl Service {
             RelayRequest::Receive { mailbox, limit, wait_ms, after } => {
                 Box::pin(self.receive(mailbox, limit, wait_ms, after, deadline)).await
             }
-            RelayRequest::Authenticate { boot, slot, key_id } => {
-                Box::pin(self.authenticate(from, boot, (slot, key_id), deadline)).await
+            RelayRequest::Authenticate { boot_id, slot, key_id } => {
+                Box::pin(self.authenticate(from, boot_id, (slot, key_id), deadline)).await
             }
             RelayRequest::Revoke { mailbox, key_id } => {
                 let command = Command::RevokeKey { mailbox, key_id };
@@ -191,69 +194,87 @@ impl Service {
             }
             RelayRequest::Ban(ban) => Box::pin(self.ban(ban, deadline)).await,
             RelayRequest::Rotate(rotate) => {
-                self.propose(rotate.mailbox.slot(), Command::Rotate(rotate), deadline).await
+                self.propose(rotate.mailbox.slot(), Command::RotateKey(rotate), deadline).await
             }
-            RelayRequest::DropFrom { shard, sender, from } => {
-                Box::pin(self.drop_from(shard, (&sender, from), deadline)).await
+            RelayRequest::PurgeSender { shard, sender, from } => {
+                Box::pin(self.purge_sender(shard, (&sender, from), deadline)).await
             }
             RelayRequest::Devices { from, is_single } => self.devices(from, is_single),
             RelayRequest::Locate { mailbox } => self.locate(mailbox),
-            RelayRequest::Subscribe { boot, shard, entries } => {
-                self.subscribe(from, boot, shard, entries)
+            RelayRequest::Subscribe { boot_id, shard, entries } => {
+                self.subscribe(from, boot_id, shard, entries)
             }
-            RelayRequest::Update { shard, entries, ended } => {
-                Box::pin(self.update(from, shard, entries, ended, deadline)).await
+            RelayRequest::Update { shard, entries, closed } => {
+                Box::pin(self.update(from, shard, entries, closed, deadline)).await
             }
             RelayRequest::Renew { lease, shards, received } => {
                 Ok(self.renew(from, lease, &shards, &received))
             }
             RelayRequest::DropKeys { mailbox, key_id } => {
-                Ok(self.tell_sink(&mailbox, News::Revoked(key_id)))
+                Ok(self.notify_local_sessions(&mailbox, KeyEvent::Revoked(key_id)))
             }
-            RelayRequest::ReadEntity { entity, wants, turn } => {
-                Box::pin(self.read_entity(&entity, &wants, turn, deadline)).await
+            RelayRequest::ReadEntity { entity, ranges, lock_for } => {
+                Box::pin(self.read_entity(&entity, &ranges, lock_for, deadline)).await
             }
             RelayRequest::Entities { shard, command } => {
                 Box::pin(self.change_entities(shard, command, deadline)).await
             }
-            RelayRequest::Watch { shard, step } => {
-                Box::pin(self.watch_entities(from, shard, &step)).await
+            RelayRequest::Watch { shard, request } => {
+                Box::pin(self.watch_entities(from, shard, &request)).await
             }
             RelayRequest::Release(release) => {
-                self.propose(release.mailbox.slot(), Command::Release(release), deadline).await
+                self.propose(release.mailbox.slot(), Command::ReleaseDevice(release), deadline)
+                    .await
             }
             RelayRequest::Contacts(contacts) => {
                 Box::pin(self.change_contacts(contacts, deadline)).await
             }
-            RelayRequest::RereadKeys { mailbox } => Ok(self.tell_sink(&mailbox, News::Changed)),
+            RelayRequest::RefreshKeys { mailbox } => {
+                Ok(self.notify_local_sessions(&mailbox, KeyEvent::Changed))
+            }
             RelayRequest::LocateFor { mailbox, sender } => self.locate_for(&mailbox, sender),
-            RelayRequest::Fate(request) => Box::pin(self.fate(*request, deadline)).await,
-            RelayRequest::Recovery(command) => Box::pin(self.recovery(command, deadline)).await,
-            RelayRequest::Link(command) => Box::pin(self.change_links(command, deadline)).await,
-            RelayRequest::Links { mailbox } => self.links(&mailbox),
-            RelayRequest::Contact { mailbox, of } => self.contact(&mailbox, of),
-            RelayRequest::Stored { shard, senders } => self.stored_by(shard, &senders),
-            RelayRequest::Deposit(deposit) => self.deposit(&deposit),
+            RelayRequest::MessageStatus(request) => {
+                Box::pin(self.message_status(*request, deadline)).await
+            }
+            RelayRequest::Recovery(command) => {
+                Box::pin(self.handle_recovery(command, deadline)).await
+            }
+            RelayRequest::Link(command) => {
+                Box::pin(self.propose_link_command(command, deadline)).await
+            }
+            RelayRequest::Links { mailbox } => self.read_links(&mailbox),
+            RelayRequest::Contact { mailbox, contact } => self.contact(&mailbox, contact),
+            RelayRequest::SenderUsage { shard, senders } => self.sender_usage(shard, &senders),
+            RelayRequest::CheckQuota(check) => self.check_quota(&check),
         };
-        answered.unwrap_or_else(RelayAnswer::Failed)
+        result.unwrap_or_else(RelayResponse::Failed)
     }
 
     /// Takes a notice that is for a leader.
-    pub(crate) fn orphaned(&self, from: NodeId, number: u64) {
-        let held = self.leases.lock().release(SubscriptionId { node: from.0, number });
-        if let Some(held) = held {
-            self.unsubscribe(&held);
+    pub(crate) fn on_orphaned(&self, from: NodeId, session_id: u64) {
+        let leased = self
+            .leases
+            .lock()
+            .remove_subscription(SubscriptionId { node: from.0, number: session_id });
+        if let Some(leased) = leased {
+            self.unsubscribe(&leased);
         }
     }
 
     /// The shard of `slot`, with the licence to act for it.
-    pub(super) fn acting_for(&self, slot: Slot) -> Result<(ShardHandle, Fence), Failure> {
-        self.acting_in(self.shard_of(slot)?)
+    pub(super) fn require_slot_leader(
+        &self,
+        slot: Slot,
+    ) -> Result<(ShardHandle, Fence), LeaderError> {
+        self.require_leader(self.shard_of(slot)?)
     }
 
-    pub(super) fn acting_in(&self, shard: ShardId) -> Result<(ShardHandle, Fence), Failure> {
-        let Some(handle) = self.parts.shards.get(shard) else {
-            return Err(Failure::NotLeader { leader: self.parts.leaders.leader(shard) });
+    pub(super) fn require_leader(
+        &self,
+        shard: ShardId,
+    ) -> Result<(ShardHandle, Fence), LeaderError> {
+        let Some(handle) = self.deps.shards.get(shard) else {
+            return Err(LeaderError::NotLeader { leader: self.deps.leaders.leader(shard) });
         };
         if let Some(fence) = handle.fence() {
             return Ok((handle, fence));
@@ -261,32 +282,32 @@ impl Service {
         Err(not_leader(&handle))
     }
 
-    pub(super) fn shard_of(&self, slot: Slot) -> Result<ShardId, Failure> {
-        let topology = self.parts.topology.borrow();
-        topology.as_ref().map(|topology| topology.shard_of(slot)).ok_or(Failure::NotActing)
+    pub(super) fn shard_of(&self, slot: Slot) -> Result<ShardId, LeaderError> {
+        let topology = self.deps.topology.borrow();
+        topology.as_ref().map(|topology| topology.shard_of(slot)).ok_or(LeaderError::NotReady)
     }
 
     /// Since when this node acts under `fence`. The first to ask voids what was granted under an
     /// earlier one.
-    pub(super) fn enter(&self, fence: Fence) -> Instant {
-        let mut acting = self.acting.lock();
-        if let Some(known) = acting.get(&fence.shard)
-            && known.term == fence.term
+    pub(super) fn enter_term(&self, fence: Fence) -> Instant {
+        let mut leader_terms = self.leader_terms.lock();
+        if let Some(current) = leader_terms.get(&fence.shard)
+            && current.term == fence.term
         {
-            return known.since;
+            return current.since;
         }
         let since = Instant::now();
-        acting.insert(fence.shard, Acting { term: fence.term, since });
-        let ended = self.end_grants(fence.shard);
-        drop(acting);
-        self.tell_gone(ended);
+        leader_terms.insert(fence.shard, LeaderTerm { term: fence.term, since });
+        let revoked = self.revoke_grants(fence.shard);
+        drop(leader_terms);
+        self.notify_unsubscribed(revoked);
         since
     }
 
-    pub(super) fn end_grants(&self, shard: ShardId) -> Vec<Held> {
-        let topology = self.parts.topology.borrow().clone();
+    pub(super) fn revoke_grants(&self, shard: ShardId) -> Vec<LeasedSubscription> {
+        let topology = self.deps.topology.borrow().clone();
         let Some(topology) = topology else { return Vec::new() };
-        self.leases.lock().shard_ended(shard, |slot| topology.shard_of(slot) == shard)
+        self.leases.lock().remove_shard(shard, |slot| topology.shard_of(slot) == shard)
     }
 
     pub(super) fn local_sink(&self) -> Option<Arc<dyn NoticeSink>> {
@@ -298,33 +319,33 @@ impl Service {
         slot: Slot,
         command: Command,
         deadline: Instant,
-    ) -> Result<RelayAnswer, Failure> {
+    ) -> Result<RelayResponse, LeaderError> {
         let shard = self.shard_of(slot)?;
-        let Some(handle) = self.parts.shards.get(shard) else {
-            return Err(Failure::NotLeader { leader: self.parts.leaders.leader(shard) });
+        let Some(handle) = self.deps.shards.get(shard) else {
+            return Err(LeaderError::NotLeader { leader: self.deps.leaders.leader(shard) });
         };
-        let outcome = self.propose_in(&handle, command, deadline).await?;
-        Ok(RelayAnswer::Done(outcome))
+        let outcome = self.propose_to(&handle, command, deadline).await?;
+        Ok(RelayResponse::Done(outcome))
     }
 
-    pub(super) async fn propose_in(
+    pub(super) async fn propose_to(
         &self,
         handle: &ShardHandle,
         command: Command,
         deadline: Instant,
-    ) -> Result<Outcome, Failure> {
+    ) -> Result<Outcome, LeaderError> {
         handle.propose(command, deadline).await.map_err(|error| match error {
             ProposeError::NotLeader { .. } => not_leader(handle),
-            ProposeError::Overloaded => Failure::Overloaded,
-            ProposeError::Storage => Failure::Storage,
-            ProposeError::Unknown => Failure::Unknown,
+            ProposeError::Overloaded => LeaderError::Overloaded,
+            ProposeError::Storage => LeaderError::Storage,
+            ProposeError::Unknown => LeaderError::Unknown,
         })
     }
 
-    fn locate(&self, mailbox: MailboxKey) -> Result<RelayAnswer, Failure> {
-        self.acting_for(mailbox.slot())?;
-        let nodes = self.leases.lock().nodes_of(&mailbox);
-        Ok(RelayAnswer::Nodes(nodes.into_iter().collect()))
+    fn locate(&self, mailbox: MailboxKey) -> Result<RelayResponse, LeaderError> {
+        self.require_slot_leader(mailbox.slot())?;
+        let nodes = self.leases.lock().subscribed_nodes(&mailbox);
+        Ok(RelayResponse::Nodes(nodes.into_iter().collect()))
     }
 
     fn renew(
@@ -333,57 +354,64 @@ impl Service {
         lease: u64,
         shards: &[(ShardId, u64)],
         received: &[(u64, u64)],
-    ) -> RelayAnswer {
-        let behind = self.leases.lock().renew(from, lease, received, Instant::now());
-        let Some(behind) = behind else { return RelayAnswer::UnknownLease };
-        let is_gone = |shard: ShardId, term: u64| match self.parts.shards.get(shard) {
+    ) -> RelayResponse {
+        let lagging = self.leases.lock().renew(from, lease, received, Instant::now());
+        let Some(lagging) = lagging else { return RelayResponse::UnknownLease };
+        let is_lost = |shard: ShardId, term: u64| match self.deps.shards.get(shard) {
             Some(handle) => {
                 let leadership = *handle.leadership().borrow();
-                leadership.term != term || leadership.role != Role::Acting
+                leadership.term != term || leadership.role != Role::Leader
             }
             None => true,
         };
-        let gone = shards.iter().filter(|(shard, term)| is_gone(*shard, *term));
-        RelayAnswer::Renewed { gone: gone.map(|(shard, _)| *shard).collect(), behind }
+        let lost = shards.iter().filter(|(shard, term)| is_lost(*shard, *term));
+        RelayResponse::Renewed { lost_shards: lost.map(|(shard, _)| *shard).collect(), lagging }
     }
 
     /// Puts an event into the actor of a mailbox that this node leads.
-    pub(super) fn send(&self, mailbox: MailboxKey, event: MailboxEvent) -> Result<(), Failure> {
-        let (shard, fence) = self.acting_for(mailbox.slot())?;
-        let host: Arc<dyn MailboxHost> = self.myself.upgrade().ok_or(Failure::NotActing)?;
-        self.mailboxes.send(mailbox, &shard, fence, &host, event).map_err(|refusal| match refusal {
-            Refusal::Full => Failure::Overloaded,
-            Refusal::Closed => Failure::NotActing,
+    pub(super) fn send_to_mailbox(
+        &self,
+        mailbox: MailboxKey,
+        event: MailboxEvent,
+    ) -> Result<(), LeaderError> {
+        let (shard, fence) = self.require_slot_leader(mailbox.slot())?;
+        let host: Arc<dyn MailboxHost> = self.weak_self.upgrade().ok_or(LeaderError::NotReady)?;
+        self.mailboxes.send(mailbox, &shard, fence, &host, event).map_err(|rejection| {
+            match rejection {
+                TrySendError::Full => LeaderError::Overloaded,
+                TrySendError::Closed => LeaderError::NotReady,
+            }
         })
     }
 
     /// Tells the mailbox's actor that a connection is gone.
-    pub(super) fn unsubscribe(&self, held: &Held) {
-        if let Some(handle) = self.mailboxes.find(&held.mailbox)
-            && let Err((Refusal::Full, _)) = handle.push(MailboxEvent::Unsubscribe(held.id))
+    pub(super) fn unsubscribe(&self, leased: &LeasedSubscription) {
+        if let Some(handle) = self.mailboxes.get(&leased.mailbox)
+            && let Err((TrySendError::Full, _)) =
+                handle.try_send(MailboxEvent::Unsubscribe(leased.id))
         {
-            self.end_mailbox(&handle);
+            self.stop_mailbox(&handle);
         }
-        self.wake_if_waiting(&held.mailbox);
+        self.trigger_push_if_pending(&leased.mailbox);
     }
 
     /// Ends an actor that failed or cannot keep up; its connections subscribe again.
-    pub(super) fn end_mailbox(&self, handle: &Arc<MailboxHandle>) {
+    pub(super) fn stop_mailbox(&self, handle: &Arc<MailboxHandle>) {
         self.mailboxes.remove(handle);
         handle.close();
-        let held = self.leases.lock().mailbox_ended(&handle.mailbox);
-        self.tell_gone(held);
+        let leased = self.leases.lock().on_mailbox_stopped(&handle.mailbox);
+        self.notify_unsubscribed(leased);
     }
 
-    pub(super) fn tell_gone(&self, held: Vec<Held>) {
+    pub(super) fn notify_unsubscribed(&self, leased: Vec<LeasedSubscription>) {
         let mut nodes: BTreeMap<(u16, ShardId), Vec<(u64, u32)>> = BTreeMap::new();
-        for held in held {
-            let subscriptions = nodes.entry((held.id.node, held.shard)).or_default();
-            subscriptions.push((held.id.number, held.generation));
+        for leased in leased {
+            let subscriptions = nodes.entry((leased.id.node, leased.shard)).or_default();
+            subscriptions.push((leased.id.number, leased.generation));
         }
         for ((node, shard), subscriptions) in nodes {
-            for subscriptions in subscriptions.chunks(GONE_MAX) {
-                let notice = RelayNotice::Gone { subscriptions: subscriptions.to_vec() };
+            for subscriptions in subscriptions.chunks(MAX_SUBSCRIPTIONS_PER_NOTICE) {
+                let notice = RelayNotice::Unsubscribed { subscriptions: subscriptions.to_vec() };
                 self.notify(NodeId(node), shard, notice, 0);
             }
         }
@@ -397,31 +425,31 @@ impl Service {
         notice: RelayNotice,
         content_bytes: usize,
     ) {
-        if to == self.parts.local {
+        if to == self.deps.local {
             if let Some(sink) = self.local_sink() {
-                sink.notice(to, notice);
+                sink.on_notice(to, notice);
             }
             return;
         }
         let payload: Bytes = wire::encode_outgoing(&notice, content_bytes);
-        if let Err(error) = self.parts.peers.notify(to, shard, payload) {
+        if let Err(error) = self.deps.peers.notify(to, shard, payload) {
             tracing::debug!(peer = %to, %error, "a notice was not sent");
         }
     }
 }
 
-fn not_leader(handle: &ShardHandle) -> Failure {
+fn not_leader(handle: &ShardHandle) -> LeaderError {
     let leadership = *handle.leadership().borrow();
     if leadership.role == Role::Follower {
         let leader = leadership.leader.map(|leader| (leader, leadership.term));
-        return Failure::NotLeader { leader };
+        return LeaderError::NotLeader { leader };
     }
-    Failure::NotActing
+    LeaderError::NotReady
 }
 
-pub(super) fn unreadable(error: heliograph_storage::Error) -> Failure {
+pub(super) fn storage_error(error: heliograph_storage::Error) -> LeaderError {
     tracing::error!(%error, "rows of a shard cannot be read");
-    Failure::Storage
+    LeaderError::Storage
 }
 
 impl KeyRecord {
@@ -430,8 +458,8 @@ impl KeyRecord {
         shard: &ShardHandle,
         slot: Slot,
         key_id: u64,
-    ) -> Result<Option<Self>, Failure> {
-        let row = shard.read(|rows| queries::key(rows, slot, key_id)).map_err(unreadable)?;
+    ) -> Result<Option<Self>, LeaderError> {
+        let row = shard.read(|rows| queries::api_key(rows, slot, key_id)).map_err(storage_error)?;
         Ok(row.map(|row| Self {
             device: row.device,
             mailbox: row.mailbox,
@@ -441,17 +469,17 @@ impl KeyRecord {
     }
 
     /// Whether it ends other keys that this one is used: the first of a device, or one that takes another's place.
-    pub(super) fn is_first(
+    pub(super) fn use_revokes_other_keys(
         shard: &ShardHandle,
         mailbox: &MailboxKey,
         key_id: u64,
-    ) -> Result<bool, Failure> {
-        let read: Result<_, heliograph_storage::Error> = shard.read(|rows| {
-            let key = queries::key(rows, mailbox.slot(), key_id)?;
-            Ok((queries::device(rows, mailbox)?, key.and_then(|key| key.ends)))
+    ) -> Result<bool, LeaderError> {
+        let result: Result<_, heliograph_storage::Error> = shard.read(|rows| {
+            let key = queries::api_key(rows, mailbox.slot(), key_id)?;
+            Ok((queries::device(rows, mailbox)?, key.and_then(|key| key.replaces)))
         });
-        let (device, ends) = read.map_err(unreadable)?;
-        Ok(ends.is_some() || device.is_some_and(|device| device.standing.is_unused()))
+        let (device, replaces) = result.map_err(storage_error)?;
+        Ok(replaces.is_some() || device.is_some_and(|device| device.ownership.is_unused()))
     }
 }
 

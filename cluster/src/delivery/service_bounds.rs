@@ -6,69 +6,71 @@ use futures_util::future::join_all;
 use heliograph_contracts::Feature;
 use tokio::time::Instant;
 
-use super::service::Service;
+use super::service::ShardService;
 use crate::{
     ShardHandle, Topology,
-    machine::{Bounds, Command, Outcome, Rooms},
+    machine::{Command, Outcome, QuotaOverrides, ShardQuotas},
     model::ShardId,
 };
 
 /// A new leader may find a shard that goes by older ones; it looks this often.
-const LOOK: Duration = Duration::from_millis(500);
+const SYNC_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a shard may take; then it is asked again.
-const PATIENCE: Duration = Duration::from_secs(2);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Which shards are known to go by which bounds, and in which term of this node that was seen.
-type Settled = BTreeMap<ShardId, (u64, Bounds, Rooms)>;
+type SyncedQuotas = BTreeMap<ShardId, (u64, ShardQuotas, QuotaOverrides)>;
 
-impl Service {
+impl ShardService {
     /// See the module. Runs until it is dropped.
-    pub(crate) async fn keep_bounds(self: Arc<Self>) {
-        let (mut topology, mut settled) = (self.parts.topology.clone(), Settled::new());
+    pub(crate) async fn run_quota_sync(self: Arc<Self>) {
+        let (mut topology, mut synced) = (self.deps.topology.clone(), SyncedQuotas::new());
         loop {
-            let known = topology.borrow_and_update().clone();
-            if let Some(known) = known.filter(|known| known.has(Feature::Shaping)) {
-                self.bound(&known, &mut settled).await;
+            let current = topology.borrow_and_update().clone();
+            if let Some(current) =
+                current.filter(|current| current.has_feature(Feature::RuntimeSettings))
+            {
+                self.sync_shards(&current, &mut synced).await;
             }
             tokio::select! {
                 biased; // a change is in force at once
                 changed = topology.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(LOOK) => {}
+                () = tokio::time::sleep(SYNC_INTERVAL) => {}
             }
         }
     }
 
-    async fn bound(&self, topology: &Topology, settled: &mut Settled) {
-        let bounds = topology.settings.bounds();
-        let led = self.parts.shards.all().into_iter().filter_map(|shard| {
+    async fn sync_shards(&self, topology: &Topology, synced: &mut SyncedQuotas) {
+        let quotas = topology.settings.shard_quotas();
+        let outdated = self.deps.shards.all().into_iter().filter_map(|shard| {
             let fence = shard.fence()?;
-            let wanted = (fence.term, bounds, topology.rooms(fence.shard));
-            (settled.get(&fence.shard) != Some(&wanted)).then_some((shard, wanted))
+            let desired = (fence.term, quotas, topology.quota_overrides(fence.shard));
+            (synced.get(&fence.shard) != Some(&desired)).then_some((shard, desired))
         });
-        let bounded = led.map(|(shard, wanted)| async move {
-            let is_so =
-                has_bounds(&shard, topology, wanted.1).await && has_rooms(&shard, &wanted.2).await;
-            is_so.then_some((shard.id(), wanted))
+        let syncs = outdated.map(|(shard, desired)| async move {
+            let is_synced = sync_quotas(&shard, topology, desired.1).await
+                && sync_overrides(&shard, &desired.2).await;
+            is_synced.then_some((shard.id(), desired))
         });
-        settled.extend(join_all(bounded).await.into_iter().flatten());
+        synced.extend(join_all(syncs).await.into_iter().flatten());
     }
 }
 
 /// Brings a shard to go by these bounds; whether it does.
-async fn has_bounds(shard: &ShardHandle, topology: &Topology, wanted: Bounds) -> bool {
-    let limits = &topology.settings.limits;
-    let known = shard.read(|rows| Bounds::read(rows, limits));
-    known.is_ok_and(|known| known == wanted)
-        || is_taken(shard, Command::Bound(Box::new(wanted))).await
+async fn sync_quotas(shard: &ShardHandle, topology: &Topology, desired: ShardQuotas) -> bool {
+    let limits = &topology.settings.shard_config;
+    let current = shard.read(|rows| ShardQuotas::read(rows, limits));
+    current.is_ok_and(|current| current == desired)
+        || try_propose(shard, Command::SetQuotas(Box::new(desired))).await
 }
 
 /// The same for single mailboxes.
-async fn has_rooms(shard: &ShardHandle, wanted: &Rooms) -> bool {
-    shard.read(|rows| Rooms::read(rows)).is_ok_and(|known| known == *wanted)
-        || is_taken(shard, Command::Rooms(Box::new(wanted.clone()))).await
+async fn sync_overrides(shard: &ShardHandle, desired: &QuotaOverrides) -> bool {
+    shard.read(|rows| QuotaOverrides::read(rows)).is_ok_and(|current| current == *desired)
+        || try_propose(shard, Command::SetQuotaOverrides(Box::new(desired.clone()))).await
 }
 
-async fn is_taken(shard: &ShardHandle, command: Command) -> bool {
-    let outcome = shard.propose(command, Instant::now() + PATIENCE).await;
-    matches!(outcome, Ok(Outcome::Bounded))
+async fn try_propose(shard: &ShardHandle, command: Command) -> bool {
+    let outcome = shard.propose(command, Instant::now() + PROPOSE_TIMEOUT).await;
+    matches!(outcome, Ok(Outcome::QuotasSet))
 }

@@ -3,32 +3,32 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use heliograph_contracts::{DeviceFacts, Feature};
+use heliograph_contracts::{DeviceInfo, Feature};
 use tokio::time::Instant;
 
 use super::{
-    service::{Service, unreadable},
-    wire::{Failure, RelayAnswer},
+    service::{ShardService, storage_error},
+    wire::{LeaderError, RelayResponse},
 };
 use crate::{
     ShardHandle,
-    machine::{Ban, Command, DeviceRow, Outcome, Standing, queries},
-    model::{DeviceId, MailboxKey, SLOTS, ShardId, Slot},
+    machine::{Ban, Command, DeviceRow, Outcome, OwnershipProof, queries},
+    model::{DeviceId, MailboxKey, SLOT_COUNT, ShardId, Slot},
 };
 
 /// Devices in one answer.
-const DEVICES_MAX: usize = 500;
+const MAX_DEVICES_PER_PAGE: usize = 500;
 /// For so long messages are dropped for one request; who asks goes on with the next.
-const DROPPING: Duration = Duration::from_secs(1);
+const PURGE_TIME_BUDGET: Duration = Duration::from_secs(1);
 /// Messages, and bytes of them, that are looked at and dropped together.
-const PAGE: usize = 500;
-const PAGE_BYTES: usize = 1024 * 1024;
+const PURGE_BATCH_SIZE: usize = 500;
+const PURGE_BATCH_BYTES: usize = 1024 * 1024;
 
-impl Service {
+impl ShardService {
     /// The slots of a shard from this one on.
-    fn slots(&self, shard: ShardId, from: Slot) -> Result<Vec<Slot>, Failure> {
-        let topology = self.parts.topology.borrow().clone().ok_or(Failure::NotActing)?;
-        let slots = (from.0..SLOTS).map(Slot);
+    fn slots(&self, shard: ShardId, from: Slot) -> Result<Vec<Slot>, LeaderError> {
+        let topology = self.deps.topology.borrow().clone().ok_or(LeaderError::NotReady)?;
+        let slots = (from.0..SLOT_COUNT).map(Slot);
         Ok(slots.filter(|slot| topology.shard_of(*slot) == shard).collect())
     }
 
@@ -36,65 +36,68 @@ impl Service {
         &self,
         from: MailboxKey,
         is_single: bool,
-    ) -> Result<RelayAnswer, Failure> {
-        let (shard, fence) = self.acting_for(from.slot())?;
+    ) -> Result<RelayResponse, LeaderError> {
+        let (shard, fence) = self.require_slot_leader(from.slot())?;
         let mut devices = Vec::new();
         if is_single {
-            let row = shard.read(|rows| queries::device(rows, &from)).map_err(unreadable)?;
-            let facts = row.map(|row| self.facts(&shard, &from, row)).transpose()?;
-            return Ok(RelayAnswer::Devices { devices: facts.into_iter().collect(), next: None });
+            let row = shard.read(|rows| queries::device(rows, &from)).map_err(storage_error)?;
+            let device_info = row.map(|row| self.device_info(&shard, &from, row)).transpose()?;
+            return Ok(RelayResponse::Devices {
+                devices: device_info.into_iter().collect(),
+                next: None,
+            });
         }
         for slot in self.slots(fence.shard, from.slot())? {
             let first = if slot == from.slot() { from } else { slot.first_mailbox() };
-            let room = DEVICES_MAX - devices.len() + 1;
-            let found = shard.read(|rows| queries::devices(rows, &first, room));
-            for (mailbox, row) in found.map_err(unreadable)? {
-                if devices.len() == DEVICES_MAX {
-                    return Ok(RelayAnswer::Devices { devices, next: Some(mailbox) });
+            let limit = MAX_DEVICES_PER_PAGE - devices.len() + 1;
+            let found = shard.read(|rows| queries::list_devices(rows, &first, limit));
+            for (mailbox, row) in found.map_err(storage_error)? {
+                if devices.len() == MAX_DEVICES_PER_PAGE {
+                    return Ok(RelayResponse::Devices { devices, next: Some(mailbox) });
                 }
-                devices.push(self.facts(&shard, &mailbox, row)?);
+                devices.push(self.device_info(&shard, &mailbox, row)?);
             }
         }
-        Ok(RelayAnswer::Devices { devices, next: None })
+        Ok(RelayResponse::Devices { devices, next: None })
     }
 
-    pub(super) fn stored_by(
+    pub(super) fn sender_usage(
         &self,
         shard: ShardId,
         senders: &[u64],
-    ) -> Result<RelayAnswer, Failure> {
-        let (shard, _) = self.acting_in(shard)?;
-        Ok(RelayAnswer::Stored(shard.stored_by(senders).map_err(unreadable)?))
+    ) -> Result<RelayResponse, LeaderError> {
+        let (shard, _) = self.require_leader(shard)?;
+        Ok(RelayResponse::SenderUsage(shard.usage_by_sender(senders).map_err(storage_error)?))
     }
 
-    fn facts(
+    fn device_info(
         &self,
         shard: &ShardHandle,
         mailbox: &MailboxKey,
         row: DeviceRow,
-    ) -> Result<DeviceFacts, Failure> {
+    ) -> Result<DeviceInfo, LeaderError> {
         let counts = shard.read(|rows| queries::mailbox_counts(rows, mailbox));
-        let counts = counts.map_err(unreadable)?;
-        let is_told = self
-            .parts
+        let counts = counts.map_err(storage_error)?;
+        let is_supported = self
+            .deps
             .topology
             .borrow()
             .as_ref()
-            .is_some_and(|topology| topology.has(Feature::NewOwners));
-        let is_woken =
-            is_told && shard.read(|rows| queries::is_woken(rows, mailbox)).map_err(unreadable)?;
-        Ok(DeviceFacts {
+            .is_some_and(|topology| topology.has_feature(Feature::OwnerChangeReset));
+        let is_push_enabled = is_supported
+            && shard.read(|rows| queries::is_push_enabled(rows, mailbox)).map_err(storage_error)?;
+        Ok(DeviceInfo {
             device: row.device,
             // The first bytes are its slot's.
             pseudonym: hex::encode(&mailbox.0[2..8]),
-            registered_ms: shard.calendar().date(row.registered_ms),
+            registered_ms: shard.calendar().to_date_ms(row.registered_ms),
             api_keys: u32::try_from(row.key_ids.len()).unwrap_or(u32::MAX),
-            is_unused: row.standing.is_unused(),
-            is_banned: row.standing == Standing::Banned,
-            is_connected: !self.leases.lock().nodes_of(mailbox).is_empty(),
-            messages: counts.lanes.iter().map(|lane| lane.count).sum(),
+            is_unused: row.ownership.is_unused(),
+            is_banned: row.ownership == OwnershipProof::Banned,
+            is_connected: !self.leases.lock().subscribed_nodes(mailbox).is_empty(),
+            messages: counts.queues.iter().map(|lane| lane.count).sum(),
             bytes: counts.bytes,
-            is_woken,
+            is_push_enabled,
         })
     }
 
@@ -102,55 +105,57 @@ impl Service {
         &self,
         ban: Box<Ban>,
         deadline: Instant,
-    ) -> Result<RelayAnswer, Failure> {
+    ) -> Result<RelayResponse, LeaderError> {
         self.revoke(ban.mailbox, None, Command::Ban(ban), deadline).await
     }
 
     /// Drops what a sender has stored in a shard's mailboxes, from a slot on; answers from where to go on.
-    pub(super) async fn drop_from(
+    pub(super) async fn purge_sender(
         &self,
         shard: ShardId,
         (sender, from): (&DeviceId, Slot),
         deadline: Instant,
-    ) -> Result<RelayAnswer, Failure> {
-        let (handle, _) = self.acting_in(shard)?;
-        let (until, mut dropped) = (Instant::now() + DROPPING, 0);
+    ) -> Result<RelayResponse, LeaderError> {
+        let (handle, _) = self.require_leader(shard)?;
+        let (budget_end, mut purged) = (Instant::now() + PURGE_TIME_BUDGET, 0);
         for slot in self.slots(shard, from)? {
-            if Instant::now() >= until {
-                return Ok(RelayAnswer::Dropped(dropped, Some(slot)));
+            if Instant::now() >= budget_end {
+                return Ok(RelayResponse::Purged(purged, Some(slot)));
             }
-            let found = handle.read(|rows| queries::with_messages_of(rows, slot, sender));
-            for mailbox in found.map_err(unreadable)? {
-                dropped += drop_in(&handle, mailbox, sender, deadline).await?;
+            let found = handle.read(|rows| queries::mailboxes_with_sender(rows, slot, sender));
+            for mailbox in found.map_err(storage_error)? {
+                purged += purge_from_mailbox(&handle, mailbox, sender, deadline).await?;
             }
             // A shard has hundreds of slots, and others want its thread.
             tokio::task::yield_now().await;
         }
-        Ok(RelayAnswer::Dropped(dropped, None))
+        Ok(RelayResponse::Purged(purged, None))
     }
 }
 
 /// Drops a sender's messages in one mailbox; answers how many.
-async fn drop_in(
+async fn purge_from_mailbox(
     shard: &ShardHandle,
     mailbox: MailboxKey,
     sender: &DeviceId,
     deadline: Instant,
-) -> Result<u32, Failure> {
-    let (mut after, mut dropped) = (None, 0);
+) -> Result<u32, LeaderError> {
+    let (mut after, mut purged) = (None, 0);
     loop {
-        let page =
-            shard.read(|rows| queries::mailbox_pending(rows, &mailbox, after, PAGE, PAGE_BYTES, 0));
-        let page = page.map_err(unreadable)?;
-        let Some(last) = page.last() else { return Ok(dropped) };
-        after = Some(last.place());
-        let theirs = page.iter().filter(|one| one.sender == *sender);
-        let cancels = theirs
-            .map(|one| shard.propose(Command::Cancel { mailbox, place: one.place() }, deadline));
+        let page = shard.read(|rows| {
+            queries::pending_messages(rows, &mailbox, after, PURGE_BATCH_SIZE, PURGE_BATCH_BYTES, 0)
+        });
+        let page = page.map_err(storage_error)?;
+        let Some(last) = page.last() else { return Ok(purged) };
+        after = Some(last.position());
+        let from_sender = page.iter().filter(|message| message.sender == *sender);
+        let cancels = from_sender.map(|message| {
+            shard.propose(Command::Cancel { mailbox, position: message.position() }, deadline)
+        });
         for outcome in join_all(cancels).await {
             match outcome {
-                Ok(Outcome::Cancelled(is_gone)) => dropped += u32::from(is_gone),
-                _ => return Err(Failure::Unknown),
+                Ok(Outcome::Cancelled(is_removed)) => purged += u32::from(is_removed),
+                _ => return Err(LeaderError::Unknown),
             }
         }
     }

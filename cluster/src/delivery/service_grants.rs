@@ -7,49 +7,51 @@ use heliograph_transport::NodeId;
 use tokio::time::Instant;
 
 use super::{
-    leases::{Holding, LEASE},
-    service::Service,
-    wire::{self, Failure, KeyRecord, RelayAnswer, RelayRequest, SubscribeEntry, SubscribeResult},
+    leases::{LEASE_TTL, SubscribeOutcome},
+    service::ShardService,
+    wire::{
+        self, KeyRecord, LeaderError, RelayRequest, RelayResponse, SubscribeEntry, SubscribeResult,
+    },
 };
 use crate::{
     Fence, ShardHandle,
     actors::mailbox_handle::MailboxEvent,
-    machine::{Command, Outcome, Resume, SubscriptionId},
+    machine::{Command, Outcome, SubscriptionId, SubscriptionResume},
     model::{MailboxKey, ShardId, Slot},
 };
 
 /// For so long after its leadership began a leader waits before it says that a revoked key is
 /// honoured nowhere: the former one may have leased it until its own licence ended, a second after
 /// its last quorum, and a lease lives for a second more.
-const FORMER_LEASES: Duration = Duration::from_millis(2500);
+const PREVIOUS_LEASE_GRACE_PERIOD: Duration = Duration::from_millis(2500);
 /// Between two attempts to tell a node that a key is revoked.
-const RETELL: Duration = Duration::from_millis(100);
+const NOTIFY_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-impl Service {
+impl ShardService {
     pub(super) async fn authenticate(
         &self,
         from: NodeId,
-        boot: u64,
+        boot_id: u64,
         (slot, key_id): (Slot, u64),
         deadline: Instant,
-    ) -> Result<RelayAnswer, Failure> {
-        let (shard, fence) = self.acting_for(slot)?;
-        self.enter(fence);
+    ) -> Result<RelayResponse, LeaderError> {
+        let (shard, fence) = self.require_slot_leader(slot)?;
+        self.enter_term(fence);
         let Some(key) = KeyRecord::read(&shard, slot, key_id)? else {
-            return Ok(RelayAnswer::Key { lease: None, term: fence.term, key: None });
+            return Ok(RelayResponse::Key { lease: None, term: fence.term, key: None });
         };
-        if KeyRecord::is_first(&shard, &key.mailbox, key_id)? {
+        if KeyRecord::use_revokes_other_keys(&shard, &key.mailbox, key_id)? {
             let command = Command::UseKey { mailbox: key.mailbox, key_id };
-            self.propose_in(&shard, command, deadline).await?;
+            self.propose_to(&shard, command, deadline).await?;
         }
-        self.grant(from, boot);
-        let lease = self.leases.lock().hold_key(from, slot, key_id, key.mailbox);
+        self.grant_lease(from, boot_id);
+        let lease = self.leases.lock().add_key(from, slot, key_id, key.mailbox);
         // Revoked between the read and the lease: whoever revoked may have missed this holder.
         let mut key = KeyRecord::read(&shard, slot, key_id)?;
         if let Some(key) = &mut key {
             key.sender = self.sender_record(&shard, &key.mailbox)?;
         }
-        Ok(RelayAnswer::Key { lease, term: fence.term, key })
+        Ok(RelayResponse::Key { lease, term: fence.term, key })
     }
 
     /// Has `command` end a key of a device, or all for `None`, and answers once no node honours it.
@@ -59,129 +61,133 @@ impl Service {
         key_id: Option<u64>,
         command: Command,
         deadline: Instant,
-    ) -> Result<RelayAnswer, Failure> {
-        let (shard, fence) = self.acting_for(mailbox.slot())?;
-        let since = self.enter(fence);
-        let outcome = self.propose_in(&shard, command, deadline).await?;
+    ) -> Result<RelayResponse, LeaderError> {
+        let (shard, fence) = self.require_slot_leader(mailbox.slot())?;
+        let leader_since = self.enter_term(fence);
+        let outcome = self.propose_to(&shard, command, deadline).await?;
         if !matches!(outcome, Outcome::KeysRevoked { .. }) {
-            return Ok(RelayAnswer::Done(outcome));
+            return Ok(RelayResponse::Done(outcome));
         }
-        self.tell_holders(mailbox, News::Revoked(key_id), deadline).await?;
-        outlive_former(since, deadline).await?;
-        Ok(RelayAnswer::Revoked)
+        self.notify_key_holders(mailbox, KeyEvent::Revoked(key_id), deadline).await?;
+        wait_for_previous_leases(leader_since, deadline).await?;
+        Ok(RelayResponse::Revoked)
     }
 
     /// Tells all nodes that may honour keys of a device.
     ///
     /// # Errors
-    /// [`Failure::Unknown`] where one of them may not know in time.
-    pub(super) async fn tell_holders(
+    /// [`LeaderError::Unknown`] where one of them may not know in time.
+    pub(super) async fn notify_key_holders(
         &self,
         mailbox: MailboxKey,
-        news: News,
+        event: KeyEvent,
         deadline: Instant,
-    ) -> Result<(), Failure> {
-        let holders = self.leases.lock().holders(&mailbox, news.key_id());
-        let told = holders.into_iter().map(|(node, lease)| async move {
-            self.tell_holder((node, lease), mailbox, news, deadline).await
+    ) -> Result<(), LeaderError> {
+        let holders = self.leases.lock().holders(&mailbox, event.key_id());
+        let notifications = holders.into_iter().map(|(node, lease)| async move {
+            self.notify_key_holder((node, lease), mailbox, event, deadline).await
         });
-        match join_all(told).await.contains(&Told::Unknown) {
-            true => Err(Failure::Unknown),
+        match join_all(notifications).await.contains(&NotifyResult::Unknown) {
+            true => Err(LeaderError::Unknown),
             false => Ok(()),
         }
     }
 
     /// Tells nodes of API keys that ended, until dropped.
-    pub(crate) async fn end_keys(self: Arc<Self>) {
+    pub(crate) async fn run_revocation_notifier(self: Arc<Self>) {
         loop {
-            let ended = self.ended_keys.next().await;
-            let deadline = Instant::now() + 2 * LEASE;
-            let told = ended.into_iter().flat_map(|(mailbox, key_id)| {
+            let revoked = self.revoked_keys.next_batch().await;
+            let deadline = Instant::now() + 2 * LEASE_TTL;
+            let notify = revoked.into_iter().flat_map(|(mailbox, key_id)| {
                 let holders = self.leases.lock().holders(&mailbox, Some(key_id));
                 let service = &self;
                 holders.into_iter().map(move |(node, lease)| async move {
-                    let news = News::Revoked(Some(key_id));
-                    let told = service.tell_holder((node, lease), mailbox, news, deadline);
-                    if told.await == Told::Unknown {
-                        service.ended_keys.add(mailbox, &[key_id]);
+                    let event = KeyEvent::Revoked(Some(key_id));
+                    let notify = service.notify_key_holder((node, lease), mailbox, event, deadline);
+                    if notify.await == NotifyResult::Unknown {
+                        service.revoked_keys.push(mailbox, &[key_id]);
                     }
                 })
             });
-            join_all(told).await;
+            join_all(notify).await;
         }
     }
 
     /// Tells a node until it confirms or its lease lapses.
-    async fn tell_holder(
+    async fn notify_key_holder(
         &self,
         (node, lease): (NodeId, u64),
         mailbox: MailboxKey,
-        news: News,
+        event: KeyEvent,
         deadline: Instant,
-    ) -> Told {
-        let request = match news {
-            News::Revoked(key_id) => RelayRequest::DropKeys { mailbox, key_id },
-            News::Changed => RelayRequest::RereadKeys { mailbox },
+    ) -> NotifyResult {
+        let request = match event {
+            KeyEvent::Revoked(key_id) => RelayRequest::DropKeys { mailbox, key_id },
+            KeyEvent::Changed => RelayRequest::RefreshKeys { mailbox },
         };
-        if node == self.parts.local {
-            self.tell_sink(&mailbox, news);
-            self.told(node, &mailbox, news);
-            return Told::Confirmed;
+        if node == self.deps.local {
+            self.notify_local_sessions(&mailbox, event);
+            self.on_holder_notified(node, &mailbox, event);
+            return NotifyResult::Confirmed;
         }
-        let Ok(shard) = self.shard_of(mailbox.slot()) else { return Told::Unknown };
+        let Ok(shard) = self.shard_of(mailbox.slot()) else { return NotifyResult::Unknown };
         let payload = wire::encode_outgoing(&request, 0);
         loop {
             let now = Instant::now();
-            if self.leases.lock().lives(node, lease, now).is_none() {
-                return Told::Confirmed;
+            if self.leases.lock().expiry(node, lease, now).is_none() {
+                return NotifyResult::Confirmed;
             }
             if now >= deadline {
-                return Told::Unknown;
+                return NotifyResult::Unknown;
             }
-            let attempt_ends = deadline.min(now + LEASE);
-            let call = self.parts.peers.call(node, shard, payload.clone(), attempt_ends);
-            if let Ok(answer) = call.await
-                && wire::decode(&answer) == Some(RelayAnswer::Revoked)
+            let attempt_deadline = deadline.min(now + LEASE_TTL);
+            let call = self.deps.peers.call(node, shard, payload.clone(), attempt_deadline);
+            if let Ok(response) = call.await
+                && wire::decode(&response) == Some(RelayResponse::Revoked)
             {
-                self.told(node, &mailbox, news);
-                return Told::Confirmed;
+                self.on_holder_notified(node, &mailbox, event);
+                return NotifyResult::Confirmed;
             }
-            tokio::time::sleep_until(deadline.min(Instant::now() + RETELL)).await;
+            tokio::time::sleep_until(deadline.min(Instant::now() + NOTIFY_RETRY_DELAY)).await;
         }
     }
 
     /// Tells this node's own connections.
-    pub(super) fn tell_sink(&self, mailbox: &MailboxKey, news: News) -> RelayAnswer {
-        match (self.local_sink(), news) {
-            (Some(sink), News::Revoked(key_id)) => sink.drop_keys(mailbox, key_id),
-            (Some(sink), News::Changed) => sink.reread_keys(mailbox),
+    pub(super) fn notify_local_sessions(
+        &self,
+        mailbox: &MailboxKey,
+        event: KeyEvent,
+    ) -> RelayResponse {
+        match (self.local_sink(), event) {
+            (Some(sink), KeyEvent::Revoked(key_id)) => sink.on_keys_revoked(mailbox, key_id),
+            (Some(sink), KeyEvent::Changed) => sink.on_keys_changed(mailbox),
             (None, _) => {}
         }
-        RelayAnswer::Revoked
+        RelayResponse::Revoked
     }
 
     /// A node honours a key no more that ended. Of what changed it may have asked again already: it goes on to hold.
-    fn told(&self, node: NodeId, mailbox: &MailboxKey, news: News) {
-        if let News::Revoked(key_id) = news {
-            self.leases.lock().release_keys(node, mailbox, key_id);
+    fn on_holder_notified(&self, node: NodeId, mailbox: &MailboxKey, event: KeyEvent) {
+        if let KeyEvent::Revoked(key_id) = event {
+            self.leases.lock().remove_keys(node, mailbox, key_id);
         }
     }
 
     pub(super) fn subscribe(
         self: &Arc<Self>,
         from: NodeId,
-        boot: u64,
+        boot_id: u64,
         shard: ShardId,
         entries: Vec<SubscribeEntry>,
-    ) -> Result<RelayAnswer, Failure> {
-        let (handle, fence) = self.acting_in(shard)?;
-        self.enter(fence);
-        let lease = self.grant(from, boot);
+    ) -> Result<RelayResponse, LeaderError> {
+        let (handle, fence) = self.require_leader(shard)?;
+        self.enter_term(fence);
+        let lease = self.grant_lease(from, boot_id);
         let mut results = Vec::with_capacity(entries.len());
         for entry in entries {
             results.push(self.subscribe_one(from, &handle, fence, entry)?);
         }
-        Ok(RelayAnswer::Subscribed { lease, term: fence.term, results })
+        Ok(RelayResponse::Subscribed { lease, term: fence.term, results })
     }
 
     fn subscribe_one(
@@ -190,21 +196,24 @@ impl Service {
         handle: &ShardHandle,
         fence: Fence,
         entry: SubscribeEntry,
-    ) -> Result<SubscribeResult, Failure> {
-        let id = SubscriptionId { node: from.0, number: entry.number };
+    ) -> Result<SubscribeResult, LeaderError> {
+        let id = SubscriptionId { node: from.0, number: entry.session_id };
         if self.shard_of(entry.mailbox.slot())? != fence.shard {
-            return Ok(SubscribeResult::Refused);
+            return Ok(SubscribeResult::Rejected);
         }
         // Held before the key is read: a revocation after the read finds the holder.
-        let holding = self.leases.lock().hold(id, entry.generation, entry.mailbox, fence.shard);
-        match holding {
-            Holding::New => {}
-            Holding::Known => return self.subscribed(handle, &entry.mailbox),
-            Holding::Outdated | Holding::Full => return Ok(SubscribeResult::Refused),
+        let outcome =
+            self.leases.lock().add_subscription(id, entry.generation, entry.mailbox, fence.shard);
+        match outcome {
+            SubscribeOutcome::Added => {}
+            SubscribeOutcome::Duplicate => return self.subscribe_result(handle, &entry.mailbox),
+            SubscribeOutcome::Stale | SubscribeOutcome::Full => {
+                return Ok(SubscribeResult::Rejected);
+            }
         }
         let key = KeyRecord::read(handle, entry.mailbox.slot(), entry.key_id)?;
         if key.is_none_or(|key| key.mailbox != entry.mailbox) {
-            self.orphaned(from, entry.number);
+            self.on_orphaned(from, entry.session_id);
             return Ok(SubscribeResult::Revoked);
         }
         let event = MailboxEvent::Subscribe {
@@ -212,20 +221,20 @@ impl Service {
             generation: entry.generation,
             connected_ms: entry.connected_ms,
             window: entry.window,
-            resume: Resume {
+            resume: SubscriptionResume {
                 in_flight: entry.in_flight,
                 delivered: entry.delivered,
                 unconfirmed: entry.unconfirmed,
             },
         };
         let mailbox = entry.mailbox;
-        self.wakes.came(&mailbox);
-        match self.send(mailbox, event) {
-            Ok(()) => self.subscribed(handle, &mailbox),
+        self.push_triggers.on_mailbox_read(&mailbox);
+        match self.send_to_mailbox(mailbox, event) {
+            Ok(()) => self.subscribe_result(handle, &mailbox),
             Err(failure) => {
-                self.leases.lock().release(id);
-                if failure == Failure::Overloaded {
-                    return Ok(SubscribeResult::Refused);
+                self.leases.lock().remove_subscription(id);
+                if failure == LeaderError::Overloaded {
+                    return Ok(SubscribeResult::Rejected);
                 }
                 Err(failure)
             }
@@ -233,33 +242,36 @@ impl Service {
     }
 
     /// Begins or prolongs a node's lease; ends what an older process of the node held.
-    fn grant(&self, node: NodeId, boot: u64) -> u64 {
-        let fresh = self.parts.surroundings.random();
-        let (lease, ended) = self.leases.lock().grant(node, boot, fresh, Instant::now());
-        for held in ended {
-            self.unsubscribe(&held);
+    fn grant_lease(&self, node: NodeId, boot_id: u64) -> u64 {
+        let new_id = self.deps.env.random_u64();
+        let (lease, revoked) = self.leases.lock().grant(node, boot_id, new_id, Instant::now());
+        for leased in revoked {
+            self.unsubscribe(&leased);
         }
         lease
     }
 }
 
 /// Waits until nobody goes by what the leader before this one, which led until `since`, granted.
-pub(super) async fn outlive_former(since: Instant, deadline: Instant) -> Result<(), Failure> {
-    let former = since + FORMER_LEASES;
-    tokio::time::sleep_until(former.min(deadline)).await;
-    if former > deadline { Err(Failure::Unknown) } else { Ok(()) }
+pub(super) async fn wait_for_previous_leases(
+    leader_since: Instant,
+    deadline: Instant,
+) -> Result<(), LeaderError> {
+    let expiry = leader_since + PREVIOUS_LEASE_GRACE_PERIOD;
+    tokio::time::sleep_until(expiry.min(deadline)).await;
+    if expiry > deadline { Err(LeaderError::Unknown) } else { Ok(()) }
 }
 
 /// What nodes that honour keys of a device are told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum News {
+pub(super) enum KeyEvent {
     /// A key ended, or all for `None`.
     Revoked(Option<u64>),
     /// What they know of the device is no longer so.
     Changed,
 }
 
-impl News {
+impl KeyEvent {
     fn key_id(self) -> Option<u64> {
         match self {
             Self::Revoked(key_id) => key_id,
@@ -269,7 +281,7 @@ impl News {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Told {
+enum NotifyResult {
     Confirmed,
     Unknown,
 }

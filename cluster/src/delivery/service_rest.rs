@@ -6,47 +6,47 @@ use heliograph_contracts::AckItem;
 use tokio::{sync::oneshot, time::Instant};
 
 use super::{
-    service::{ACK_ITEMS_MAX, Service, WAIT_MAX},
-    wire::{Failure, Place, RelayAnswer},
+    service::{MAX_ACK_ITEMS, MAX_RECEIVE_WAIT, ShardService},
+    wire::{LeaderError, MessagePosition, RelayResponse},
 };
 use crate::{
-    actors::mailbox_handle::{Fetching, MailboxEvent, Waits},
+    actors::mailbox_handle::{FetchMode, MailboxEvent, PendingFetch},
     machine::{Command, Outcome},
     model::{MailboxKey, Message},
 };
 
 /// Bytes of messages in one answer to a read: half a frame.
-const RECEIVE_BYTES_MAX: usize = 2 * 1024 * 1024;
+const MAX_RECEIVE_BYTES: usize = 2 * 1024 * 1024;
 /// Messages in one answer to a read; what a front door may ask for.
-const RECEIVE_MESSAGES_MAX: usize = 1000;
+const MAX_RECEIVE_MESSAGES: usize = 1000;
 
-impl Service {
+impl ShardService {
     pub(super) async fn receive(
         &self,
         mailbox: MailboxKey,
         limit: u32,
         wait_ms: u32,
-        after: Option<Place>,
+        after: Option<MessagePosition>,
         deadline: Instant,
-    ) -> Result<RelayAnswer, Failure> {
-        self.wakes.came(&mailbox);
+    ) -> Result<RelayResponse, LeaderError> {
+        self.push_triggers.on_mailbox_read(&mailbox);
         let wait = Duration::from_millis(wait_ms.into());
         if !wait.is_zero() {
-            let until = deadline.min(Instant::now() + wait.min(WAIT_MAX));
-            let waits = Waits::UntilThereIsSomething;
-            let fetched = self.fetch(mailbox, limit, after, waits);
-            match tokio::time::timeout_at(until, fetched).await {
-                Ok(Ok(Some(messages))) => return Ok(RelayAnswer::Messages(messages)),
-                Ok(Err(failure)) => return Err(failure),
-                Err(_) => return Ok(RelayAnswer::Messages(Vec::new())),
+            let wait_deadline = deadline.min(Instant::now() + wait.min(MAX_RECEIVE_WAIT));
+            let wait_mode = FetchMode::LongPoll;
+            let fetched = self.fetch(mailbox, limit, after, wait_mode);
+            match tokio::time::timeout_at(wait_deadline, fetched).await {
+                Ok(Ok(Some(messages))) => return Ok(RelayResponse::Messages(messages)),
+                Ok(Err(error)) => return Err(error),
+                Err(_) => return Ok(RelayResponse::Messages(Vec::new())),
                 // Too many wait already: this one looks again when its time is up.
-                Ok(Ok(None)) => tokio::time::sleep_until(until).await,
+                Ok(Ok(None)) => tokio::time::sleep_until(wait_deadline).await,
             }
         }
-        let fetched = self.fetch(mailbox, limit, after, Waits::No);
+        let fetched = self.fetch(mailbox, limit, after, FetchMode::Immediate);
         match tokio::time::timeout_at(deadline, fetched).await {
-            Ok(fetched) => Ok(RelayAnswer::Messages(fetched?.unwrap_or_default())),
-            Err(_) => Err(Failure::NotActing),
+            Ok(fetched) => Ok(RelayResponse::Messages(fetched?.unwrap_or_default())),
+            Err(_) => Err(LeaderError::NotReady),
         }
     }
 
@@ -55,15 +55,15 @@ impl Service {
         &self,
         mailbox: MailboxKey,
         limit: u32,
-        after: Option<Place>,
-        waits: Waits,
-    ) -> Result<Option<Vec<Arc<Message>>>, Failure> {
-        let (answer, answered) = oneshot::channel();
-        let limit = (limit as usize).clamp(1, RECEIVE_MESSAGES_MAX);
-        let bytes_max = RECEIVE_BYTES_MAX;
-        let fetching = Fetching { limit, bytes_max, after, waits, answer };
-        self.send(mailbox, MailboxEvent::Fetch(fetching))?;
-        answered.await.map_err(|_| Failure::NotActing)
+        after: Option<MessagePosition>,
+        wait_mode: FetchMode,
+    ) -> Result<Option<Vec<Arc<Message>>>, LeaderError> {
+        let (reply, reply_rx) = oneshot::channel();
+        let limit = (limit as usize).clamp(1, MAX_RECEIVE_MESSAGES);
+        let max_bytes = MAX_RECEIVE_BYTES;
+        let request = PendingFetch { limit, max_bytes, after, mode: wait_mode, reply };
+        self.send_to_mailbox(mailbox, MailboxEvent::Fetch(request))?;
+        reply_rx.await.map_err(|_| LeaderError::NotReady)
     }
 
     pub(super) async fn acknowledge(
@@ -71,14 +71,14 @@ impl Service {
         mailbox: MailboxKey,
         mut items: Vec<AckItem>,
         deadline: Instant,
-    ) -> Result<RelayAnswer, Failure> {
-        items.truncate(ACK_ITEMS_MAX);
-        let (answer, answered) = oneshot::channel();
-        self.send(mailbox, MailboxEvent::Resolve { items, answer })?;
-        let places = tokio::time::timeout_at(deadline, answered).await;
-        let Ok(Ok(items)) = places else { return Err(Failure::NotActing) };
+    ) -> Result<RelayResponse, LeaderError> {
+        items.truncate(MAX_ACK_ITEMS);
+        let (reply, reply_rx) = oneshot::channel();
+        self.send_to_mailbox(mailbox, MailboxEvent::Resolve { items, reply })?;
+        let positions = tokio::time::timeout_at(deadline, reply_rx).await;
+        let Ok(Ok(items)) = positions else { return Err(LeaderError::NotReady) };
         if items.is_empty() {
-            return Ok(RelayAnswer::Done(Outcome::Acknowledged { count: 0 }));
+            return Ok(RelayResponse::Done(Outcome::Acknowledged { count: 0 }));
         }
         self.propose(mailbox.slot(), Command::Acknowledge { mailbox, items }, deadline).await
     }

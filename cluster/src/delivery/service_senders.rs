@@ -1,25 +1,30 @@
 //! What a leader knows of those who write to its mailboxes: who gets through, and what became of what they sent.
 
-use heliograph_contracts::{Accepts, Fate, Feature};
+use heliograph_contracts::{AcceptPolicy, Feature, MessageStatus};
 use tokio::{sync::oneshot, time::Instant};
 
 use super::{
-    service::{Service, unreadable},
-    service_grants::{News, outlive_former},
-    wire::{Failure, FateRequest, Place, RelayAnswer, SenderRecord, SubscribeResult},
+    service::{ShardService, storage_error},
+    service_grants::{KeyEvent, wait_for_previous_leases},
+    wire::{
+        LeaderError, MessagePosition, MessageStatusRequest, RelayResponse, SenderRecord,
+        SubscribeResult,
+    },
 };
 use crate::{
     ShardHandle,
     actors::mailbox_handle::MailboxEvent,
-    machine::{Command, Contacts, ContactsChange, Deposit, Outcome, Removal, queries},
+    machine::{
+        Command, ContactsChange, Outcome, QuotaQuery, RemovalReason, UpdateContacts, queries,
+    },
     model::MailboxKey,
 };
 
-impl Service {
+impl ShardService {
     /// Whether all nodes know that senders are told apart.
-    fn knows_senders(&self) -> bool {
-        let topology = self.parts.topology.borrow();
-        topology.as_ref().is_some_and(|topology| topology.has(Feature::Senders))
+    fn has_senders_feature(&self) -> bool {
+        let topology = self.deps.topology.borrow();
+        topology.as_ref().is_some_and(|topology| topology.has_feature(Feature::SenderControls))
     }
 
     /// What counts of a device when it sends.
@@ -27,136 +32,151 @@ impl Service {
         &self,
         shard: &ShardHandle,
         mailbox: &MailboxKey,
-    ) -> Result<Option<SenderRecord>, Failure> {
-        if !self.knows_senders() {
+    ) -> Result<Option<SenderRecord>, LeaderError> {
+        if !self.has_senders_feature() {
             return Ok(None);
         }
-        let read = shard
-            .read(|rows| Ok((queries::device(rows, mailbox)?, queries::accepts(rows, mailbox)?)));
-        let (device, accepts) = read.map_err(unreadable)?;
-        let registered_ms = device.map_or(0, |device| shard.calendar().date(device.registered_ms));
-        Ok(Some(SenderRecord { registered_ms, notes_contacts: accepts == Accepts::Known }))
+        let result = shard.read(|rows| {
+            Ok((queries::device(rows, mailbox)?, queries::accept_policy(rows, mailbox)?))
+        });
+        let (device, accepts) = result.map_err(storage_error)?;
+        let registered_ms =
+            device.map_or(0, |device| shard.calendar().to_date_ms(device.registered_ms));
+        Ok(Some(SenderRecord {
+            registered_ms,
+            auto_approves_contacts: accepts == AcceptPolicy::Contacted,
+        }))
     }
 
     /// What a connection is told that is subscribed.
-    pub(super) fn subscribed(
+    pub(super) fn subscribe_result(
         &self,
         shard: &ShardHandle,
         mailbox: &MailboxKey,
-    ) -> Result<SubscribeResult, Failure> {
+    ) -> Result<SubscribeResult, LeaderError> {
         // Only where all nodes know it is there anything but `Everybody`.
-        let accepts = shard.read(|rows| queries::accepts(rows, mailbox)).map_err(unreadable)?;
+        let accepts =
+            shard.read(|rows| queries::accept_policy(rows, mailbox)).map_err(storage_error)?;
         Ok(match accepts {
-            Accepts::Known => SubscribeResult::SubscribedNoting,
+            AcceptPolicy::Contacted => SubscribeResult::SubscribedAutoApproving,
             _ => SubscribeResult::Subscribed,
         })
     }
 
     pub(super) async fn change_contacts(
         &self,
-        contacts: Contacts,
+        contacts: UpdateContacts,
         deadline: Instant,
-    ) -> Result<RelayAnswer, Failure> {
-        let Contacts { mailbox, change, .. } = contacts;
-        let (shard, fence) = self.acting_for(mailbox.slot())?;
-        let since = self.enter(fence);
+    ) -> Result<RelayResponse, LeaderError> {
+        let UpdateContacts { mailbox, change, .. } = contacts;
+        let (shard, fence) = self.require_slot_leader(mailbox.slot())?;
+        let leader_since = self.enter_term(fence);
         let outcome =
-            self.propose_in(&shard, Command::Contacts(Box::new(contacts)), deadline).await?;
-        let is_policy = matches!(change, ContactsChange::Accept(..));
+            self.propose_to(&shard, Command::UpdateContacts(Box::new(contacts)), deadline).await?;
+        let is_policy_change = matches!(change, ContactsChange::SetPolicy(..));
         if outcome != Outcome::ContactsChanged
-            || !is_policy && !matches!(change, ContactsChange::Set(_, None))
+            || !is_policy_change && !matches!(change, ContactsChange::Set(_, None))
         {
-            return Ok(RelayAnswer::Done(outcome));
+            return Ok(RelayResponse::Done(outcome));
         }
-        if is_policy && let Some(handle) = self.mailboxes.find(&mailbox) {
+        if is_policy_change && let Some(handle) = self.mailboxes.get(&mailbox) {
             // Its connections subscribe again, and learn whether they are to note whom they write to.
-            self.end_mailbox(&handle);
+            self.stop_mailbox(&handle);
         }
-        self.tell_holders(mailbox, News::Changed, deadline).await?;
-        outlive_former(since, deadline).await?;
-        Ok(RelayAnswer::Done(outcome))
+        self.notify_key_holders(mailbox, KeyEvent::Changed, deadline).await?;
+        wait_for_previous_leases(leader_since, deadline).await?;
+        Ok(RelayResponse::Done(outcome))
     }
 
-    pub(super) fn contact(&self, mailbox: &MailboxKey, of: u64) -> Result<RelayAnswer, Failure> {
-        let (shard, _) = self.acting_for(mailbox.slot())?;
-        let (accepts, said) =
-            shard.read(|rows| queries::contact(rows, mailbox, of)).map_err(unreadable)?;
-        Ok(RelayAnswer::Contact(accepts, said))
+    pub(super) fn contact(
+        &self,
+        mailbox: &MailboxKey,
+        contact: u64,
+    ) -> Result<RelayResponse, LeaderError> {
+        let (shard, _) = self.require_slot_leader(mailbox.slot())?;
+        let (accepts, state) =
+            shard.read(|rows| queries::contact(rows, mailbox, contact)).map_err(storage_error)?;
+        Ok(RelayResponse::Contact(accepts, state))
     }
 
-    pub(super) fn deposit(&self, deposit: &Deposit) -> Result<RelayAnswer, Failure> {
-        let (shard, _) = self.acting_for(deposit.mailbox.slot())?;
-        let topology = self.parts.topology.borrow().clone().ok_or(Failure::NotActing)?;
-        let limits = &topology.settings.limits;
-        let has_shares = topology.has(Feature::UnregisteredShares);
-        let judged =
-            shard.read(|rows| deposit.judge(rows, limits, has_shares)).map_err(unreadable)?;
-        Ok(judged.map_or_else(RelayAnswer::Done, RelayAnswer::MayKeep))
+    pub(super) fn check_quota(&self, check: &QuotaQuery) -> Result<RelayResponse, LeaderError> {
+        let (shard, _) = self.require_slot_leader(check.mailbox.slot())?;
+        let topology = self.deps.topology.borrow().clone().ok_or(LeaderError::NotReady)?;
+        let limits = &topology.settings.shard_config;
+        let has_shares = topology.has_feature(Feature::UnregisteredShares);
+        let result =
+            shard.read(|rows| check.evaluate(rows, limits, has_shares)).map_err(storage_error)?;
+        Ok(result.map_or_else(RelayResponse::Done, RelayResponse::QuotaAvailable))
     }
 
     pub(super) fn locate_for(
         &self,
         mailbox: &MailboxKey,
         sender: u64,
-    ) -> Result<RelayAnswer, Failure> {
-        let (shard, _) = self.acting_for(mailbox.slot())?;
-        let welcome = shard.read(|rows| queries::welcome(rows, mailbox, sender));
-        let welcome = welcome.map_err(unreadable)?;
-        let nodes = match welcome.is_accepted {
-            true => self.leases.lock().nodes_of(mailbox).into_iter().collect(),
+    ) -> Result<RelayResponse, LeaderError> {
+        let (shard, _) = self.require_slot_leader(mailbox.slot())?;
+        let access = shard.read(|rows| queries::sender_access(rows, mailbox, sender));
+        let access = access.map_err(storage_error)?;
+        let nodes = match access.is_accepted {
+            true => self.leases.lock().subscribed_nodes(mailbox).into_iter().collect(),
             false => Vec::new(),
         };
-        Ok(RelayAnswer::Located { nodes, is_told: welcome.is_approved })
+        Ok(RelayResponse::Located { nodes, is_presence_visible: access.is_approved })
     }
 
-    pub(super) async fn fate(
+    pub(super) async fn message_status(
         &self,
-        FateRequest { mailbox, sender, sender_fingerprint, fingerprint, cancels }: FateRequest,
+        MessageStatusRequest { mailbox, sender, sender_fingerprint, fingerprint, cancel }: MessageStatusRequest,
         deadline: Instant,
-    ) -> Result<RelayAnswer, Failure> {
-        let (shard, _) = self.acting_for(mailbox.slot())?;
-        let read = shard.read(|rows| {
-            let welcome = queries::welcome(rows, &mailbox, sender_fingerprint)?;
-            Ok((queries::find_by_id(rows, &mailbox, fingerprint)?, welcome.is_accepted))
+    ) -> Result<RelayResponse, LeaderError> {
+        let (shard, _) = self.require_slot_leader(mailbox.slot())?;
+        let result = shard.read(|rows| {
+            let access = queries::sender_access(rows, &mailbox, sender_fingerprint)?;
+            Ok((queries::find_by_id(rows, &mailbox, fingerprint)?, access.is_accepted))
         });
-        let (found, is_accepted) = read.map_err(unreadable)?;
-        let waiting = found.into_iter().find(|found| found.sender == sender);
+        let (found, is_accepted) = result.map_err(storage_error)?;
+        let pending = found.into_iter().find(|found| found.sender == sender);
         if !is_accepted {
             // Who is blocked learns no more of what it sent before.
-            let is_known =
-                waiting.is_some() || shard.left(fingerprint, sender_fingerprint).is_some();
-            return Ok(RelayAnswer::Fate(is_known.then_some(Fate::Queued)));
+            let is_known = pending.is_some()
+                || shard.removal_reason(fingerprint, sender_fingerprint).is_some();
+            return Ok(RelayResponse::MessageStatus(is_known.then_some(MessageStatus::Queued)));
         }
-        if let Some(waiting) = waiting {
-            let place = (waiting.priority, waiting.seq);
-            if waiting.is_retained || self.is_delivered(&mailbox, place, deadline).await {
-                return Ok(RelayAnswer::Fate(Some(Fate::Delivered)));
+        if let Some(pending) = pending {
+            let position = (pending.priority, pending.seq);
+            if pending.is_retained || self.is_delivered(&mailbox, position, deadline).await {
+                return Ok(RelayResponse::MessageStatus(Some(MessageStatus::Delivered)));
             }
-            if !cancels {
-                return Ok(RelayAnswer::Fate(Some(Fate::Queued)));
+            if !cancel {
+                return Ok(RelayResponse::MessageStatus(Some(MessageStatus::Queued)));
             }
-            let command = Command::Cancel { mailbox, place };
-            if self.propose_in(&shard, command, deadline).await? == Outcome::Cancelled(true) {
-                return Ok(RelayAnswer::Fate(Some(Fate::Cancelled)));
+            let command = Command::Cancel { mailbox, position };
+            if self.propose_to(&shard, command, deadline).await? == Outcome::Cancelled(true) {
+                return Ok(RelayResponse::MessageStatus(Some(MessageStatus::Cancelled)));
             }
         }
-        Ok(RelayAnswer::Fate(shard.left(fingerprint, sender_fingerprint).map(
+        Ok(RelayResponse::MessageStatus(shard.removal_reason(fingerprint, sender_fingerprint).map(
             |reason| match reason {
-                Removal::Acknowledged => Fate::Acknowledged,
-                Removal::Expired => Fate::Expired,
-                Removal::Cancelled => Fate::Cancelled,
+                RemovalReason::Acknowledged => MessageStatus::Acknowledged,
+                RemovalReason::Expired => MessageStatus::Expired,
+                RemovalReason::Cancelled => MessageStatus::Cancelled,
             },
         )))
     }
 
     /// Whether a message was written to somebody who has not acknowledged it.
-    async fn is_delivered(&self, mailbox: &MailboxKey, place: Place, deadline: Instant) -> bool {
+    async fn is_delivered(
+        &self,
+        mailbox: &MailboxKey,
+        position: MessagePosition,
+        deadline: Instant,
+    ) -> bool {
         // Without an actor nobody reads.
-        let Some(handle) = self.mailboxes.find(mailbox) else { return false };
-        let (answer, answered) = oneshot::channel();
-        if handle.push(MailboxEvent::IsDelivered { place, answer }).is_err() {
+        let Some(handle) = self.mailboxes.get(mailbox) else { return false };
+        let (reply, reply_rx) = oneshot::channel();
+        if handle.try_send(MailboxEvent::IsDelivered { position, reply }).is_err() {
             return false;
         }
-        matches!(tokio::time::timeout_at(deadline, answered).await, Ok(Ok(true)))
+        matches!(tokio::time::timeout_at(deadline, reply_rx).await, Ok(Ok(true)))
     }
 }

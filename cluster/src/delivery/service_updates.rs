@@ -4,19 +4,19 @@ use heliograph_transport::{BoxFuture, NodeId};
 use tokio::{sync::oneshot, time::Instant};
 
 use super::{
-    service::Service,
-    wire::{Failure, Place, RelayAnswer, UpdateEntry, UpdateResult},
+    service::ShardService,
+    wire::{LeaderError, MessagePosition, RelayResponse, UpdateEntry, UpdateResult},
 };
 use crate::{
     ProposeError, ShardHandle,
     actors::mailbox_handle::MailboxEvent,
     machine::{Command, Outcome, SubscriptionId},
     model::{MailboxKey, ShardId},
-    shape::Shape,
+    shape::RuntimeSettings,
 };
 
 /// What becomes of one entry of an update.
-enum Settling {
+enum PendingUpdate {
     Done(UpdateResult),
     /// Its acknowledgements and its messages to retain are in the shard's queue.
     Proposed([Option<Proposal>; 2]),
@@ -24,7 +24,7 @@ enum Settling {
 
 type Proposal = BoxFuture<'static, Result<Outcome, ProposeError>>;
 
-impl Settling {
+impl PendingUpdate {
     async fn result(self) -> UpdateResult {
         match self {
             Self::Done(result) => result,
@@ -41,69 +41,83 @@ impl Settling {
 }
 
 /// The mailbox, the messages to retain, and the acknowledgements that the actor lets pass.
-type Noted = Option<(MailboxKey, Vec<Place>, oneshot::Receiver<Result<Vec<Place>, UpdateResult>>)>;
+type DispatchedUpdate = Option<(
+    MailboxKey,
+    Vec<MessagePosition>,
+    oneshot::Receiver<Result<Vec<MessagePosition>, UpdateResult>>,
+)>;
 
-impl Service {
+impl ShardService {
     pub(super) async fn update(
         &self,
         from: NodeId,
         shard: ShardId,
         entries: Vec<UpdateEntry>,
-        ended: Vec<u64>,
+        closed: Vec<u64>,
         deadline: Instant,
-    ) -> Result<RelayAnswer, Failure> {
-        let (handle, _) = self.acting_in(shard)?;
-        for number in ended {
-            self.orphaned(from, number);
+    ) -> Result<RelayResponse, LeaderError> {
+        let (handle, _) = self.require_leader(shard)?;
+        for session_id in closed {
+            self.on_orphaned(from, session_id);
         }
-        let noted: Vec<_> = entries.into_iter().map(|entry| self.note(from, entry)).collect();
+        let dispatched: Vec<_> =
+            entries.into_iter().map(|entry| self.dispatch_update(from, entry)).collect();
         // One after the other: all are under way, and whoever waits for the first is woken once.
-        let mut settling = Vec::with_capacity(noted.len());
-        for noted in noted {
-            settling.push(self.settle(&handle, noted, deadline).await);
+        let mut pending = Vec::with_capacity(dispatched.len());
+        for dispatched in dispatched {
+            pending.push(self.propose_update(&handle, dispatched, deadline).await);
         }
-        let mut results = Vec::with_capacity(settling.len());
-        for settling in settling {
-            results.push(settling.result().await);
+        let mut results = Vec::with_capacity(pending.len());
+        for pending in pending {
+            results.push(pending.result().await);
         }
-        Ok(RelayAnswer::Updated(results))
+        Ok(RelayResponse::Updated(results))
     }
 
     /// Hands an update to its mailbox's actor.
-    fn note(&self, from: NodeId, entry: UpdateEntry) -> Noted {
-        let UpdateEntry { number, generation, written, acked, retained } = entry;
-        let id = SubscriptionId { node: from.0, number };
-        let mailbox = self.leases.lock().holds(id, generation)?;
-        let handle = self.mailboxes.find(&mailbox)?;
-        let (answer, passed) = oneshot::channel();
-        let event = MailboxEvent::Update { id, generation, written, acked, answer };
-        handle.push(event).ok()?;
-        Some((mailbox, retained, passed))
+    fn dispatch_update(&self, from: NodeId, entry: UpdateEntry) -> DispatchedUpdate {
+        let UpdateEntry { session_id, generation, written, acked, retained } = entry;
+        let id = SubscriptionId { node: from.0, number: session_id };
+        let mailbox = self.leases.lock().subscription_mailbox(id, generation)?;
+        let handle = self.mailboxes.get(&mailbox)?;
+        let (reply, reply_rx) = oneshot::channel();
+        let event = MailboxEvent::Update { id, generation, written, acked, reply };
+        handle.try_send(event).ok()?;
+        Some((mailbox, retained, reply_rx))
     }
 
     /// Proposes the acknowledgements that passed.
-    async fn settle(&self, shard: &ShardHandle, noted: Noted, deadline: Instant) -> Settling {
-        let Some((mailbox, retained, passed)) = noted else {
-            return Settling::Done(UpdateResult::Unknown);
+    async fn propose_update(
+        &self,
+        shard: &ShardHandle,
+        dispatched: DispatchedUpdate,
+        deadline: Instant,
+    ) -> PendingUpdate {
+        let Some((mailbox, retained, reply_rx)) = dispatched else {
+            return PendingUpdate::Done(UpdateResult::Unknown);
         };
-        let items = match tokio::time::timeout_at(deadline, passed).await {
+        let items = match tokio::time::timeout_at(deadline, reply_rx).await {
             Ok(Ok(Ok(items))) => items,
-            Ok(Ok(Err(result))) => return Settling::Done(result),
-            Ok(Err(_)) => return Settling::Done(UpdateResult::Unknown),
-            Err(_) => return Settling::Done(UpdateResult::Unconfirmed),
+            Ok(Ok(Err(result))) => return PendingUpdate::Done(result),
+            Ok(Err(_)) => return PendingUpdate::Done(UpdateResult::Unknown),
+            Err(_) => return PendingUpdate::Done(UpdateResult::Unconfirmed),
         };
         let acknowledge = (!items.is_empty()).then_some(Command::Acknowledge { mailbox, items });
         let retain = (!retained.is_empty()).then(|| self.retain_command(mailbox, retained));
         let propose = |command: Option<Command>| Some(shard.propose(command?, deadline));
-        Settling::Proposed([acknowledge, retain].map(propose))
+        PendingUpdate::Proposed([acknowledge, retain].map(propose))
     }
 
     /// Returns the command that retains `items` for the current `pong-retention`.
-    pub(super) fn retain_command(&self, mailbox: MailboxKey, items: Vec<Place>) -> Command {
-        let topology = self.parts.topology.borrow();
+    pub(super) fn retain_command(
+        &self,
+        mailbox: MailboxKey,
+        items: Vec<MessagePosition>,
+    ) -> Command {
+        let topology = self.deps.topology.borrow();
         let retention_ms = topology.as_ref().map_or_else(
-            || Shape::default().pong_retention_ms(),
-            |topology| topology.settings.shape.pong_retention_ms(),
+            || RuntimeSettings::default().pong_retention_ms(),
+            |topology| topology.settings.runtime.pong_retention_ms(),
         );
         Command::Retain { mailbox, items, retention_ms }
     }

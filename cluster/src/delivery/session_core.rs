@@ -7,12 +7,14 @@ use std::collections::{BTreeMap, HashMap};
 
 use heliograph_contracts::{AckItem, Push};
 
-use super::wire::{Deliver, Parcel, Place, SubscribeEntry, UpdateEntry, UpdateResult};
-use crate::model::{MessageId, PRIORITIES, Priority};
+use super::wire::{
+    Deliver, DeliveryPayload, MessagePosition, SubscribeEntry, UpdateEntry, UpdateResult,
+};
+use crate::model::{MessageId, PRIORITY_COUNT, Priority};
 
 /// Unacknowledged messages remembered. Twice what a leader has under way for a connection
-/// (`DeliveryLimits::unacknowledged_max`): past it the oldest were settled elsewhere.
-pub(crate) const REMEMBERED_MAX: usize = 4096;
+/// (`DeliveryLimits::max_unacknowledged`): past it the oldest were settled elsewhere.
+pub(crate) const MAX_TRACKED_MESSAGES: usize = 4096;
 
 /// What became of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +32,7 @@ enum Stage {
 }
 
 #[derive(Debug)]
-struct Item {
+struct TrackedMessage {
     /// `None` for what the device named by its number alone.
     message_id: Option<MessageId>,
     stage: Stage,
@@ -38,9 +40,9 @@ struct Item {
 
 /// What a delivery comes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Receipt {
+pub(crate) enum DeliveryOrder {
     /// It is the next one; perhaps there is something to push.
-    Next,
+    InOrder,
     /// It belongs to an older subscription, or came twice: drop it.
     Stale,
     /// One before it was lost: subscribe again.
@@ -49,7 +51,7 @@ pub(crate) enum Receipt {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct SessionCore {
+pub(crate) struct SessionState {
     generation: u32,
     is_attached: bool,
     /// The connection had no room for a push: nothing comes until the next subscription, which brings it again.
@@ -58,27 +60,29 @@ pub(crate) struct SessionCore {
     term: u64,
     /// The last delivery's number, in `term`.
     received: u64,
-    items: BTreeMap<Place, Item>,
-    by_id: HashMap<MessageId, Place>,
+    items: BTreeMap<MessagePosition, TrackedMessage>,
+    by_id: HashMap<MessageId, MessagePosition>,
     /// The last number seen, by priority level.
-    positions: [u64; PRIORITIES],
+    last_seqs: [u64; PRIORITY_COUNT],
     /// To be told to the leader.
-    written: Vec<Place>,
-    acked: Vec<Place>,
-    to_retain: Vec<Place>,
+    written: Vec<MessagePosition>,
+    acked: Vec<MessagePosition>,
+    to_retain: Vec<MessagePosition>,
     /// Whether any item may be in [`Stage::Retained`].
     has_retained: bool,
 }
 
-impl SessionCore {
+impl SessionState {
     /// For a connection whose device got `received` over an earlier one and did not see it
     /// acknowledged.
-    pub(crate) fn with(received: &[Place]) -> Self {
-        let mut core = Self::default();
-        for place in received.iter().take(REMEMBERED_MAX) {
-            core.items.insert(*place, Item { message_id: None, stage: Stage::Delivered });
+    pub(crate) fn with_received(received: &[MessagePosition]) -> Self {
+        let mut state = Self::default();
+        for position in received.iter().take(MAX_TRACKED_MESSAGES) {
+            state
+                .items
+                .insert(*position, TrackedMessage { message_id: None, stage: Stage::Delivered });
         }
-        core
+        state
     }
 
     /// Begins a new subscription: fills in what the connection already has.
@@ -92,18 +96,18 @@ impl SessionCore {
         self.acked.clear();
         self.to_retain.clear();
         entry.generation = self.generation;
-        for (place, item) in &self.items {
+        for (position, item) in &self.items {
             match item.stage {
-                Stage::InFlight(bytes) => entry.in_flight.push((place.0, place.1, bytes)),
-                Stage::Delivered | Stage::Retaining => entry.delivered.push(*place),
+                Stage::InFlight(bytes) => entry.in_flight.push((position.0, position.1, bytes)),
+                Stage::Delivered | Stage::Retaining => entry.delivered.push(*position),
                 Stage::Retained => {}
-                Stage::Acknowledged => entry.unconfirmed.push(*place),
+                Stage::Acknowledged => entry.unconfirmed.push(*position),
             }
         }
     }
 
     /// The leader has taken the subscription. Answers whether there is something to tell it.
-    pub(crate) fn subscribed(&mut self, generation: u32) -> bool {
+    pub(crate) fn on_subscribed(&mut self, generation: u32) -> bool {
         if self.generation != generation {
             return false;
         }
@@ -117,13 +121,13 @@ impl SessionCore {
     /// update to send.
     pub(crate) fn retry_retaining(&mut self) -> bool {
         self.to_retain = self.retaining();
-        self.has_news()
+        self.has_pending_update()
     }
 
     /// Returns the messages that an early Pong confirmed and that the shard has yet to retain.
-    pub(crate) fn retaining(&self) -> Vec<Place> {
+    pub(crate) fn retaining(&self) -> Vec<MessagePosition> {
         let retaining = self.items.iter().filter(|(_, item)| item.stage == Stage::Retaining);
-        retaining.map(|(place, _)| *place).collect()
+        retaining.map(|(position, _)| *position).collect()
     }
 
     /// The subscription is void; whatever still comes of it is dropped.
@@ -141,106 +145,107 @@ impl SessionCore {
     }
 
     /// What the device acknowledged and the shard did not confirm.
-    pub(crate) fn unconfirmed(&self) -> Vec<Place> {
+    pub(crate) fn unconfirmed(&self) -> Vec<MessagePosition> {
         let acknowledged = self.items.iter().filter(|(_, item)| item.stage == Stage::Acknowledged);
-        acknowledged.map(|(place, _)| *place).collect()
+        acknowledged.map(|(position, _)| *position).collect()
     }
 
     /// How many messages are remembered.
-    pub(crate) fn remembered(&self) -> usize {
+    pub(crate) fn tracked_count(&self) -> usize {
         self.items.len()
     }
 
     /// Takes a delivery; answers what it comes to and what to push.
-    pub(crate) fn deliver(&mut self, deliver: Deliver) -> (Receipt, Option<Push>) {
-        if deliver.generation != self.generation || deliver.fence.term < self.term {
-            return (Receipt::Stale, None);
+    pub(crate) fn on_delivery(&mut self, delivery: Deliver) -> (DeliveryOrder, Option<Push>) {
+        if delivery.generation != self.generation || delivery.fence.term < self.term {
+            return (DeliveryOrder::Stale, None);
         }
-        if deliver.fence.term > self.term {
-            self.term = deliver.fence.term;
+        if delivery.fence.term > self.term {
+            self.term = delivery.fence.term;
             self.received = 0;
         }
-        if deliver.delivery_no <= self.received {
-            return (Receipt::Stale, None);
+        if delivery.delivery_no <= self.received {
+            return (DeliveryOrder::Stale, None);
         }
-        if deliver.delivery_no != self.received + 1 {
-            return (Receipt::Gap, None);
+        if delivery.delivery_no != self.received + 1 {
+            return (DeliveryOrder::Gap, None);
         }
-        self.received = deliver.delivery_no;
-        let push = if self.is_paused { None } else { self.unpack(deliver.parcel) };
-        (Receipt::Next, push)
+        self.received = delivery.delivery_no;
+        let push = if self.is_paused { None } else { self.to_push(delivery.payload) };
+        (DeliveryOrder::InOrder, push)
     }
 
     /// The connection did not take this.
-    pub(crate) fn refused(&mut self, push: &Push) {
+    pub(crate) fn on_push_rejected(&mut self, push: &Push) {
         self.is_paused = true;
-        let mut not_past = |priority: Priority, seq: u64| {
-            let position = &mut self.positions[usize::from(priority.level())];
-            *position = (*position).min(seq.saturating_sub(1));
+        let mut rewind = |priority: Priority, seq: u64| {
+            let last_seq = &mut self.last_seqs[usize::from(priority.level())];
+            *last_seq = (*last_seq).min(seq.saturating_sub(1));
         };
         match push {
             Push::Messages(messages) => {
-                messages.iter().for_each(|message| not_past(message.priority, message.seq));
+                messages.iter().for_each(|message| rewind(message.priority, message.seq));
                 for message in messages {
-                    let place = message.place();
+                    let position = message.position();
                     if matches!(
-                        self.items.get(&place),
-                        Some(Item { stage: Stage::InFlight(_), .. })
+                        self.items.get(&position),
+                        Some(TrackedMessage { stage: Stage::InFlight(_), .. })
                     ) {
-                        self.forget(&place);
+                        self.untrack(&position);
                     }
                 }
             }
-            Push::Skipped { priority, from, .. } => not_past(*priority, *from),
+            Push::Skipped { priority, from, .. } => rewind(*priority, *from),
             _ => {}
         }
     }
 
-    fn unpack(&mut self, parcel: Parcel) -> Option<Push> {
-        match parcel {
-            Parcel::Messages(mut messages) => {
+    fn to_push(&mut self, payload: DeliveryPayload) -> Option<Push> {
+        match payload {
+            DeliveryPayload::Messages(mut messages) => {
                 messages.retain(|message| {
-                    let place = message.place();
-                    let level = usize::from(place.0.level());
-                    self.positions[level] = self.positions[level].max(place.1);
-                    if self.items.contains_key(&place) {
+                    let position = message.position();
+                    let level = usize::from(position.0.level());
+                    self.last_seqs[level] = self.last_seqs[level].max(position.1);
+                    if self.items.contains_key(&position) {
                         return false;
                     }
                     let bytes = u32::try_from(message.content_bytes()).unwrap_or(u32::MAX);
                     let message_id = message.message_id.clone();
-                    self.by_id.insert(message_id.clone(), place);
+                    self.by_id.insert(message_id.clone(), position);
                     let stage = Stage::InFlight(bytes);
-                    self.items.insert(place, Item { message_id: Some(message_id), stage });
+                    self.items
+                        .insert(position, TrackedMessage { message_id: Some(message_id), stage });
                     true
                 });
-                self.shed();
+                self.evict_excess();
                 (!messages.is_empty()).then_some(Push::Messages(messages))
             }
-            Parcel::Skipped { priority, from, to, reason } => {
+            DeliveryPayload::Skipped { priority, from, to, reason } => {
                 // Told to this connection before, or known to it as messages.
-                let position = &mut self.positions[usize::from(priority.level())];
-                let from = from.max(*position + 1);
+                let last_seq = &mut self.last_seqs[usize::from(priority.level())];
+                let from = from.max(*last_seq + 1);
                 if to < from {
                     return None;
                 }
-                *position = to;
-                let reason = reason.reason()?;
+                *last_seq = to;
+                let reason = reason.skip_reason()?;
                 Some(Push::Skipped { priority, from, to, reason })
             }
         }
     }
 
     /// The connection has written messages. Answers whether there is something to tell the leader.
-    pub(crate) fn written(&mut self, items: &[Place]) -> bool {
-        for place in items {
-            if let Some(item) = self.items.get_mut(place)
+    pub(crate) fn written(&mut self, items: &[MessagePosition]) -> bool {
+        for position in items {
+            if let Some(item) = self.items.get_mut(position)
                 && matches!(item.stage, Stage::InFlight(_))
             {
                 item.stage = Stage::Delivered;
-                self.written.push(*place);
+                self.written.push(*position);
             }
         }
-        self.has_news()
+        self.has_pending_update()
     }
 
     /// The device has messages. Answers how many of them the connection was offered and did not
@@ -248,59 +253,59 @@ impl SessionCore {
     pub(crate) fn acknowledge(&mut self, items: &[AckItem]) -> (u32, bool) {
         let mut count = 0;
         for item in items {
-            let place = match item {
+            let position = match item {
                 AckItem::Id(id) => self.by_id.get(id).copied(),
                 AckItem::Seq(priority, seq) => Some((*priority, *seq)),
             };
-            let Some(place) = place else { continue };
-            let Some(item) = self.items.get_mut(&place) else { continue };
+            let Some(position) = position else { continue };
+            let Some(item) = self.items.get_mut(&position) else { continue };
             if item.stage != Stage::Acknowledged {
                 item.stage = Stage::Acknowledged;
-                self.acked.push(place);
+                self.acked.push(position);
                 count += 1;
             }
         }
-        (count, self.has_news())
+        (count, self.has_pending_update())
     }
 
     /// Records an early Pong for these messages. Returns whether there is an update to send.
-    pub(crate) fn retain(&mut self, items: &[Place]) -> bool {
+    pub(crate) fn retain(&mut self, items: &[MessagePosition]) -> bool {
         // The Pong may be processed before the connection reports the write.
         self.written(items);
-        for place in items {
-            if let Some(item) = self.items.get_mut(place)
+        for position in items {
+            if let Some(item) = self.items.get_mut(position)
                 && item.stage == Stage::Delivered
             {
                 item.stage = Stage::Retaining;
-                self.to_retain.push(*place);
+                self.to_retain.push(*position);
             }
         }
-        self.has_news()
+        self.has_pending_update()
     }
 
     /// What is known as these.
-    pub(crate) fn names(&self, items: &[AckItem]) -> Vec<MessageId> {
-        let names = items.iter().filter_map(|item| match item {
+    pub(crate) fn message_ids(&self, items: &[AckItem]) -> Vec<MessageId> {
+        let message_ids = items.iter().filter_map(|item| match item {
             AckItem::Id(id) => Some(id.clone()),
             AckItem::Seq(priority, seq) => self.items.get(&(*priority, *seq))?.message_id.clone(),
         });
-        names.collect()
+        message_ids.collect()
     }
 
     /// What the leader is to be told; `None` for nothing.
-    pub(crate) fn take_update(&mut self, number: u64) -> Option<UpdateEntry> {
-        if !self.has_news() {
+    pub(crate) fn take_update(&mut self, session_id: u64) -> Option<UpdateEntry> {
+        if !self.has_pending_update() {
             return None;
         }
         // What is acknowledged was written.
-        let is_delivered = |place: &Place| {
-            let stage = self.items.get(place).map(|item| item.stage);
+        let is_delivered = |position: &MessagePosition| {
+            let stage = self.items.get(position).map(|item| item.stage);
             matches!(stage, Some(Stage::Delivered | Stage::Retaining))
         };
         let mut written = std::mem::take(&mut self.written);
         written.retain(is_delivered);
         Some(UpdateEntry {
-            number,
+            session_id,
             generation: self.generation,
             written,
             acked: std::mem::take(&mut self.acked),
@@ -310,13 +315,17 @@ impl SessionCore {
 
     /// What became of an update. Answers whether the connection has to subscribe again, and
     /// whether there is something to tell the leader once more.
-    pub(crate) fn updated(&mut self, update: UpdateEntry, result: UpdateResult) -> (bool, bool) {
+    pub(crate) fn on_update_result(
+        &mut self,
+        update: UpdateEntry,
+        result: UpdateResult,
+    ) -> (bool, bool) {
         if result == UpdateResult::Confirmed {
-            for place in &update.acked {
-                self.forget(place);
+            for position in &update.acked {
+                self.untrack(position);
             }
-            for place in &update.retained {
-                if let Some(item) = self.items.get_mut(place)
+            for position in &update.retained {
+                if let Some(item) = self.items.get_mut(position)
                     && item.stage == Stage::Retaining
                 {
                     item.stage = Stage::Retained;
@@ -329,41 +338,41 @@ impl SessionCore {
             return (false, false);
         }
         match result {
-            UpdateResult::Confirmed => (false, self.has_news()),
+            UpdateResult::Confirmed => (false, self.has_pending_update()),
             UpdateResult::Unconfirmed => {
                 self.acked.extend(update.acked);
                 self.to_retain.extend(update.retained);
-                (false, self.has_news())
+                (false, self.has_pending_update())
             }
             UpdateResult::Unknown => (true, false),
         }
     }
 
-    fn has_news(&self) -> bool {
+    fn has_pending_update(&self) -> bool {
         self.is_attached
             && !(self.written.is_empty() && self.acked.is_empty() && self.to_retain.is_empty())
     }
 
-    fn forget(&mut self, place: &Place) {
-        if let Some(message_id) = self.items.remove(place).and_then(|item| item.message_id)
-            && self.by_id.get(&message_id) == Some(place)
+    fn untrack(&mut self, position: &MessagePosition) {
+        if let Some(message_id) = self.items.remove(position).and_then(|item| item.message_id)
+            && self.by_id.get(&message_id) == Some(position)
         {
             self.by_id.remove(&message_id);
         }
     }
 
-    fn shed(&mut self) {
+    fn evict_excess(&mut self) {
         // Retained messages are forgotten first, because no delivery depends on them.
-        if self.items.len() > REMEMBERED_MAX && std::mem::take(&mut self.has_retained) {
+        if self.items.len() > MAX_TRACKED_MESSAGES && std::mem::take(&mut self.has_retained) {
             self.items.retain(|_, item| item.stage != Stage::Retained);
-            self.by_id.retain(|_, place| self.items.contains_key(place));
+            self.by_id.retain(|_, position| self.items.contains_key(position));
         }
-        while self.items.len() > REMEMBERED_MAX {
+        while self.items.len() > MAX_TRACKED_MESSAGES {
             let is_written =
-                |item: &Item| matches!(item.stage, Stage::Delivered | Stage::Retaining);
-            let settled = self.items.iter().find(|(_, item)| is_written(item));
-            let Some(place) = settled.map(|(place, _)| *place) else { return };
-            self.forget(&place);
+                |item: &TrackedMessage| matches!(item.stage, Stage::Delivered | Stage::Retaining);
+            let oldest = self.items.iter().find(|(_, item)| is_written(item));
+            let Some(position) = oldest.map(|(position, _)| *position) else { return };
+            self.untrack(&position);
         }
     }
 }

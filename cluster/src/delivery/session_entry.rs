@@ -9,13 +9,13 @@ use std::{
     },
 };
 
-use heliograph_contracts::{CloseReason, Push, PushSink, Window};
+use heliograph_contracts::{CloseReason, DeliveryWindow, Push, PushSink};
 use parking_lot::Mutex;
 
 use super::{
-    session_core::SessionCore,
-    shard_link::ShardLink,
-    wire::{Place, SubscribeEntry},
+    session_core::SessionState,
+    shard_link::ShardSubscriber,
+    wire::{MessagePosition, SubscribeEntry},
 };
 use crate::{
     metrics,
@@ -24,37 +24,37 @@ use crate::{
 
 /// A connection.
 pub(crate) struct SessionEntry {
-    pub(crate) number: u64,
+    pub(crate) id: u64,
     pub(crate) mailbox: MailboxKey,
     pub(super) key_id: u64,
-    pub(super) window: Window,
+    pub(super) window: DeliveryWindow,
     pub(super) connected_ms: u64,
     /// Whose it is, while messages are followed.
     pub(super) device: Option<Box<DeviceId>>,
     pub(super) sink: Arc<dyn PushSink>,
-    pub(super) link: Arc<ShardLink>,
-    pub(super) core: Mutex<SessionCore>,
+    pub(super) subscriber: Arc<ShardSubscriber>,
+    pub(super) state: Mutex<SessionState>,
     /// What waits for a content that is being fetched; `None` where nothing does.
-    pub(super) waiting: Mutex<Option<VecDeque<Push>>>,
+    pub(super) push_queue: Mutex<Option<VecDeque<Push>>>,
     /// It was told to close, or is gone: nothing is pushed to it.
     pub(super) is_closed: AtomicBool,
     /// Its API key ended: nothing is taken from it.
     pub(super) is_revoked: AtomicBool,
     /// Whether whom its device writes to is to be noted: what its last subscription told.
-    pub(super) notes_contacts: AtomicBool,
+    pub(super) auto_approves_contacts: AtomicBool,
 }
 
 impl SessionEntry {
     /// Works on what is known of the connection. Tasks that serve many connections do: where the work
     /// panics, this connection is told to close, and nobody else notices.
-    pub(super) fn with<R: Default>(&self, work: impl FnOnce(&mut SessionCore) -> R) -> R {
-        let mut core = self.core.lock();
-        let done = catch_unwind(AssertUnwindSafe(|| work(&mut core)));
-        done.unwrap_or_else(|_panic| {
+    pub(super) fn with_state<R: Default>(&self, f: impl FnOnce(&mut SessionState) -> R) -> R {
+        let mut state = self.state.lock();
+        let result = catch_unwind(AssertUnwindSafe(|| f(&mut state)));
+        result.unwrap_or_else(|_panic| {
             tracing::error!("work for a connection panicked; this is a defect");
             ::metrics::counter!(metrics::SESSION_PANICS_TOTAL).increment(1);
-            *core = SessionCore::default();
-            drop(core);
+            *state = SessionState::default();
+            drop(state);
             let close = || self.sink.push(Push::Close(CloseReason::TryAgainLater));
             // Its queue may be what panics: then the connection ends by its own time-outs.
             let _ = catch_unwind(AssertUnwindSafe(close));
@@ -68,30 +68,30 @@ impl SessionEntry {
     }
 
     /// Gives the window back for messages that went out to the client, or are not pushed.
-    pub(super) fn written(&self, items: &[Place]) {
-        if self.with(|core| core.written(items)) {
-            self.link.mark_dirty(self.number);
+    pub(super) fn on_written(&self, items: &[MessagePosition]) {
+        if self.with_state(|state| state.written(items)) {
+            self.subscriber.mark_dirty(self.id);
         }
     }
 
     /// The connection refused a push. One that is patient is offered it again once it goes on.
-    pub(super) fn refused(&self, core: &mut SessionCore, push: &Push) -> Result<(), ()> {
-        if !self.sink.is_patient() {
+    pub(super) fn on_push_rejected(&self, state: &mut SessionState, push: &Push) -> Result<(), ()> {
+        if !self.sink.supports_backpressure() {
             return Err(());
         }
-        core.refused(push);
+        state.on_push_rejected(push);
         Ok(())
     }
 
     /// The number of its subscription.
     pub(super) fn generation(&self) -> u32 {
-        self.with(|core| core.generation())
+        self.with_state(|state| state.generation())
     }
 
     /// Begins a request to subscribe; the core fills in the rest.
     pub(crate) fn subscribe_entry(&self) -> SubscribeEntry {
         SubscribeEntry {
-            number: self.number,
+            session_id: self.id,
             generation: 0,
             mailbox: self.mailbox,
             key_id: self.key_id,
@@ -111,9 +111,9 @@ mod tests {
 
     /// A connection whose queue panics at messages, and notes that it was told to close.
     #[derive(Default)]
-    struct Broken(Mutex<Option<CloseReason>>);
+    struct PanickingSink(Mutex<Option<CloseReason>>);
 
-    impl PushSink for Broken {
+    impl PushSink for PanickingSink {
         fn push(&self, push: Push) -> Result<(), Push> {
             let Push::Close(reason) = push else { panic!("a defect of one connection") };
             *self.0.lock() = Some(reason);
@@ -122,25 +122,25 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_on_the_way_of_one_connection_ends_it_alone() {
-        let sink = Arc::new(Broken::default());
+    fn panic_in_one_session_closes_only_that_session() {
+        let sink = Arc::new(PanickingSink::default());
         let entry = SessionEntry {
-            number: 1,
+            id: 1,
             mailbox: MailboxKey([0; 16]),
             key_id: 1,
-            window: Window { messages: 1, bytes: 1 },
+            window: DeliveryWindow { messages: 1, bytes: 1 },
             connected_ms: 0,
             device: None,
             sink: Arc::clone(&sink) as _,
-            link: Arc::new(ShardLink::new(ShardId(1))),
-            core: Mutex::default(),
-            waiting: Mutex::default(),
+            subscriber: Arc::new(ShardSubscriber::new(ShardId(1))),
+            state: Mutex::default(),
+            push_queue: Mutex::default(),
             is_closed: false.into(),
             is_revoked: false.into(),
-            notes_contacts: false.into(),
+            auto_approves_contacts: false.into(),
         };
-        assert_eq!(entry.with(|core| core.received()), 0);
-        let pushed = entry.with(|_| Some(entry.sink.push(Push::Messages(Vec::new()))));
+        assert_eq!(entry.with_state(|state| state.received()), 0);
+        let pushed = entry.with_state(|_| Some(entry.sink.push(Push::Messages(Vec::new()))));
         assert!(pushed.is_none());
         assert_eq!(*sink.0.lock(), Some(CloseReason::TryAgainLater));
         assert_eq!(entry.generation(), 0, "others may go on asking");

@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use heliograph_contracts::{
-    AckItem, CloseReason, Feature, Principal, Push, PushSink, Session, Window,
+    AckItem, CloseReason, DeliveryWindow, Feature, Principal, Push, PushSink, Session,
 };
 use heliograph_transport::NodeId;
 use parking_lot::{Mutex, RwLock};
@@ -20,18 +20,18 @@ use tokio::time::Instant;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    contacts::Noted,
+    contacts::ContactCache,
     contents,
     keys::KeyCache,
-    leases::LEASE,
-    links::{Grant, Links, Renewal},
-    live_session::LiveSession,
-    router::{Kind, Router},
-    service::{ACK_ITEMS_MAX, NoticeSink},
-    session_core::{Receipt, SessionCore},
+    leases::LEASE_TTL,
+    links::{Grant, HeldLeases, Renewal},
+    live_session::SessionHandle,
+    router::{RequestClass, ShardRouter},
+    service::{MAX_ACK_ITEMS, NoticeSink},
+    session_core::{DeliveryOrder, SessionState},
     session_entry::SessionEntry,
-    shard_link::ShardLink,
-    wire::{Deliver, RelayAnswer, RelayNotice, RelayRequest},
+    shard_link::ShardSubscriber,
+    wire::{Deliver, RelayNotice, RelayRequest, RelayResponse},
 };
 use crate::{
     LeaderTable, metrics,
@@ -39,82 +39,85 @@ use crate::{
 };
 
 /// How often leases are renewed: three times in their life.
-const RENEW: Duration = Duration::from_millis(300);
+const LEASE_RENEW_INTERVAL: Duration = Duration::from_millis(300);
 /// How long a connection that is gone goes on to have its acknowledgements confirmed.
-const LAST_WORDS_PATIENCE: Duration = Duration::from_secs(10);
+const ACK_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Connections that may wait for room in their queue to be told to close.
-const CLOSING_MAX: usize = 65_536;
+const MAX_PENDING_CLOSES: usize = 65_536;
 
 #[derive(Default)]
-struct Registry {
-    by_number: BTreeMap<u64, Arc<SessionEntry>>,
+struct SessionIndex {
+    by_id: BTreeMap<u64, Arc<SessionEntry>>,
     /// Flat: nearly every mailbox has one connection.
     by_mailbox: BTreeSet<(MailboxKey, u64)>,
 }
 
 /// What sessions work with.
-pub(crate) struct SessionParts {
-    pub(crate) router: Arc<Router>,
+pub(crate) struct SessionManagerDeps {
+    pub(crate) router: Arc<ShardRouter>,
     pub(crate) tasks: TaskTracker,
-    pub(crate) stopping: CancellationToken,
+    pub(crate) shutdown: CancellationToken,
     /// A random number of this process.
-    pub(crate) boot: u64,
+    pub(crate) boot_id: u64,
 }
 
 /// See the module.
-pub(crate) struct Sessions {
-    parts: SessionParts,
-    registry: RwLock<Registry>,
-    shards: RwLock<BTreeMap<ShardId, Arc<ShardLink>>>,
-    links: Mutex<Links>,
+pub(crate) struct SessionManager {
+    deps: SessionManagerDeps,
+    index: RwLock<SessionIndex>,
+    subscribers: RwLock<BTreeMap<ShardId, Arc<ShardSubscriber>>>,
+    leases: Mutex<HeldLeases>,
     renewing: Mutex<BTreeSet<NodeId>>,
-    closing: Mutex<Vec<(Arc<SessionEntry>, CloseReason)>>,
+    pending_closes: Mutex<Vec<(Arc<SessionEntry>, CloseReason)>>,
     /// Connections that are gone, with acknowledgements that are not confirmed yet.
-    last_words: TaskTracker,
+    flush_acks: TaskTracker,
     pub(crate) keys: KeyCache,
-    pub(super) noted: Noted,
-    next_number: AtomicU64,
-    myself: Weak<Self>,
+    pub(super) contacts: ContactCache,
+    next_id: AtomicU64,
+    weak_self: Weak<Self>,
 }
 
-impl Sessions {
-    pub(crate) fn new(parts: SessionParts) -> Arc<Self> {
-        Arc::new_cyclic(|myself| Self {
+impl SessionManager {
+    pub(crate) fn new(deps: SessionManagerDeps) -> Arc<Self> {
+        Arc::new_cyclic(|weak_self| Self {
             // Numbers of an earlier process must not come again.
-            next_number: AtomicU64::new(parts.boot << 32),
-            parts,
-            registry: RwLock::default(),
-            shards: RwLock::default(),
-            links: Mutex::default(),
+            next_id: AtomicU64::new(deps.boot_id << 32),
+            deps,
+            index: RwLock::default(),
+            subscribers: RwLock::default(),
+            leases: Mutex::default(),
             renewing: Mutex::default(),
-            closing: Mutex::default(),
-            last_words: TaskTracker::new(),
+            pending_closes: Mutex::default(),
+            flush_acks: TaskTracker::new(),
             keys: KeyCache::default(),
-            noted: Noted::default(),
-            myself: Weak::clone(myself),
+            contacts: ContactCache::default(),
+            weak_self: Weak::clone(weak_self),
         })
     }
 
-    pub(crate) fn boot(&self) -> u64 {
-        self.parts.boot
+    pub(crate) fn boot_id(&self) -> u64 {
+        self.deps.boot_id
     }
 
-    pub(crate) fn router(&self) -> &Arc<Router> {
-        &self.parts.router
+    pub(crate) fn router(&self) -> &Arc<ShardRouter> {
+        &self.deps.router
     }
 
     /// Returns whether all nodes support retained messages.
     pub(super) fn can_retain(&self) -> bool {
-        self.parts.router.topology().is_ok_and(|topology| topology.has(Feature::RetainedMessages))
+        self.deps
+            .router
+            .topology()
+            .is_ok_and(|topology| topology.has_feature(Feature::RetainedMessages))
     }
 
     /// Runs a task until it or the node ends.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let stopping = self.parts.stopping.clone();
-        self.parts.tasks.spawn(async move {
+        let shutdown = self.deps.shutdown.clone();
+        self.deps.tasks.spawn(async move {
             tokio::select! {
                 biased; // a stopping node does nothing more
-                () = stopping.cancelled() => {}
+                () = shutdown.cancelled() => {}
                 () = task => {}
             }
         });
@@ -125,43 +128,43 @@ impl Sessions {
         &self,
         principal: &Principal,
         received: &[(Priority, u64)],
-        window: Window,
+        window: DeliveryWindow,
         sink: Arc<dyn PushSink>,
         connected_ms: u64,
     ) -> Option<Arc<dyn Session>> {
-        let topology = self.parts.router.topology().ok()?;
-        let owner = self.myself.upgrade()?;
+        let topology = self.deps.router.topology().ok()?;
+        let manager = self.weak_self.upgrade()?;
         let mailbox = topology.key_hasher().mailbox(&principal.device);
-        let link = self.link(topology.shard_of(mailbox.slot()));
-        let is_traced = self.parts.router.context().config.traces.is_some();
+        let subscriber = self.subscriber(topology.shard_of(mailbox.slot()));
+        let is_traced = self.deps.router.context().config.tracer.is_some();
         let device = is_traced.then(|| Box::new(principal.device.clone()));
         let entry = Arc::new(SessionEntry {
-            number: self.next_number.fetch_add(1, Ordering::Relaxed),
+            id: self.next_id.fetch_add(1, Ordering::Relaxed),
             mailbox,
             key_id: principal.key_id,
             window,
             connected_ms,
             device,
             sink,
-            link: Arc::clone(&link),
-            core: Mutex::new(SessionCore::with(received)),
-            waiting: Mutex::default(),
+            subscriber: Arc::clone(&subscriber),
+            state: Mutex::new(SessionState::with_received(received)),
+            push_queue: Mutex::default(),
             is_closed: false.into(),
             is_revoked: false.into(),
-            notes_contacts: principal.notes_contacts.into(),
+            auto_approves_contacts: principal.auto_approves_contacts.into(),
         });
-        let mut registry = self.registry.write();
-        registry.by_mailbox.insert((mailbox, entry.number));
-        registry.by_number.insert(entry.number, Arc::clone(&entry));
-        ::metrics::gauge!(metrics::SESSIONS).set(registry.by_number.len() as f64);
-        drop(registry);
-        link.add(Arc::clone(&entry));
-        Some(Arc::new(LiveSession::new(entry, owner)))
+        let mut index = self.index.write();
+        index.by_mailbox.insert((mailbox, entry.id));
+        index.by_id.insert(entry.id, Arc::clone(&entry));
+        ::metrics::gauge!(metrics::SESSIONS).set(index.by_id.len() as f64);
+        drop(index);
+        subscriber.add(Arc::clone(&entry));
+        Some(Arc::new(SessionHandle::new(entry, manager)))
     }
 
     /// Tells all connections to close.
     pub(crate) fn close_all(&self, reason: CloseReason) {
-        let entries: Vec<_> = self.registry.read().by_number.values().cloned().collect();
+        let entries: Vec<_> = self.index.read().by_id.values().cloned().collect();
         for entry in entries {
             self.close(&entry, reason);
         }
@@ -169,9 +172,9 @@ impl Sessions {
 
     /// Waits until the acknowledgements of connections that are gone are confirmed; answers whether
     /// that was so within `patience`.
-    pub(crate) async fn last_words(&self, patience: Duration) -> bool {
-        self.last_words.close();
-        tokio::time::timeout(patience, self.last_words.wait()).await.is_ok()
+    pub(crate) async fn flush_acks(&self, timeout: Duration) -> bool {
+        self.flush_acks.close();
+        tokio::time::timeout(timeout, self.flush_acks.wait()).await.is_ok()
     }
 
     /// Ends a session and tells its connection to close.
@@ -182,75 +185,75 @@ impl Sessions {
         if entry.is_closed.swap(true, Ordering::Relaxed) {
             return;
         }
-        self.forget(entry);
-        entry.link.remove(entry.number);
+        self.unregister(entry);
+        entry.subscriber.remove(entry.id);
         if entry.sink.push(Push::Close(reason)).is_err() {
             // Its queue is full: told as soon as there is room.
-            let mut closing = self.closing.lock();
-            if closing.len() < CLOSING_MAX {
-                closing.push((Arc::clone(entry), reason));
+            let mut pending_closes = self.pending_closes.lock();
+            if pending_closes.len() < MAX_PENDING_CLOSES {
+                pending_closes.push((Arc::clone(entry), reason));
             }
         }
     }
 
     /// Hands a live frame to the device's connections; answers whether there are any.
-    pub(crate) fn push_live(&self, mailbox: &MailboxKey, payload: &Bytes) -> bool {
-        let entries = self.of_mailbox(mailbox);
+    pub(crate) fn push_ephemeral(&self, mailbox: &MailboxKey, payload: &Bytes) -> bool {
+        let entries = self.sessions_for_mailbox(mailbox);
         for entry in &entries {
-            if entry.sink.push(Push::Live(payload.clone())).is_err() {
-                ::metrics::counter!(metrics::LIVE_DROPPED_TOTAL).increment(1);
+            if entry.sink.push(Push::Ephemeral(payload.clone())).is_err() {
+                ::metrics::counter!(metrics::EPHEMERAL_DROPPED_TOTAL).increment(1);
             }
         }
         !entries.is_empty()
     }
 
     /// Notes what a leader granted. Answers whether it counts.
-    pub(crate) fn granted(&self, shard: ShardId, grant: Grant, asked: Instant) -> bool {
-        let void = self.links.lock().granted(shard, grant, asked);
-        let Some(void) = void else { return false };
-        for shard in void {
-            let link = self.shards.read().get(&shard).cloned();
-            if let Some(link) = link
-                && link.grant() != Some(grant)
+    pub(crate) fn on_granted(&self, shard: ShardId, grant: Grant, sent_at: Instant) -> bool {
+        let invalidated = self.leases.lock().on_granted(shard, grant, sent_at);
+        let Some(invalidated) = invalidated else { return false };
+        for shard in invalidated {
+            let subscriber = self.subscribers.read().get(&shard).cloned();
+            if let Some(subscriber) = subscriber
+                && subscriber.grant() != Some(grant)
             {
-                link.detach_all();
+                subscriber.detach_all();
             }
         }
         true
     }
 
     /// Whether what was granted still counts.
-    pub(crate) fn counts(&self, shard: ShardId, grant: Grant) -> bool {
-        self.links.lock().counts(shard, grant, Instant::now())
+    pub(crate) fn is_grant_valid(&self, shard: ShardId, grant: Grant) -> bool {
+        self.leases.lock().is_valid(shard, grant, Instant::now())
     }
 
     /// A peer is gone: what it granted is void.
-    pub(crate) fn peer_lost(&self, node: NodeId) {
-        let void = self.links.lock().lost(node);
-        self.detach(void);
+    pub(crate) fn on_peer_lost(&self, node: NodeId) {
+        let invalidated = self.leases.lock().on_node_lost(node);
+        self.detach(invalidated);
     }
 
     /// Renews leases, and tells connections to close that could not be told; until dropped.
-    pub(crate) async fn renew(sessions: Weak<Self>) {
-        let mut ticks = tokio::time::interval(RENEW);
+    pub(crate) async fn run_lease_renewal(sessions: Weak<Self>) {
+        let mut ticks = tokio::time::interval(LEASE_RENEW_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut can_retain = false;
         loop {
             ticks.tick().await;
-            let Some(owner) = sessions.upgrade() else { return };
-            owner.close_again();
-            if !can_retain && owner.can_retain() {
+            let Some(manager) = sessions.upgrade() else { return };
+            manager.retry_closes();
+            if !can_retain && manager.can_retain() {
                 can_retain = true;
-                let links: Vec<_> = owner.shards.read().values().cloned().collect();
-                links.iter().for_each(|link| link.retry_retaining());
+                let subscribers: Vec<_> = manager.subscribers.read().values().cloned().collect();
+                subscribers.iter().for_each(|subscriber| subscriber.retry_retaining());
             }
-            let due = owner.links.lock().to_renew();
+            let due = manager.leases.lock().renewals();
             for Renewal { node, lease, shards } in due {
-                if owner.renewing.lock().insert(node) {
-                    let renewing = Arc::clone(&owner);
-                    owner.spawn(async move {
-                        renewing.renew_one(node, lease, shards).await;
-                        renewing.renewing.lock().remove(&node);
+                if manager.renewing.lock().insert(node) {
+                    let task_manager = Arc::clone(&manager);
+                    manager.spawn(async move {
+                        task_manager.renew_lease(node, lease, shards).await;
+                        task_manager.renewing.lock().remove(&node);
                     });
                 }
             }
@@ -258,52 +261,54 @@ impl Sessions {
     }
 
     /// Begins anew wherever another leader is heard of; until dropped.
-    pub(crate) async fn follow_leaders(sessions: Weak<Self>, leaders: Arc<LeaderTable>) {
+    pub(crate) async fn watch_leaders(sessions: Weak<Self>, leaders: Arc<LeaderTable>) {
         let mut changes = leaders.changes();
         while changes.changed().await.is_ok() {
-            let Some(owner) = sessions.upgrade() else { return };
-            let shards: Vec<_> = owner.shards.read().keys().copied().collect();
-            let mut void = Vec::new();
+            let Some(manager) = sessions.upgrade() else { return };
+            let shards: Vec<_> = manager.subscribers.read().keys().copied().collect();
+            let mut invalidated = Vec::new();
             for shard in shards {
                 if let Some((node, term)) = leaders.leader(shard)
-                    && owner.links.lock().superseded(shard, node, term)
+                    && manager.leases.lock().on_leader_changed(shard, node, term)
                 {
-                    void.push(shard);
+                    invalidated.push(shard);
                 }
             }
-            owner.detach(void);
+            manager.detach(invalidated);
         }
     }
 
-    async fn renew_one(&self, node: NodeId, lease: u64, shards: Vec<(ShardId, u64)>) {
-        let Some((lane, _)) = shards.first().copied() else { return };
-        let links: Vec<_> = self
-            .shards
+    async fn renew_lease(&self, node: NodeId, lease: u64, shards: Vec<(ShardId, u64)>) {
+        let Some((shard, _)) = shards.first().copied() else { return };
+        let subscribers: Vec<_> = self
+            .subscribers
             .read()
             .values()
-            .filter(|link| link.grant().is_some_and(|grant| grant.node == node))
+            .filter(|subscriber| subscriber.grant().is_some_and(|grant| grant.node == node))
             .cloned()
             .collect();
-        let received: Vec<_> = links.iter().map(|link| link.take_received()).collect();
-        let asked = Instant::now();
+        let received: Vec<_> =
+            subscribers.iter().map(|subscriber| subscriber.take_received()).collect();
+        let sent_at = Instant::now();
         let request = RelayRequest::Renew { lease, shards, received: received.concat() };
-        let answer = self.parts.router.ask_node(node, lane, request, asked + LEASE).await;
-        match answer {
-            Ok(RelayAnswer::Renewed { gone, behind }) => {
-                self.links.lock().renewed(node, lease, &gone, asked);
-                self.detach(gone);
-                if !behind.is_empty() {
-                    ::metrics::counter!(metrics::GAPS_TOTAL).increment(behind.len() as u64);
-                    links.iter().for_each(|link| link.catch_up(&behind));
+        let response = self.deps.router.call_node(node, shard, request, sent_at + LEASE_TTL).await;
+        match response {
+            Ok(RelayResponse::Renewed { lost_shards, lagging }) => {
+                self.leases.lock().on_renewed(node, lease, &lost_shards, sent_at);
+                self.detach(lost_shards);
+                if !lagging.is_empty() {
+                    ::metrics::counter!(metrics::DELIVERY_GAPS_TOTAL)
+                        .increment(lagging.len() as u64);
+                    subscribers.iter().for_each(|subscriber| subscriber.detach_lagging(&lagging));
                 }
             }
-            Ok(RelayAnswer::UnknownLease) => {
-                let void = self.links.lock().unknown(node, lease);
-                self.detach(void);
+            Ok(RelayResponse::UnknownLease) => {
+                let invalidated = self.leases.lock().on_unknown_lease(node, lease);
+                self.detach(invalidated);
             }
             _ => {
-                for (link, received) in links.iter().zip(received) {
-                    link.received_again(&received);
+                for (subscriber, received) in subscribers.iter().zip(received) {
+                    subscriber.restore_received(&received);
                 }
             }
         }
@@ -311,80 +316,80 @@ impl Sessions {
 
     fn detach(&self, shards: Vec<ShardId>) {
         for shard in shards {
-            let link = self.shards.read().get(&shard).cloned();
-            if let Some(link) = link {
-                link.detach_all();
+            let subscriber = self.subscribers.read().get(&shard).cloned();
+            if let Some(subscriber) = subscriber {
+                subscriber.detach_all();
             }
         }
     }
 
-    fn close_again(&self) {
-        let closing = std::mem::take(&mut *self.closing.lock());
-        let mut left = Vec::new();
-        for (entry, reason) in closing {
+    fn retry_closes(&self) {
+        let pending_closes = std::mem::take(&mut *self.pending_closes.lock());
+        let mut remaining = Vec::new();
+        for (entry, reason) in pending_closes {
             // Held here and by nobody else: the connection is gone.
-            let is_gone = Arc::strong_count(&entry) == 1;
-            if !is_gone && entry.sink.push(Push::Close(reason)).is_err() {
-                left.push((entry, reason));
+            let is_disconnected = Arc::strong_count(&entry) == 1;
+            if !is_disconnected && entry.sink.push(Push::Close(reason)).is_err() {
+                remaining.push((entry, reason));
             }
         }
-        self.closing.lock().append(&mut left);
+        self.pending_closes.lock().append(&mut remaining);
     }
 
-    fn link(&self, shard: ShardId) -> Arc<ShardLink> {
-        if let Some(link) = self.shards.read().get(&shard) {
-            return Arc::clone(link);
+    fn subscriber(&self, shard: ShardId) -> Arc<ShardSubscriber> {
+        if let Some(subscriber) = self.subscribers.read().get(&shard) {
+            return Arc::clone(subscriber);
         }
-        let mut shards = self.shards.write();
-        let link = shards.entry(shard).or_insert_with(|| {
-            let link = Arc::new(ShardLink::new(shard));
-            self.spawn(Arc::clone(&link).run(Weak::clone(&self.myself)));
-            link
+        let mut subscribers = self.subscribers.write();
+        let subscriber = subscribers.entry(shard).or_insert_with(|| {
+            let subscriber = Arc::new(ShardSubscriber::new(shard));
+            self.spawn(Arc::clone(&subscriber).run(Weak::clone(&self.weak_self)));
+            subscriber
         });
-        Arc::clone(link)
+        Arc::clone(subscriber)
     }
 
-    fn of_mailbox(&self, mailbox: &MailboxKey) -> Vec<Arc<SessionEntry>> {
-        let registry = self.registry.read();
-        let numbers = registry.by_mailbox.range((*mailbox, 0)..=(*mailbox, u64::MAX));
-        numbers.filter_map(|(_, number)| registry.by_number.get(number).cloned()).collect()
+    fn sessions_for_mailbox(&self, mailbox: &MailboxKey) -> Vec<Arc<SessionEntry>> {
+        let index = self.index.read();
+        let ids = index.by_mailbox.range((*mailbox, 0)..=(*mailbox, u64::MAX));
+        ids.filter_map(|(_, session_id)| index.by_id.get(session_id).cloned()).collect()
     }
 
-    fn forget(&self, entry: &SessionEntry) {
-        let mut registry = self.registry.write();
-        if registry.by_number.remove(&entry.number).is_none() {
+    fn unregister(&self, entry: &SessionEntry) {
+        let mut index = self.index.write();
+        if index.by_id.remove(&entry.id).is_none() {
             return;
         }
-        registry.by_mailbox.remove(&(entry.mailbox, entry.number));
-        ::metrics::gauge!(metrics::SESSIONS).set(registry.by_number.len() as f64);
+        index.by_mailbox.remove(&(entry.mailbox, entry.id));
+        ::metrics::gauge!(metrics::SESSIONS).set(index.by_id.len() as f64);
     }
 
-    fn find(&self, number: u64) -> Option<Arc<SessionEntry>> {
-        self.registry.read().by_number.get(&number).cloned()
+    fn get(&self, session_id: u64) -> Option<Arc<SessionEntry>> {
+        self.index.read().by_id.get(&session_id).cloned()
     }
 
-    fn deliver(&self, entry: &Arc<SessionEntry>, deliver: Deliver) {
-        let Some(owner) = self.myself.upgrade() else { return };
+    fn deliver(&self, entry: &Arc<SessionEntry>, delivery: Deliver) {
+        let Some(manager) = self.weak_self.upgrade() else { return };
         // Pushed under the lock: pushes keep the order of deliveries.
-        let taken = entry.with(|core| {
-            let (receipt, push) = core.deliver(deliver);
+        let result = entry.with_state(|state| {
+            let (order, push) = state.on_delivery(delivery);
             if let Some(Push::Messages(messages)) = &push {
-                metrics::PUSHED.increment(messages.len() as u64);
+                metrics::PUSHED_COUNTER.increment(messages.len() as u64);
                 if let Some(device) = &entry.device {
-                    let context = owner.parts.router.context();
-                    context.delivered(device, messages.iter().map(Arc::as_ref));
+                    let context = manager.deps.router.context();
+                    context.trace_delivery(device, messages.iter().map(Arc::as_ref));
                 }
             }
-            let pushed = push.map_or(Ok(()), |push| contents::hand_on(&owner, entry, push));
-            Some((receipt, pushed.or_else(|push| entry.refused(core, &push))))
+            let pushed = push.map_or(Ok(()), |push| contents::push_in_order(&manager, entry, push));
+            Some((order, pushed.or_else(|push| entry.on_push_rejected(state, &push))))
         });
-        let Some((receipt, pushed)) = taken else { return };
-        match receipt {
-            Receipt::Next => entry.link.mark_received(entry.number),
-            Receipt::Stale => {}
-            Receipt::Gap => {
-                ::metrics::counter!(metrics::GAPS_TOTAL).increment(1);
-                entry.link.detach(entry.number);
+        let Some((order, pushed)) = result else { return };
+        match order {
+            DeliveryOrder::InOrder => entry.subscriber.mark_received(entry.id),
+            DeliveryOrder::Stale => {}
+            DeliveryOrder::Gap => {
+                ::metrics::counter!(metrics::DELIVERY_GAPS_TOTAL).increment(1);
+                entry.subscriber.detach(entry.id);
             }
         }
         if pushed.is_err() {
@@ -396,55 +401,58 @@ impl Sessions {
 
     /// The connection is gone. What it acknowledged is still brought to its end, and only then its
     /// subscription: an older connection of the device must not get it in between.
-    pub(super) fn end(&self, entry: &Arc<SessionEntry>) {
-        self.forget(entry);
-        let places = entry.with(|core| core.unconfirmed());
-        let retained =
-            if self.can_retain() { entry.with(|core| core.retaining()) } else { Vec::new() };
-        if places.is_empty() && retained.is_empty() {
-            entry.link.remove(entry.number);
+    pub(super) fn on_disconnected(&self, entry: &Arc<SessionEntry>) {
+        self.unregister(entry);
+        let positions = entry.with_state(|state| state.unconfirmed());
+        let retained = if self.can_retain() {
+            entry.with_state(|state| state.retaining())
+        } else {
+            Vec::new()
+        };
+        if positions.is_empty() && retained.is_empty() {
+            entry.subscriber.remove(entry.id);
             return;
         }
-        let (router, entry) = (Arc::clone(&self.parts.router), Arc::clone(entry));
-        let speaking = self.last_words.token();
+        let (router, entry) = (Arc::clone(&self.deps.router), Arc::clone(entry));
+        let token = self.flush_acks.token();
         self.spawn(async move {
-            let _speaking = speaking;
-            let (mailbox, deadline) = (entry.mailbox, Instant::now() + LAST_WORDS_PATIENCE);
-            for places in places.chunks(ACK_ITEMS_MAX) {
-                let items = places.iter().map(|(priority, seq)| AckItem::Seq(*priority, *seq));
+            let _token = token;
+            let (mailbox, deadline) = (entry.mailbox, Instant::now() + ACK_FLUSH_TIMEOUT);
+            for positions in positions.chunks(MAX_ACK_ITEMS) {
+                let items = positions.iter().map(|(priority, seq)| AckItem::Seq(*priority, *seq));
                 let request = RelayRequest::Acknowledge { mailbox, items: items.collect() };
                 // If it fails the messages are offered again, as after any lost acknowledgement.
-                let _ = router.ask(&mailbox, Kind::Prompt, &request, deadline).await;
+                let _ = router.call(&mailbox, RequestClass::Normal, &request, deadline).await;
             }
-            for items in retained.chunks(ACK_ITEMS_MAX) {
+            for items in retained.chunks(MAX_ACK_ITEMS) {
                 let request = RelayRequest::Retain { mailbox, items: items.to_vec() };
-                let _ = router.ask(&mailbox, Kind::Prompt, &request, deadline).await;
+                let _ = router.call(&mailbox, RequestClass::Normal, &request, deadline).await;
             }
-            entry.link.remove(entry.number);
+            entry.subscriber.remove(entry.id);
         });
     }
 }
 
-impl NoticeSink for Sessions {
-    fn notice(&self, from: NodeId, notice: RelayNotice) {
+impl NoticeSink for SessionManager {
+    fn on_notice(&self, from: NodeId, notice: RelayNotice) {
         match notice {
-            RelayNotice::Deliver(deliver) => match self.find(deliver.number) {
+            RelayNotice::Deliver(deliver) => match self.get(deliver.session_id) {
                 Some(entry) => self.deliver(&entry, deliver),
                 None => {
-                    self.parts.router.orphan(from, deliver.fence.shard, deliver.number);
+                    self.deps.router.report_orphaned(from, deliver.fence.shard, deliver.session_id);
                 }
             },
-            RelayNotice::Gone { subscriptions } => {
-                for (number, generation) in subscriptions {
-                    if let Some(entry) = self.find(number)
+            RelayNotice::Unsubscribed { subscriptions } => {
+                for (session_id, generation) in subscriptions {
+                    if let Some(entry) = self.get(session_id)
                         && entry.generation() == generation
                     {
-                        entry.link.detach(number);
+                        entry.subscriber.detach(session_id);
                     }
                 }
             }
-            RelayNotice::Dropped { number, generation } => {
-                if let Some(entry) = self.find(number)
+            RelayNotice::Evicted { session_id, generation } => {
+                if let Some(entry) = self.get(session_id)
                     && entry.generation() == generation
                 {
                     self.close(&entry, CloseReason::TryAgainLater);
@@ -455,14 +463,14 @@ impl NoticeSink for Sessions {
         }
     }
 
-    fn reread_keys(&self, mailbox: &MailboxKey) {
-        self.keys.drop_keys(mailbox, None);
-        self.noted.forget(mailbox);
+    fn on_keys_changed(&self, mailbox: &MailboxKey) {
+        self.keys.invalidate(mailbox, None);
+        self.contacts.invalidate(mailbox);
     }
 
-    fn drop_keys(&self, mailbox: &MailboxKey, key_id: Option<u64>) {
-        self.keys.drop_keys(mailbox, key_id);
-        for entry in self.of_mailbox(mailbox) {
+    fn on_keys_revoked(&self, mailbox: &MailboxKey, key_id: Option<u64>) {
+        self.keys.invalidate(mailbox, key_id);
+        for entry in self.sessions_for_mailbox(mailbox) {
             if key_id.is_none_or(|key_id| key_id == entry.key_id) {
                 self.close(&entry, CloseReason::KeyRevoked);
             }

@@ -8,48 +8,48 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::{machine::Tally, model::ShardId};
+use crate::{machine::UsageTotals, model::ShardId};
 
 /// Senders that a leader tells of for one shard, those who have most: 50 KiB.
-pub(super) const TOLD_MAX: usize = 2_048;
+pub(super) const MAX_REPORTED_SENDERS: usize = 2_048;
 /// What has not changed is told again this often, since notices may be lost.
-const AGAIN: Duration = Duration::from_secs(5);
+const RESEND_INTERVAL: Duration = Duration::from_secs(5);
 /// What nobody tells of any more counts so long: its shard has no leader, and takes nothing.
-const OLD: Duration = Duration::from_secs(60);
+const REPORT_TTL: Duration = Duration::from_secs(60);
 
 /// What the leader of a shard tells.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ShardSums {
+pub(crate) struct ShardUsageReport {
     pub(crate) shard: ShardId,
     /// Its term: a later leader knows better.
     pub(crate) term: u64,
     /// By the hashes of their ids.
-    pub(crate) senders: Vec<(u64, Tally)>,
+    pub(crate) senders: Vec<(u64, UsageTotals)>,
     /// Mebibytes that wait of those who had registered within a day when they sent.
-    pub(crate) newcomers_mib: u64,
+    pub(crate) new_device_mib: u64,
 }
 
-impl ShardSums {
+impl ShardUsageReport {
     fn is_empty(&self) -> bool {
-        self.senders.is_empty() && self.newcomers_mib == 0
+        self.senders.is_empty() && self.new_device_mib == 0
     }
 }
 
-struct Heard {
-    sums: ShardSums,
-    at: Instant,
+struct ReportEntry {
+    report: ShardUsageReport,
+    updated_at: Instant,
     /// When it was last told to others, where this node leads the shard.
-    told: Option<Instant>,
+    broadcast_at: Option<Instant>,
 }
 
 /// How much one sender may have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Allowed {
+pub(super) struct SenderLimit {
     pub(super) messages: u32,
     pub(super) bytes: u64,
 }
 
-impl Allowed {
+impl SenderLimit {
     /// 0 bounds nothing.
     pub(super) fn new(messages: u32, bytes: u64) -> Self {
         let messages = if messages == 0 { u32::MAX } else { messages };
@@ -57,64 +57,77 @@ impl Allowed {
     }
 
     /// Whether who has this has all that is allowed.
-    pub(super) fn is_used_up(self, tally: Tally) -> bool {
-        tally.messages >= self.messages || tally.bytes >= self.bytes
+    pub(super) fn is_reached(self, usage: UsageTotals) -> bool {
+        usage.messages >= self.messages || usage.bytes >= self.bytes
     }
 
     /// The lesser of both.
-    pub(super) fn or_less(self, other: Self) -> Self {
+    pub(super) fn min(self, other: Self) -> Self {
         Self { messages: self.messages.min(other.messages), bytes: self.bytes.min(other.bytes) }
     }
 }
 
 /// See the module.
 #[derive(Default)]
-pub(super) struct Sums(BTreeMap<ShardId, Heard>);
+pub(super) struct ClusterSenderUsage(BTreeMap<ShardId, ReportEntry>);
 
-impl Sums {
+impl ClusterSenderUsage {
     /// Takes what another leader tells.
-    pub(super) fn hear(&mut self, sums: ShardSums, now: Instant) {
-        if self.0.get(&sums.shard).is_none_or(|known| known.sums.term <= sums.term) {
-            self.0.insert(sums.shard, Heard { sums, at: now, told: None });
+    pub(super) fn record_remote(&mut self, report: ShardUsageReport, now: Instant) {
+        if self.0.get(&report.shard).is_none_or(|existing| existing.report.term <= report.term) {
+            self.0
+                .insert(report.shard, ReportEntry { report, updated_at: now, broadcast_at: None });
         }
     }
 
     /// Takes what this node has counted of a shard that it leads; answers whether the others have to know.
-    pub(super) fn count(&mut self, sums: &ShardSums, now: Instant) -> bool {
-        let before = self.0.get(&sums.shard);
-        if before.is_some_and(|known| known.sums.term > sums.term) {
+    pub(super) fn record_local(&mut self, report: &ShardUsageReport, now: Instant) -> bool {
+        let previous = self.0.get(&report.shard);
+        if previous.is_some_and(|existing| existing.report.term > report.term) {
             return false;
         }
-        let had_any = before.is_some_and(|known| !known.sums.is_empty());
-        let is_news = match before.and_then(|known| known.told.map(|told| (told, &known.sums))) {
-            Some((told, known)) => known != sums || !sums.is_empty() && now >= told + AGAIN,
+        let had_usage = previous.is_some_and(|existing| !existing.report.is_empty());
+        let should_broadcast = match previous.and_then(|existing| {
+            existing.broadcast_at.map(|broadcast_at| (broadcast_at, &existing.report))
+        }) {
+            Some((broadcast_at, existing)) => {
+                existing != report || !report.is_empty() && now >= broadcast_at + RESEND_INTERVAL
+            }
             // It leads since a moment ago: what the leader before it told may still count.
-            None => had_any || !sums.is_empty(),
+            None => had_usage || !report.is_empty(),
         };
-        let told = match before.and_then(|known| known.told) {
-            Some(told) if !is_news => told,
+        let broadcast_at = match previous.and_then(|existing| existing.broadcast_at) {
+            Some(broadcast_at) if !should_broadcast => broadcast_at,
             _ => now,
         };
-        let heard = Heard { sums: sums.clone(), at: now, told: Some(told) };
-        self.0.insert(sums.shard, heard);
-        is_news
+        let entry = ReportEntry {
+            report: report.clone(),
+            updated_at: now,
+            broadcast_at: Some(broadcast_at),
+        };
+        self.0.insert(report.shard, entry);
+        should_broadcast
     }
 
     /// Bytes that wait of newcomers.
-    pub(super) fn newcomers(&self) -> u64 {
-        self.0.values().map(|heard| heard.sums.newcomers_mib << 20).sum()
+    pub(super) fn new_device_bytes(&self) -> u64 {
+        self.0.values().map(|entry| entry.report.new_device_mib << 20).sum()
     }
 
     /// Those who have used up what `least` allows, which is the least that anybody is allowed.
-    pub(super) fn much(&mut self, least: Allowed, now: Instant) -> HashMap<u64, Tally> {
-        self.0.retain(|_, heard| now < heard.at + OLD);
-        let mut all: HashMap<u64, Tally> = HashMap::new();
-        for (sender, tally) in self.0.values().flat_map(|heard| &heard.sums.senders) {
-            let sum = all.entry(*sender).or_default();
-            *sum = sum.and(*tally);
+    pub(super) fn heavy_senders(
+        &mut self,
+        min_limit: SenderLimit,
+        now: Instant,
+    ) -> HashMap<u64, UsageTotals> {
+        self.0.retain(|_, entry| now < entry.updated_at + REPORT_TTL);
+        let mut totals: HashMap<u64, UsageTotals> = HashMap::new();
+        for (sender, usage) in self.0.values().flat_map(|entry| &entry.report.senders) {
+            let total = totals.entry(*sender).or_default();
+            *total = total.saturating_add(*usage);
         }
-        all.retain(|_, tally| least.is_used_up(*tally));
-        all
+        totals.retain(|_, usage| min_limit.is_reached(*usage));
+        totals
     }
 }
 
@@ -122,54 +135,59 @@ impl Sums {
 mod tests {
     use super::*;
 
-    fn sums(shard: u16, term: u64, senders: &[(u64, u32)]) -> ShardSums {
-        let tally =
-            |(sender, messages): &(u64, u32)| (*sender, Tally { messages: *messages, bytes: 1 });
-        ShardSums {
+    fn report(shard: u16, term: u64, senders: &[(u64, u32)]) -> ShardUsageReport {
+        let usage = |(sender, messages): &(u64, u32)| {
+            (*sender, UsageTotals { messages: *messages, bytes: 1 })
+        };
+        ShardUsageReport {
             shard: ShardId(shard),
             term,
-            senders: senders.iter().map(tally).collect(),
-            newcomers_mib: 0,
+            senders: senders.iter().map(usage).collect(),
+            new_device_mib: 0,
         }
     }
 
-    fn who(known: &mut Sums, now: Instant) -> Vec<u64> {
-        let mut who: Vec<_> = known.much(Allowed::new(100, 0), now).into_keys().collect();
-        who.sort_unstable();
-        who
+    fn over_limit(usage: &mut ClusterSenderUsage, now: Instant) -> Vec<u64> {
+        let mut over_limit: Vec<_> =
+            usage.heavy_senders(SenderLimit::new(100, 0), now).into_keys().collect();
+        over_limit.sort_unstable();
+        over_limit
     }
 
     #[test]
-    fn what_waits_in_all_shards_counts_together_and_once() {
-        let (mut known, now) = (Sums::default(), Instant::now());
-        known.hear(sums(1, 1, &[(7, 60), (8, 60)]), now);
-        assert!(known.count(&sums(2, 1, &[(7, 60)]), now));
-        assert_eq!(who(&mut known, now), [7]);
+    fn usage_is_summed_once_per_shard() {
+        let (mut usage, now) = (ClusterSenderUsage::default(), Instant::now());
+        usage.record_remote(report(1, 1, &[(7, 60), (8, 60)]), now);
+        assert!(usage.record_local(&report(2, 1, &[(7, 60)]), now));
+        assert_eq!(over_limit(&mut usage, now), [7]);
         // A new leader tells the same of its shard: it does not count twice.
-        known.hear(sums(1, 2, &[(7, 60), (8, 60)]), now);
-        assert_eq!(who(&mut known, now), [7]);
-        known.hear(sums(1, 1, &[(8, 500)]), now);
-        assert_eq!(who(&mut known, now), [7], "it was overtaken");
-        known.hear(sums(1, 2, &[]), now);
-        assert!(who(&mut known, now).is_empty());
-        known.hear(sums(3, 1, &[(9, 100)]), now);
-        assert_eq!(who(&mut known, now), [9]);
-        assert!(who(&mut known, now + OLD).is_empty());
+        usage.record_remote(report(1, 2, &[(7, 60), (8, 60)]), now);
+        assert_eq!(over_limit(&mut usage, now), [7]);
+        usage.record_remote(report(1, 1, &[(8, 500)]), now);
+        assert_eq!(over_limit(&mut usage, now), [7], "it was overtaken");
+        usage.record_remote(report(1, 2, &[]), now);
+        assert!(over_limit(&mut usage, now).is_empty());
+        usage.record_remote(report(3, 1, &[(9, 100)]), now);
+        assert_eq!(over_limit(&mut usage, now), [9]);
+        assert!(over_limit(&mut usage, now + REPORT_TTL).is_empty());
     }
 
     #[test]
-    fn where_nothing_happens_nothing_is_told() {
-        let (mut known, now) = (Sums::default(), Instant::now());
-        assert!(!known.count(&sums(1, 1, &[]), now));
-        assert!(!known.count(&sums(1, 1, &[]), now + 10 * AGAIN));
-        assert!(known.count(&sums(1, 1, &[(7, 60)]), now));
-        assert!(!known.count(&sums(1, 1, &[(7, 60)]), now));
-        assert!(known.count(&sums(1, 1, &[(7, 60)]), now + AGAIN), "a notice may be lost");
-        assert!(known.count(&sums(1, 1, &[]), now + AGAIN));
-        assert!(!known.count(&sums(1, 1, &[]), now + 3 * AGAIN));
+    fn report_is_broadcast_only_on_change_or_resend_interval() {
+        let (mut usage, now) = (ClusterSenderUsage::default(), Instant::now());
+        assert!(!usage.record_local(&report(1, 1, &[]), now));
+        assert!(!usage.record_local(&report(1, 1, &[]), now + 10 * RESEND_INTERVAL));
+        assert!(usage.record_local(&report(1, 1, &[(7, 60)]), now));
+        assert!(!usage.record_local(&report(1, 1, &[(7, 60)]), now));
+        assert!(
+            usage.record_local(&report(1, 1, &[(7, 60)]), now + RESEND_INTERVAL),
+            "a notice may be lost"
+        );
+        assert!(usage.record_local(&report(1, 1, &[]), now + RESEND_INTERVAL));
+        assert!(!usage.record_local(&report(1, 1, &[]), now + 3 * RESEND_INTERVAL));
         // Whoever comes to lead says so where the leader before it told of somebody.
-        known.hear(sums(2, 4, &[(7, 60)]), now);
-        assert!(known.count(&sums(2, 5, &[]), now));
-        assert!(!known.count(&sums(2, 5, &[]), now));
+        usage.record_remote(report(2, 4, &[(7, 60)]), now);
+        assert!(usage.record_local(&report(2, 5, &[]), now));
+        assert!(!usage.record_local(&report(2, 5, &[]), now));
     }
 }

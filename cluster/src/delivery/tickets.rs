@@ -15,23 +15,23 @@ use heliograph_transport::NodeId;
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq;
 
-use crate::{model::DeviceId, neighbours::Home};
+use crate::{model::DeviceId, neighbours::RedirectTarget};
 
 /// What every ticket's text begins with.
 const PREFIX: &str = "hgt1_";
 /// How long a ticket may be used: reconnecting takes seconds at most, also in a paced herd.
-pub(crate) const TICKET_LIFE: Duration = Duration::from_secs(30);
+pub(crate) const TICKET_TTL: Duration = Duration::from_secs(30);
 /// How far the issuer's idea of the target's uptime may be ahead of it: never, but for rounding
 /// and a beat that overtook a pause of the target.
-const UPTIME_SLACK: Duration = Duration::from_secs(5);
+const UPTIME_TOLERANCE: Duration = Duration::from_secs(5);
 /// Boot, node, expiry, nonce, key id.
 const FIELDS_BYTES: usize = 8 + 2 + 8 + 16 + 8;
 const MAC_BYTES: usize = 32;
 /// Longer text is no ticket: the longest device id has 128 bytes.
-const TEXT_BYTES_MAX: usize = 512;
+const MAX_TICKET_BYTES: usize = 512;
 /// Used tickets remembered until they expire: more than a node has connections. Past it tickets
 /// are refused, and their clients authenticate with their keys.
-const USED_MAX: usize = 131_072;
+const MAX_USED_TICKETS: usize = 131_072;
 
 /// Whom a ticket stands for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,16 +47,16 @@ fn mac_key(secret_key: &[u8; 32]) -> [u8; 32] {
 /// Writes a ticket for `bearer` to `home`.
 pub(crate) fn issue(
     secret_key: &[u8; 32],
-    home: &Home,
+    target: &RedirectTarget,
     bearer: &Bearer,
     nonce: [u8; 16],
 ) -> ResumeTicket {
-    let life = u64::try_from(TICKET_LIFE.as_millis()).unwrap_or(u64::MAX);
-    let expires_ms = home.uptime_ms.saturating_add(life);
+    let ttl_ms = u64::try_from(TICKET_TTL.as_millis()).unwrap_or(u64::MAX);
+    let expires_ms = target.uptime_ms.saturating_add(ttl_ms);
     let device = bearer.device.as_str().as_bytes();
     let mut bytes = Vec::with_capacity(FIELDS_BYTES + device.len() + MAC_BYTES);
-    bytes.extend_from_slice(&home.boot.to_be_bytes());
-    bytes.extend_from_slice(&home.node.0.to_be_bytes());
+    bytes.extend_from_slice(&target.boot_id.to_be_bytes());
+    bytes.extend_from_slice(&target.node.0.to_be_bytes());
     bytes.extend_from_slice(&expires_ms.to_be_bytes());
     bytes.extend_from_slice(&nonce);
     bytes.extend_from_slice(&bearer.key_id.to_be_bytes());
@@ -68,59 +68,62 @@ pub(crate) fn issue(
 
 /// The target's side: takes each ticket once.
 #[derive(Debug)]
-pub(crate) struct Tickets {
+pub(crate) struct TicketVerifier {
     node: NodeId,
-    boot: u64,
+    boot_id: u64,
     /// Nonces of used tickets, by expiry.
     used: Mutex<BTreeMap<(u64, [u8; 16]), ()>>,
 }
 
-impl Tickets {
-    pub(crate) fn new(node: NodeId, boot: u64) -> Self {
-        Self { node, boot, used: Mutex::default() }
+impl TicketVerifier {
+    pub(crate) fn new(node: NodeId, boot_id: u64) -> Self {
+        Self { node, boot_id, used: Mutex::default() }
     }
 
     /// Takes a ticket at `uptime_ms`; `None` for one that is not for this process, expired, used or
     /// forged.
-    pub(crate) fn take(
+    pub(crate) fn redeem(
         &self,
         secret_key: &[u8; 32],
         ticket: &ResumeTicket,
         uptime_ms: u64,
     ) -> Option<Bearer> {
         let text = ticket.expose().strip_prefix(PREFIX)?;
-        if text.len() > TEXT_BYTES_MAX {
+        if text.len() > MAX_TICKET_BYTES {
             return None;
         }
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
         let (signed, mac) = bytes.split_at_checked(bytes.len().checked_sub(MAC_BYTES)?)?;
-        let right = blake3::keyed_hash(&mac_key(secret_key), signed);
-        if !bool::from(right.as_bytes().ct_eq(mac)) {
+        let expected = blake3::keyed_hash(&mac_key(secret_key), signed);
+        if !bool::from(expected.as_bytes().ct_eq(mac)) {
             return None;
         }
         let (fields, device) = signed.split_at_checked(FIELDS_BYTES)?;
-        let number = |at: usize| Some(u64::from_be_bytes(fields.get(at..at + 8)?.try_into().ok()?));
+        let read_u64 = |offset: usize| {
+            Some(u64::from_be_bytes(fields.get(offset..offset + 8)?.try_into().ok()?))
+        };
         let node = u16::from_be_bytes(fields.get(8..10)?.try_into().ok()?);
-        if number(0)? != self.boot || node != self.node.0 {
+        if read_u64(0)? != self.boot_id || node != self.node.0 {
             return None;
         }
-        let (expires_ms, nonce) = (number(10)?, fields.get(18..34)?.try_into().ok()?);
+        let (expires_ms, nonce) = (read_u64(10)?, fields.get(18..34)?.try_into().ok()?);
         let bearer = Bearer {
             device: DeviceId::new(std::str::from_utf8(device).ok()?).ok()?,
-            key_id: number(34)?,
+            key_id: read_u64(34)?,
         };
-        self.spend(expires_ms, nonce, uptime_ms).then_some(bearer)
+        self.consume_nonce(expires_ms, nonce, uptime_ms).then_some(bearer)
     }
 
     /// Notes the use of a nonce; answers whether it is the first and in time.
-    fn spend(&self, expires_ms: u64, nonce: [u8; 16], uptime_ms: u64) -> bool {
-        let latest = u64::try_from((TICKET_LIFE + UPTIME_SLACK).as_millis()).unwrap_or(u64::MAX);
-        if expires_ms < uptime_ms || expires_ms - uptime_ms > latest {
+    fn consume_nonce(&self, expires_ms: u64, nonce: [u8; 16], uptime_ms: u64) -> bool {
+        let max_ttl_ms =
+            u64::try_from((TICKET_TTL + UPTIME_TOLERANCE).as_millis()).unwrap_or(u64::MAX);
+        if expires_ms < uptime_ms || expires_ms - uptime_ms > max_ttl_ms {
             return false;
         }
         let mut used = self.used.lock();
         *used = used.split_off(&(uptime_ms, [0; 16]));
-        used.len() < USED_MAX && used.insert((expires_ms, nonce), ()).is_none()
+        used.len() < MAX_USED_TICKETS && used.insert((expires_ms, nonce), ()).is_none()
     }
 }
 
@@ -130,88 +133,93 @@ mod tests {
 
     const SECRET: [u8; 32] = [3; 32];
 
-    fn home() -> Home {
-        Home { node: NodeId(2), boot: 0x0102_0304_0506_0708, uptime_ms: 10_000, url: None }
+    fn target_node() -> RedirectTarget {
+        RedirectTarget {
+            node: NodeId(2),
+            boot_id: 0x0102_0304_0506_0708,
+            uptime_ms: 10_000,
+            url: None,
+        }
     }
 
     fn bearer() -> Bearer {
         Bearer { device: DeviceId::new("bob").unwrap(), key_id: 0x1122_3344_5566_7788 }
     }
 
-    fn target() -> Tickets {
-        Tickets::new(NodeId(2), home().boot)
+    fn verifier() -> TicketVerifier {
+        TicketVerifier::new(NodeId(2), target_node().boot_id)
     }
 
-    fn life_ms() -> u64 {
-        u64::try_from(TICKET_LIFE.as_millis()).unwrap()
+    fn ttl_ms() -> u64 {
+        u64::try_from(TICKET_TTL.as_millis()).unwrap()
     }
 
     #[test]
-    fn the_text_of_a_ticket_keeps_its_form() {
-        let ticket = issue(&SECRET, &home(), &bearer(), [9; 16]);
+    fn ticket_text_format_is_stable() {
+        let ticket = issue(&SECRET, &target_node(), &bearer(), [9; 16]);
         let fields = URL_SAFE_NO_PAD.decode(&ticket.expose()[PREFIX.len()..]).unwrap();
         let hex: String = fields[..FIELDS_BYTES + 3].iter().map(|b| format!("{b:02x}")).collect();
-        let wanted = "0102030405060708".to_owned()
+        let expected = "0102030405060708".to_owned()
             + "0002"
             + "0000000000009c40"
             + &"09".repeat(16)
             + "1122334455667788"
             + "626f62";
-        assert_eq!(hex, wanted);
+        assert_eq!(hex, expected);
         assert_eq!(fields.len(), FIELDS_BYTES + 3 + MAC_BYTES);
     }
 
     #[test]
-    fn a_ticket_is_taken_once() {
-        let (tickets, ticket) = (target(), issue(&SECRET, &home(), &bearer(), [9; 16]));
-        assert_eq!(tickets.take(&SECRET, &ticket, 11_000), Some(bearer()));
-        assert_eq!(tickets.take(&SECRET, &ticket, 11_000), None);
+    fn ticket_is_redeemed_only_once() {
+        let (tickets, ticket) = (verifier(), issue(&SECRET, &target_node(), &bearer(), [9; 16]));
+        assert_eq!(tickets.redeem(&SECRET, &ticket, 11_000), Some(bearer()));
+        assert_eq!(tickets.redeem(&SECRET, &ticket, 11_000), None);
         // Up to its last moment.
-        assert_eq!(tickets.take(&SECRET, &ticket, 10_000 + life_ms()), None);
-        let other = issue(&SECRET, &home(), &bearer(), [8; 16]);
-        assert_eq!(tickets.take(&SECRET, &other, 11_000), Some(bearer()));
+        assert_eq!(tickets.redeem(&SECRET, &ticket, 10_000 + ttl_ms()), None);
+        let other = issue(&SECRET, &target_node(), &bearer(), [8; 16]);
+        assert_eq!(tickets.redeem(&SECRET, &other, 11_000), Some(bearer()));
     }
 
     #[test]
-    fn only_the_target_process_takes_it() {
-        let ticket = issue(&SECRET, &home(), &bearer(), [9; 16]);
-        let elsewhere = Tickets::new(NodeId(3), home().boot);
-        assert_eq!(elsewhere.take(&SECRET, &ticket, 11_000), None);
-        let restarted = Tickets::new(NodeId(2), home().boot + 1);
-        assert_eq!(restarted.take(&SECRET, &ticket, 11_000), None);
-        assert_eq!(target().take(&[4; 32], &ticket, 11_000), None, "another cluster");
+    fn only_target_process_accepts_ticket() {
+        let ticket = issue(&SECRET, &target_node(), &bearer(), [9; 16]);
+        let other_node = TicketVerifier::new(NodeId(3), target_node().boot_id);
+        assert_eq!(other_node.redeem(&SECRET, &ticket, 11_000), None);
+        let restarted = TicketVerifier::new(NodeId(2), target_node().boot_id + 1);
+        assert_eq!(restarted.redeem(&SECRET, &ticket, 11_000), None);
+        assert_eq!(verifier().redeem(&[4; 32], &ticket, 11_000), None, "another cluster");
     }
 
     #[test]
-    fn it_expires_and_is_not_taken_from_the_far_future() {
-        let ticket = issue(&SECRET, &home(), &bearer(), [9; 16]);
-        assert_eq!(target().take(&SECRET, &ticket, 10_001 + life_ms()), None);
-        assert_eq!(target().take(&SECRET, &ticket, 1_000), None);
-        assert_eq!(target().take(&SECRET, &ticket, 10_000 + life_ms()), Some(bearer()));
+    fn expired_or_far_future_ticket_is_rejected() {
+        let ticket = issue(&SECRET, &target_node(), &bearer(), [9; 16]);
+        assert_eq!(verifier().redeem(&SECRET, &ticket, 10_001 + ttl_ms()), None);
+        assert_eq!(verifier().redeem(&SECRET, &ticket, 1_000), None);
+        assert_eq!(verifier().redeem(&SECRET, &ticket, 10_000 + ttl_ms()), Some(bearer()));
     }
 
     #[test]
-    fn any_changed_byte_voids_it() {
-        let ticket = issue(&SECRET, &home(), &bearer(), [9; 16]);
+    fn tampered_ticket_is_rejected() {
+        let ticket = issue(&SECRET, &target_node(), &bearer(), [9; 16]);
         let bytes = URL_SAFE_NO_PAD.decode(&ticket.expose()[PREFIX.len()..]).unwrap();
-        for at in 0..bytes.len() {
+        for offset in 0..bytes.len() {
             let mut changed = bytes.clone();
-            changed[at] ^= 1;
+            changed[offset] ^= 1;
             let text = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(changed));
-            assert_eq!(target().take(&SECRET, &ResumeTicket::from_text(&text), 11_000), None);
+            assert_eq!(verifier().redeem(&SECRET, &ResumeTicket::from_text(&text), 11_000), None);
         }
         for text in ["", "hgt1_", "hgt1_!", "hg1_AAAA", &format!("hgt1_{}", "A".repeat(10_000))] {
-            assert_eq!(target().take(&SECRET, &ResumeTicket::from_text(text), 11_000), None);
+            assert_eq!(verifier().redeem(&SECRET, &ResumeTicket::from_text(text), 11_000), None);
         }
     }
 
     #[test]
-    fn used_tickets_are_forgotten_once_they_expired() {
-        let tickets = target();
+    fn used_tickets_are_evicted_after_expiry() {
+        let tickets = verifier();
         for count in 0..100_u64 {
-            let later = Home { uptime_ms: 10_000 + count * 1_000, ..home() };
+            let later = RedirectTarget { uptime_ms: 10_000 + count * 1_000, ..target_node() };
             let ticket = issue(&SECRET, &later, &bearer(), [9; 16]);
-            assert!(tickets.take(&SECRET, &ticket, later.uptime_ms).is_some());
+            assert!(tickets.redeem(&SECRET, &ticket, later.uptime_ms).is_some());
             assert!(tickets.used.lock().len() <= 31);
         }
     }

@@ -10,188 +10,198 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
-use super::service::Service;
+use super::service::ShardService;
 use crate::{
     machine::queries,
-    model::{DeviceId, MailboxKey, MailboxMap, SLOTS, ShardId, Slot},
+    model::{DeviceId, MailboxKey, MailboxMap, SLOT_COUNT, ShardId, Slot},
 };
 
 /// A device is woken again for what it was woken for before, or where it has not come, so much later.
-const AGAIN: Duration = Duration::from_secs(10 * 60);
-/// A device is woken once in so long, and [`AT_ONCE`] times without a pause: it says itself whom we call for it, and may
+const REPEAT_INTERVAL: Duration = Duration::from_secs(10 * 60);
+/// A device is woken once in so long, and [`RATE_LIMIT_BURST`] times without a pause: it says itself whom we call for it, and may
 /// read its mailbox and write to itself as often as it likes.
-const PACE: Duration = Duration::from_secs(60);
-const AT_ONCE: u32 = 10;
+const RATE_LIMIT_INTERVAL: Duration = Duration::from_secs(60);
+const RATE_LIMIT_BURST: u32 = 10;
 /// Devices that wait to be woken; past it they are found by what comes next.
-const WAITING_MAX: usize = 65_536;
+const MAX_PENDING_TRIGGERS: usize = 65_536;
 /// So long after a leadership began its mailboxes are looked through: by then those who are awake are connected again.
-const SETTLING: Duration = Duration::from_secs(30);
+const SCAN_DELAY: Duration = Duration::from_secs(30);
 
 /// See the module.
 #[derive(Default)]
-pub(super) struct Wakes {
+pub(super) struct PushTriggers {
     state: Mutex<State>,
-    bell: Notify,
+    notify: Notify,
 }
 
 #[derive(Default)]
 struct State {
-    woken: MailboxMap<Woken>,
-    waiting: VecDeque<MailboxKey>,
+    history: MailboxMap<TriggerHistory>,
+    ready: VecDeque<MailboxKey>,
     /// Those that are to be woken later, and when.
-    late: BTreeSet<(Instant, MailboxKey)>,
+    deferred: BTreeSet<(Instant, MailboxKey)>,
     /// Shards whose mailboxes are to be looked through, and when.
-    shards: VecDeque<(Instant, ShardId)>,
+    scans: VecDeque<(Instant, ShardId)>,
 }
 
 impl State {
-    fn put_off(&mut self, until: Instant, mailbox: MailboxKey) {
-        if self.late.len() < WAITING_MAX {
-            self.late.insert((until, mailbox));
+    fn defer(&mut self, until: Instant, mailbox: MailboxKey) {
+        if self.deferred.len() < MAX_PENDING_TRIGGERS {
+            self.deferred.insert((until, mailbox));
         }
     }
 }
 
 /// What is known of a device that was woken.
 #[derive(Clone, Copy)]
-struct Woken {
-    at: Instant,
+struct TriggerHistory {
+    triggered_at: Instant,
     /// Whether it has read its mailbox since.
-    has_come: bool,
-    /// When it will not have been woken more often than once in [`PACE`].
-    even: Instant,
+    has_fetched: bool,
+    /// When it will not have been woken more often than once in [`RATE_LIMIT_INTERVAL`].
+    rate_limit_at: Instant,
 }
 
-impl Wakes {
+impl PushTriggers {
     /// Something waits for a device that is away: something new, or what it may know of.
-    fn wake(&self, mailbox: MailboxKey, is_new: bool) {
+    fn trigger(&self, mailbox: MailboxKey, is_new: bool) {
         let (now, mut state) = (Instant::now(), self.state.lock());
-        let known = state.woken.get(&mailbox).copied();
-        let was_woken = known.is_some_and(|one| now < one.at + AGAIN && !(is_new && one.has_come));
-        let even = known.map_or(now, |one| one.even.max(now)) + PACE;
-        if let Some(one) = known.filter(|_| was_woken) {
-            if !one.has_come {
+        let previous = state.history.get(&mailbox).copied();
+        let is_recent = previous.is_some_and(|entry| {
+            now < entry.triggered_at + REPEAT_INTERVAL && !(is_new && entry.has_fetched)
+        });
+        let rate_limit_at =
+            previous.map_or(now, |entry| entry.rate_limit_at.max(now)) + RATE_LIMIT_INTERVAL;
+        if let Some(entry) = previous.filter(|_| is_recent) {
+            if !entry.has_fetched {
                 return;
             }
             // Its connection ended before it had what waits.
-            state.put_off(one.at + AGAIN, mailbox);
-        } else if state.waiting.len() >= WAITING_MAX {
+            state.defer(entry.triggered_at + REPEAT_INTERVAL, mailbox);
+        } else if state.ready.len() >= MAX_PENDING_TRIGGERS {
             return;
-        } else if even > now + PACE * AT_ONCE {
-            state.put_off(even - PACE * AT_ONCE, mailbox);
+        } else if rate_limit_at > now + RATE_LIMIT_INTERVAL * RATE_LIMIT_BURST {
+            state.defer(rate_limit_at - RATE_LIMIT_INTERVAL * RATE_LIMIT_BURST, mailbox);
         } else {
-            if state.woken.len() >= WAITING_MAX {
-                state.woken.retain(|_, one| now < one.at + AGAIN);
+            if state.history.len() >= MAX_PENDING_TRIGGERS {
+                state.history.retain(|_, entry| now < entry.triggered_at + REPEAT_INTERVAL);
             }
-            state.woken.insert(mailbox, Woken { at: now, has_come: false, even });
-            state.waiting.push_back(mailbox);
+            state.history.insert(
+                mailbox,
+                TriggerHistory { triggered_at: now, has_fetched: false, rate_limit_at },
+            );
+            state.ready.push_back(mailbox);
         }
         drop(state);
-        self.bell.notify_one();
+        self.notify.notify_one();
     }
 
     /// A device reads its mailbox.
-    pub(super) fn came(&self, mailbox: &MailboxKey) {
+    pub(super) fn on_mailbox_read(&self, mailbox: &MailboxKey) {
         let mut state = self.state.lock();
-        if !state.woken.is_empty()
-            && let Some(woken) = state.woken.get_mut(mailbox)
+        if !state.history.is_empty()
+            && let Some(entry) = state.history.get_mut(mailbox)
         {
-            woken.has_come = true;
+            entry.has_fetched = true;
         }
     }
 
     /// This node leads a shard from now on: what the former leader did not come to is its business.
-    pub(super) fn begin(&self, shard: ShardId) {
+    pub(super) fn schedule_scan(&self, shard: ShardId) {
         let mut state = self.state.lock();
-        state.shards.retain(|(_, known)| *known != shard);
-        state.shards.push_back((Instant::now() + SETTLING, shard));
+        state.scans.retain(|(_, queued)| *queued != shard);
+        state.scans.push_back((Instant::now() + SCAN_DELAY, shard));
         drop(state);
-        self.bell.notify_one();
+        self.notify.notify_one();
     }
 
-    fn next(&self) -> Next {
+    fn next(&self) -> NextAction {
         let mut state = self.state.lock();
-        if let Some(mailbox) = state.waiting.pop_front() {
-            return Next::Mailbox(mailbox);
+        if let Some(mailbox) = state.ready.pop_front() {
+            return NextAction::Mailbox(mailbox);
         }
         let now = Instant::now();
-        if state.late.first().is_some_and(|(due, _)| *due <= now)
-            && let Some((_, mailbox)) = state.late.pop_first()
+        if state.deferred.first().is_some_and(|(due, _)| *due <= now)
+            && let Some((_, mailbox)) = state.deferred.pop_first()
         {
-            return Next::Late(mailbox);
+            return NextAction::Deferred(mailbox);
         }
-        if state.shards.front().is_some_and(|(due, _)| *due <= now)
-            && let Some((_, shard)) = state.shards.pop_front()
+        if state.scans.front().is_some_and(|(due, _)| *due <= now)
+            && let Some((_, shard)) = state.scans.pop_front()
         {
-            return Next::Shard(shard);
+            return NextAction::Scan(shard);
         }
-        let late = state.late.first().map(|(due, _)| *due);
-        Next::Wait(state.shards.front().map(|(due, _)| *due).into_iter().chain(late).min())
+        let deferred = state.deferred.first().map(|(due, _)| *due);
+        NextAction::Wait(state.scans.front().map(|(due, _)| *due).into_iter().chain(deferred).min())
     }
 }
 
-enum Next {
+enum NextAction {
     Mailbox(MailboxKey),
     /// One that was put off.
-    Late(MailboxKey),
-    Shard(ShardId),
+    Deferred(MailboxKey),
+    Scan(ShardId),
     Wait(Option<Instant>),
 }
 
-impl Service {
+impl ShardService {
     /// A message waits for a device that wants to be woken: a new one, or one that it may know of.
-    pub(super) fn wake(&self, mailbox: MailboxKey, is_new: bool) {
-        if self.leases.lock().nodes_of(&mailbox).is_empty() {
-            self.wakes.wake(mailbox, is_new);
+    pub(super) fn trigger_push_if_offline(&self, mailbox: MailboxKey, is_new: bool) {
+        if self.leases.lock().subscribed_nodes(&mailbox).is_empty() {
+            self.push_triggers.trigger(mailbox, is_new);
         }
     }
 
     /// A connection is gone, perhaps without having taken what was pushed to it.
-    pub(super) fn wake_if_waiting(&self, mailbox: &MailboxKey) {
-        if self.is_asleep(mailbox) {
-            self.wake(*mailbox, false);
+    pub(super) fn trigger_push_if_pending(&self, mailbox: &MailboxKey) {
+        if self.needs_push(mailbox) {
+            self.trigger_push_if_offline(*mailbox, false);
         }
     }
 
-    fn is_asleep(&self, mailbox: &MailboxKey) -> bool {
-        let Ok((shard, _)) = self.acting_for(mailbox.slot()) else { return false };
+    fn needs_push(&self, mailbox: &MailboxKey) -> bool {
+        let Ok((shard, _)) = self.require_slot_leader(mailbox.slot()) else { return false };
         // What cannot be read shows elsewhere.
-        shard.read(|rows| queries::wakes(rows, mailbox)).unwrap_or(false)
+        shard.read(|rows| queries::needs_push(rows, mailbox)).unwrap_or(false)
     }
 
     /// The next device to be woken.
-    pub(super) async fn next_asleep(self: &Arc<Self>) -> DeviceId {
+    pub(super) async fn next_device_to_wake(self: &Arc<Self>) -> DeviceId {
         loop {
-            match self.wakes.next() {
-                Next::Mailbox(mailbox) => {
-                    let Ok((shard, _)) = self.acting_for(mailbox.slot()) else { continue };
+            match self.push_triggers.next() {
+                NextAction::Mailbox(mailbox) => {
+                    let Ok((shard, _)) = self.require_slot_leader(mailbox.slot()) else { continue };
                     if let Ok(Some(row)) = shard.read(|rows| queries::device(rows, &mailbox)) {
                         return row.device;
                     }
                 }
-                Next::Late(mailbox) => {
-                    if self.is_asleep(&mailbox) {
-                        self.wake(mailbox, true);
+                NextAction::Deferred(mailbox) => {
+                    if self.needs_push(&mailbox) {
+                        self.trigger_push_if_offline(mailbox, true);
                     }
                 }
-                Next::Shard(shard) => self.look_through(shard).await,
-                Next::Wait(None) => self.wakes.bell.notified().await,
-                Next::Wait(Some(until)) => {
+                NextAction::Scan(shard) => self.scan_shard(shard).await,
+                NextAction::Wait(None) => self.push_triggers.notify.notified().await,
+                NextAction::Wait(Some(until)) => {
                     // Whichever comes first.
-                    let _ = tokio::time::timeout_at(until, self.wakes.bell.notified()).await;
+                    let _ =
+                        tokio::time::timeout_at(until, self.push_triggers.notify.notified()).await;
                 }
             }
         }
     }
 
-    async fn look_through(&self, shard: ShardId) {
-        for slot in (0..SLOTS).map(Slot) {
+    async fn scan_shard(&self, shard: ShardId) {
+        for slot in (0..SLOT_COUNT).map(Slot) {
             if self.shard_of(slot) != Ok(shard) {
                 continue;
             }
-            let Ok((handle, _)) = self.acting_in(shard) else { return };
-            let waiting = handle.read(|rows| queries::asleep(rows, slot));
-            waiting.unwrap_or_default().into_iter().for_each(|mailbox| self.wake(mailbox, false));
+            let Ok((handle, _)) = self.require_leader(shard) else { return };
+            let mailboxes = handle.read(|rows| queries::mailboxes_needing_push(rows, slot));
+            mailboxes
+                .unwrap_or_default()
+                .into_iter()
+                .for_each(|mailbox| self.trigger_push_if_offline(mailbox, false));
             // A shard has hundreds of slots, and others want its thread.
             tokio::task::yield_now().await;
         }
@@ -203,39 +213,42 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn nobody_has_us_call_a_host_more_often_than_once_a_minute() {
+    async fn pushes_per_device_are_limited_to_one_per_minute() {
         const HOUR: Duration = Duration::from_secs(3600);
-        let (wakes, greedy) = (Wakes::default(), MailboxKey([1; 16]));
-        let (begun, mut calls) = (Instant::now(), 0);
-        while begun.elapsed() < HOUR {
+        let (triggers, greedy) = (PushTriggers::default(), MailboxKey([1; 16]));
+        let (started, mut pushes) = (Instant::now(), 0);
+        while started.elapsed() < HOUR {
             // It writes to itself, and reads that at once.
-            wakes.wake(greedy, true);
+            triggers.trigger(greedy, true);
             loop {
-                match wakes.next() {
-                    Next::Mailbox(mailbox) => {
-                        calls += 1;
-                        wakes.came(&mailbox);
+                match triggers.next() {
+                    NextAction::Mailbox(mailbox) => {
+                        pushes += 1;
+                        triggers.on_mailbox_read(&mailbox);
                     }
-                    Next::Late(mailbox) => wakes.wake(mailbox, true),
+                    NextAction::Deferred(mailbox) => triggers.trigger(mailbox, true),
                     _ => break,
                 }
             }
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
-        assert!((60..=60 + AT_ONCE).contains(&calls), "{calls} in an hour");
-        wakes.wake(MailboxKey([2; 16]), true);
-        assert!(matches!(wakes.next(), Next::Mailbox(_)), "others are woken at once");
+        assert!((60..=60 + RATE_LIMIT_BURST).contains(&pushes), "{pushes} in an hour");
+        triggers.trigger(MailboxKey([2; 16]), true);
+        assert!(matches!(triggers.next(), NextAction::Mailbox(_)), "others are woken at once");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_came_and_left_without_what_waits_is_woken_later() {
-        let (wakes, phone) = (Wakes::default(), MailboxKey([1; 16]));
-        wakes.wake(phone, true);
-        assert!(matches!(wakes.next(), Next::Mailbox(_)));
-        wakes.came(&phone);
-        wakes.wake(phone, false);
-        assert!(matches!(wakes.next(), Next::Wait(Some(_))), "it was woken for that a moment ago");
-        tokio::time::sleep(AGAIN).await;
-        assert!(matches!(wakes.next(), Next::Late(_)));
+    async fn device_disconnecting_with_pending_messages_is_triggered_later() {
+        let (triggers, phone) = (PushTriggers::default(), MailboxKey([1; 16]));
+        triggers.trigger(phone, true);
+        assert!(matches!(triggers.next(), NextAction::Mailbox(_)));
+        triggers.on_mailbox_read(&phone);
+        triggers.trigger(phone, false);
+        assert!(
+            matches!(triggers.next(), NextAction::Wait(Some(_))),
+            "it was woken for that a moment ago"
+        );
+        tokio::time::sleep(REPEAT_INTERVAL).await;
+        assert!(matches!(triggers.next(), NextAction::Deferred(_)));
     }
 }

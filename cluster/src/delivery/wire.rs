@@ -10,18 +10,18 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use heliograph_contracts::{
-    Accepts, AckItem, ContactState, DeviceFacts, Fate, Window,
-    entities::{Cause, View, Want},
+    AcceptPolicy, AckItem, ContactState, DeliveryWindow, DeviceInfo, MessageStatus,
+    entities::{ChangeCause, EntityView, RowRange},
 };
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-pub(crate) use self::notice::{Deliver, Parcel, RelayNotice};
+pub(crate) use self::notice::{Deliver, DeliveryPayload, RelayNotice};
 use crate::{
     envelope,
     machine::{
-        Ban, Contacts, Deposit, Enqueue, EntityCommand, EntityPlace, LinkCommand, LinkRow, Outcome,
-        RecoveryCommand, Register, Release, Rotate, Tally,
+        Ban, Enqueue, EntityAddress, EntityCommand, LinkCommand, LinkRow, Outcome, QuotaQuery,
+        RecoveryCommand, Register, ReleaseDevice, RotateKey, UpdateContacts, UsageTotals,
     },
     model::{DeviceId, MailboxKey, Message, Priority, ShardId, Slot},
     peer_client::PeerClient,
@@ -30,26 +30,26 @@ use crate::{
 /// The version of what follows.
 const VERSION: u8 = 1;
 /// Where encoding begins; most requests fit.
-const SMALL_BYTES: usize = 256;
+const REQUEST_BUFFER_BYTES: usize = 256;
 /// The same for answers: most say that something is done.
-const ANSWER_BYTES: usize = 64;
+const RESPONSE_BUFFER_BYTES: usize = 64;
 
 /// A message's place in its mailbox.
-pub(crate) type Place = (Priority, u64);
+pub(crate) type MessagePosition = (Priority, u64);
 
 /// A request to the leader of a shard, or (the last two) between any nodes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum RelayRequest {
-    /// Store a message. Answer: [`RelayAnswer::Done`].
+    /// Store a message. Answer: [`RelayResponse::Done`].
     Enqueue(Enqueue),
-    /// Forget messages that the device has. Answer: [`RelayAnswer::Done`].
+    /// Forget messages that the device has. Answer: [`RelayResponse::Done`].
     Acknowledge {
         /// The mailbox.
         mailbox: MailboxKey,
         /// Which messages.
         items: Vec<AckItem>,
     },
-    /// Read pending messages. Answer: [`RelayAnswer::Messages`].
+    /// Read pending messages. Answer: [`RelayResponse::Messages`].
     Receive {
         /// The mailbox.
         mailbox: MailboxKey,
@@ -58,41 +58,41 @@ pub(crate) enum RelayRequest {
         /// Wait so long for a first one.
         wait_ms: u32,
         /// Only what comes after this.
-        after: Option<Place>,
+        after: Option<MessagePosition>,
     },
-    /// Create a device or give it another key. Answer: [`RelayAnswer::Done`].
+    /// Create a device or give it another key. Answer: [`RelayResponse::Done`].
     Register(Register),
-    /// Tell of an API key, and lease it to the asking node. Answer: [`RelayAnswer::Key`].
+    /// Tell of an API key, and lease it to the asking node. Answer: [`RelayResponse::Key`].
     Authenticate {
         /// The asking process.
-        boot: u64,
+        boot_id: u64,
         /// From the key's text.
         slot: Slot,
         /// From the key's text.
         key_id: u64,
     },
-    /// Revoke a key, or all of a device. Answer: [`RelayAnswer::Revoked`], once no node honours it.
+    /// Revoke a key, or all of a device. Answer: [`RelayResponse::Revoked`], once no node honours it.
     Revoke {
         /// The device's mailbox.
         mailbox: MailboxKey,
         /// Which key; all for `None`.
         key_id: Option<u64>,
     },
-    /// Which nodes hold connections of a device? Answer: [`RelayAnswer::Nodes`].
+    /// Which nodes hold connections of a device? Answer: [`RelayResponse::Nodes`].
     Locate {
         /// The device's mailbox.
         mailbox: MailboxKey,
     },
-    /// Subscribe connections of the asking node. Answer: [`RelayAnswer::Subscribed`].
+    /// Subscribe connections of the asking node. Answer: [`RelayResponse::Subscribed`].
     Subscribe {
         /// The asking process.
-        boot: u64,
+        boot_id: u64,
         /// The shard of all entries.
         shard: ShardId,
         /// The connections.
         entries: Vec<SubscribeEntry>,
     },
-    /// What happened on the asking node's connections. Answer: [`RelayAnswer::Updated`], after the
+    /// What happened on the asking node's connections. Answer: [`RelayResponse::Updated`], after the
     /// acknowledgements are on disk on a majority.
     Update {
         /// The shard of all entries.
@@ -100,10 +100,10 @@ pub(crate) enum RelayRequest {
         /// The connections.
         entries: Vec<UpdateEntry>,
         /// Connections that are gone.
-        ended: Vec<u64>,
+        closed: Vec<u64>,
     },
     /// Prolong the asking node's lease: its subscriptions and keys. Answer:
-    /// [`RelayAnswer::Renewed`] or [`RelayAnswer::UnknownLease`].
+    /// [`RelayResponse::Renewed`] or [`RelayResponse::UnknownLease`].
     Renew {
         /// Which lease.
         lease: u64,
@@ -112,62 +112,65 @@ pub(crate) enum RelayRequest {
         /// Connections that got deliveries since the last renewal, and the last delivery's number.
         received: Vec<(u64, u64)>,
     },
-    /// From a leader to a node that may honour a revoked key. Answer: [`RelayAnswer::Revoked`].
+    /// From a leader to a node that may honour a revoked key. Answer: [`RelayResponse::Revoked`].
     DropKeys {
         /// The device's mailbox.
         mailbox: MailboxKey,
         /// Which key; all for `None`.
         key_id: Option<u64>,
     },
-    /// Read an entity's rows. Answer: [`RelayAnswer::View`].
+    /// Read an entity's rows. Answer: [`RelayResponse::View`].
     ReadEntity {
         /// The entity.
-        entity: EntityPlace,
+        entity: EntityAddress,
         /// Which rows.
-        wants: Vec<Want>,
+        ranges: Vec<RowRange>,
         /// Whose turn to change the entity is to be waited for, if any.
-        turn: Option<Cause>,
+        lock_for: Option<ChangeCause>,
     },
-    /// Change the entities of a shard. Answer: [`RelayAnswer::Done`].
+    /// Change the entities of a shard. Answer: [`RelayResponse::Done`].
     Entities {
         /// The shard.
         shard: ShardId,
         /// What is to be done.
         command: Box<EntityCommand>,
     },
-    /// Tell the asking node of changes of entities. Answer: [`RelayAnswer::Changed`] or
-    /// [`RelayAnswer::UnknownLease`].
+    /// Tell the asking node of changes of entities. Answer: [`RelayResponse::Changed`] or
+    /// [`RelayResponse::UnknownLease`].
     Watch {
         /// The shard of all entities.
         shard: ShardId,
         /// What is new since the last request.
-        step: WatchStep,
+        request: WatchRequest,
     },
-    /// Let another key have a device. Answer: [`RelayAnswer::Done`].
-    Release(Release),
-    /// Change whom a device takes messages from. Answer: [`RelayAnswer::Done`], once all nodes that honour its
+    /// Let another key have a device. Answer: [`RelayResponse::Done`].
+    Release(ReleaseDevice),
+    /// Change whom a device takes messages from. Answer: [`RelayResponse::Done`], once all nodes that honour its
     /// keys know it.
-    Contacts(Contacts),
-    /// From a leader to a node that may know an older state of a device's keys. Answer: [`RelayAnswer::Revoked`].
-    RereadKeys {
+    Contacts(UpdateContacts),
+    /// From a leader to a node that may know an older state of a device's keys. Answer: [`RelayResponse::Revoked`].
+    #[serde(rename = "RereadKeys")]
+    RefreshKeys {
         /// The device's mailbox.
         mailbox: MailboxKey,
     },
-    /// Which nodes hold connections of a device that a sender may reach? Answer: [`RelayAnswer::Located`].
+    /// Which nodes hold connections of a device that a sender may reach? Answer: [`RelayResponse::Located`].
     LocateFor {
         /// The device's mailbox.
         mailbox: MailboxKey,
         /// The sender's fingerprint.
         sender: u64,
     },
-    /// What became of a message? Answer: [`RelayAnswer::Fate`].
-    Fate(Box<FateRequest>),
-    /// Ban a device, or no longer. Answer: [`RelayAnswer::Revoked`], once no node honours its keys.
+    /// What became of a message? Answer: [`RelayResponse::MessageStatus`].
+    #[serde(rename = "Fate")]
+    MessageStatus(Box<MessageStatusRequest>),
+    /// Ban a device, or no longer. Answer: [`RelayResponse::Revoked`], once no node honours its keys.
     Ban(Box<Ban>),
-    /// Another API key for one that a device has. Answer: [`RelayAnswer::Done`].
-    Rotate(Box<Rotate>),
-    /// Drop messages of a sender, some at a time. Answer: [`RelayAnswer::Dropped`].
-    DropFrom {
+    /// Another API key for one that a device has. Answer: [`RelayResponse::Done`].
+    Rotate(Box<RotateKey>),
+    /// Drop messages of a sender, some at a time. Answer: [`RelayResponse::Purged`].
+    #[serde(rename = "DropFrom")]
+    PurgeSender {
         /// The shard.
         shard: ShardId,
         /// Whose messages.
@@ -175,53 +178,55 @@ pub(crate) enum RelayRequest {
         /// From which slot on.
         from: Slot,
     },
-    /// Tell of devices. Answer: [`RelayAnswer::Devices`].
+    /// Tell of devices. Answer: [`RelayResponse::Devices`].
     Devices {
         /// From which mailbox on.
         from: MailboxKey,
         /// Whether that one alone is asked for.
         is_single: bool,
     },
-    /// From whom does a device take messages? Answer: [`RelayAnswer::Contact`].
+    /// From whom does a device take messages? Answer: [`RelayResponse::Contact`].
     Contact {
         /// The device's mailbox.
         mailbox: MailboxKey,
         /// The fingerprint of another device, of which it may say something.
-        of: u64,
+        contact: u64,
     },
-    /// Set a recovery code, or take a device over by one. Answer: [`RelayAnswer::Done`], once no node honours the keys
+    /// Set a recovery code, or take a device over by one. Answer: [`RelayResponse::Done`], once no node honours the keys
     /// that ended.
     Recovery(Box<RecoveryCommand>),
-    /// Give a device a side of a link, or take it away. Answer: [`RelayAnswer::Done`].
+    /// Give a device a side of a link, or take it away. Answer: [`RelayResponse::Done`].
     Link(Box<LinkCommand>),
-    /// Which links does a device have? Answer: [`RelayAnswer::Links`].
+    /// Which links does a device have? Answer: [`RelayResponse::Links`].
     Links {
         /// The device's mailbox.
         mailbox: MailboxKey,
     },
-    /// May something be kept for a mailbox beside it? Answer: [`RelayAnswer::MayKeep`], or [`RelayAnswer::Done`] with
+    /// May something be kept for a mailbox beside it? Answer: [`RelayResponse::QuotaAvailable`], or [`RelayResponse::Done`] with
     /// why not.
-    Deposit(Box<Deposit>),
-    /// What waits of these senders? Answer: [`RelayAnswer::Stored`].
-    Stored {
+    #[serde(rename = "Deposit")]
+    CheckQuota(Box<QuotaQuery>),
+    /// What waits of these senders? Answer: [`RelayResponse::SenderUsage`].
+    #[serde(rename = "Stored")]
+    SenderUsage {
         /// The shard.
         shard: ShardId,
         /// The hashes of their ids.
         senders: Vec<u64>,
     },
-    /// Retains messages for a connection that has closed. The response is [`RelayAnswer::Done`].
+    /// Retains messages for a connection that has closed. The response is [`RelayResponse::Done`].
     /// Requires the feature `RetainedMessages`.
     Retain {
         /// The mailbox.
         mailbox: MailboxKey,
         /// The messages that an early Pong confirmed.
-        items: Vec<Place>,
+        items: Vec<MessagePosition>,
     },
 }
 
-/// See [`RelayRequest::Fate`].
+/// See [`RelayRequest::MessageStatus`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct FateRequest {
+pub(crate) struct MessageStatusRequest {
     /// The recipient's mailbox.
     pub(crate) mailbox: MailboxKey,
     /// Who sent it.
@@ -231,31 +236,31 @@ pub(crate) struct FateRequest {
     /// Of recipient and message id.
     pub(crate) fingerprint: u128,
     /// Whether it is to be taken back, if it was not delivered.
-    pub(crate) cancels: bool,
+    pub(crate) cancel: bool,
 }
 
 /// What a node tells the leader of a shard about the entities that it watches.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct WatchStep {
+pub(crate) struct WatchRequest {
     /// Drawn by the node whenever it begins anew.
     pub(crate) lease: u64,
     /// Whether the leader may not know the lease yet.
     pub(crate) is_first: bool,
     /// The last change that the node has heard of.
-    pub(crate) heard: u64,
+    pub(crate) acked_seq: u64,
     /// Entities that it watches from now on …
-    pub(crate) added: Vec<EntityPlace>,
+    pub(crate) added: Vec<EntityAddress>,
     /// … and no more.
-    pub(crate) removed: Vec<EntityPlace>,
+    pub(crate) removed: Vec<EntityAddress>,
     /// Whether the answer may wait until there is something to tell.
-    pub(crate) waits: bool,
+    pub(crate) long_poll: bool,
 }
 
 /// A connection that subscribes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct SubscribeEntry {
     /// The connection's number on its node.
-    pub(crate) number: u64,
+    pub(crate) session_id: u64,
     /// Counts the subscriptions of the connection.
     pub(crate) generation: u32,
     /// The mailbox.
@@ -265,29 +270,29 @@ pub(crate) struct SubscribeEntry {
     /// When it connected.
     pub(crate) connected_ms: u64,
     /// Its window.
-    pub(crate) window: Window,
+    pub(crate) window: DeliveryWindow,
     /// Pushed to it and not written, with the bytes of content.
     pub(crate) in_flight: Vec<(Priority, u64, u32)>,
     /// Written and not acknowledged.
-    pub(crate) delivered: Vec<Place>,
+    pub(crate) delivered: Vec<MessagePosition>,
     /// Acknowledged, not confirmed.
-    pub(crate) unconfirmed: Vec<Place>,
+    pub(crate) unconfirmed: Vec<MessagePosition>,
 }
 
 /// What happened on a connection.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct UpdateEntry {
     /// The connection's number on its node.
-    pub(crate) number: u64,
+    pub(crate) session_id: u64,
     /// Which of its subscriptions.
     pub(crate) generation: u32,
     /// Written to its socket; what is acknowledged as well need not be named.
-    pub(crate) written: Vec<Place>,
+    pub(crate) written: Vec<MessagePosition>,
     /// Acknowledged by its device.
-    pub(crate) acked: Vec<Place>,
+    pub(crate) acked: Vec<MessagePosition>,
     /// Confirmed by an early Pong. Empty unless the feature `RetainedMessages` is enabled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) retained: Vec<Place>,
+    pub(crate) retained: Vec<MessagePosition>,
 }
 
 /// What became of a [`SubscribeEntry`].
@@ -298,9 +303,11 @@ pub(crate) enum SubscribeResult {
     /// Its key is not valid (any more).
     Revoked,
     /// There is no room now.
-    Refused,
+    #[serde(rename = "Refused")]
+    Rejected,
     /// It is subscribed, and its device wants to be written to by those alone whom it writes to.
-    SubscribedNoting,
+    #[serde(rename = "SubscribedNoting")]
+    SubscribedAutoApproving,
 }
 
 /// What became of an [`UpdateEntry`].
@@ -316,14 +323,15 @@ pub(crate) enum UpdateResult {
 
 /// Why a leader did not do what it was asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Failure {
+pub(crate) enum LeaderError {
     /// It does not lead the shard: certainly not done.
     NotLeader {
         /// Who does, and in which term, where known.
         leader: Option<(NodeId, u64)>,
     },
     /// It leads, but may not act at this moment: certainly not done.
-    NotActing,
+    #[serde(rename = "NotActing")]
+    NotReady,
     /// Too much is queued: certainly not done.
     Overloaded,
     /// It was handed to Raft; nobody knows.
@@ -334,9 +342,9 @@ pub(crate) enum Failure {
 
 /// An answer to a [`RelayRequest`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) enum RelayAnswer {
+pub(crate) enum RelayResponse {
     /// It is not done, or unknown.
-    Failed(Failure),
+    Failed(LeaderError),
     /// The state machine's answer.
     Done(Outcome),
     /// Pending messages.
@@ -368,52 +376,56 @@ pub(crate) enum RelayAnswer {
     /// The lease lives for another second.
     Renewed {
         /// Shards that the answering node does not lead in the named term.
-        gone: Vec<ShardId>,
+        lost_shards: Vec<ShardId>,
         /// Connections that were sent more than they said they got, and the number of the last
         /// delivery that should have arrived.
-        behind: Vec<(u64, u64)>,
+        lagging: Vec<(u64, u64)>,
     },
     /// There is no such lease: all subscriptions and keys under it are void.
     UnknownLease,
     /// To [`RelayRequest::ReadEntity`].
-    View(View),
+    View(EntityView),
     /// To [`RelayRequest::Watch`].
-    Changed(Changes),
+    Changed(EntityChanges),
     /// To [`RelayRequest::LocateFor`].
     Located {
         /// Nodes that hold connections of the device; none where the sender does not get through.
         nodes: Vec<NodeId>,
         /// Whether the sender may know of it when there are none.
-        is_told: bool,
+        is_presence_visible: bool,
     },
-    /// To [`RelayRequest::Fate`].
-    Fate(Option<Fate>),
-    /// To [`RelayRequest::DropFrom`]: how many, and from which slot on there may be more.
-    Dropped(u32, Option<Slot>),
+    /// To [`RelayRequest::MessageStatus`].
+    #[serde(rename = "Fate")]
+    MessageStatus(Option<MessageStatus>),
+    /// To [`RelayRequest::PurgeSender`]: how many, and from which slot on there may be more.
+    #[serde(rename = "Dropped")]
+    Purged(u32, Option<Slot>),
     /// To [`RelayRequest::Devices`].
     Devices {
         /// Some of the shard's devices, or the one.
-        devices: Vec<DeviceFacts>,
+        devices: Vec<DeviceInfo>,
         /// From which mailbox of the shard to go on; `None` at its end.
         next: Option<MailboxKey>,
     },
     /// To [`RelayRequest::Contact`]: in general, and what it says of that one.
-    Contact(Accepts, Option<ContactState>),
+    Contact(AcceptPolicy, Option<ContactState>),
     /// To [`RelayRequest::Links`].
     Links(Vec<LinkRow>),
-    /// To [`RelayRequest::Deposit`]: how long, in milliseconds.
-    MayKeep(u64),
-    /// To [`RelayRequest::Stored`]: one for each sender.
-    Stored(Vec<Tally>),
+    /// To [`RelayRequest::CheckQuota`]: how long, in milliseconds.
+    #[serde(rename = "MayKeep")]
+    QuotaAvailable(u64),
+    /// To [`RelayRequest::SenderUsage`]: one for each sender.
+    #[serde(rename = "Stored")]
+    SenderUsage(Vec<UsageTotals>),
 }
 
 /// Entities that changed.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Changes {
+pub(crate) struct EntityChanges {
     /// The number of the last change that is told.
-    pub(crate) upto: u64,
+    pub(crate) last_seq: u64,
     /// The entities.
-    pub(crate) entities: Vec<EntityPlace>,
+    pub(crate) entities: Vec<EntityAddress>,
 }
 
 /// An API key.
@@ -437,7 +449,7 @@ pub(crate) struct SenderRecord {
     /// When it registered, milliseconds since the Unix epoch.
     pub(crate) registered_ms: u64,
     /// See [`heliograph_contracts::Principal`].
-    pub(crate) notes_contacts: bool,
+    pub(crate) auto_approves_contacts: bool,
 }
 
 impl std::fmt::Debug for KeyRecord {
@@ -448,21 +460,26 @@ impl std::fmt::Debug for KeyRecord {
 
 /// Encodes a request or notice, envelope first.
 pub(crate) fn encode_outgoing(message: &impl Serialize, content_bytes: usize) -> Bytes {
-    envelope::finish(PeerClient::buffer(SMALL_BYTES + content_bytes), VERSION, message)
+    envelope::encode_into(
+        PeerClient::buffer(REQUEST_BUFFER_BYTES + content_bytes),
+        VERSION,
+        message,
+    )
 }
 
 /// Encodes an answer.
-pub(crate) fn encode_answer(answer: &RelayAnswer) -> Bytes {
-    let bytes = match answer {
-        RelayAnswer::Messages(messages) => {
-            SMALL_BYTES + messages.iter().map(|one| one.content.len()).sum::<usize>()
+pub(crate) fn encode_response(response: &RelayResponse) -> Bytes {
+    let bytes = match response {
+        RelayResponse::Messages(messages) => {
+            REQUEST_BUFFER_BYTES
+                + messages.iter().map(|message| message.content.len()).sum::<usize>()
         }
-        _ => ANSWER_BYTES,
+        _ => RESPONSE_BUFFER_BYTES,
     };
-    envelope::finish(Vec::with_capacity(bytes), VERSION, answer)
+    envelope::encode_into(Vec::with_capacity(bytes), VERSION, response)
 }
 
-/// Reads what [`encode_outgoing`] or [`encode_answer`] wrote, without the envelope; `None` for
+/// Reads what [`encode_outgoing`] or [`encode_response`] wrote, without the envelope; `None` for
 /// bytes that this build does not know.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     let (version, body) = bytes.split_first()?;

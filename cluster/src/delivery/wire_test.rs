@@ -1,17 +1,19 @@
 //! The bytes of the wire: a change here is a change of protocol.
 
 use heliograph_contracts::{
-    Accepts, ContactState,
-    entities::{EntityId, EntityKind, Once, Sum, Timer, Verdict, index},
+    AcceptPolicy, ContactState,
+    entities::{
+        CommitOutcome, EntityId, EntityKind, IdempotencyKey, Increment, TimerUpdate, index,
+    },
 };
 
 use super::*;
 use crate::{
     Fence,
-    delivery::sums::ShardSums,
+    delivery::sums::ShardUsageReport,
     machine::{
-        self, ContactsChange, EntityChange, EntityOutcome, Origin, RecoveryHash, Release, Removal,
-        Rules, SetRecovery, Tally, Turn,
+        self, ContactsChange, EntityChange, EntityOutcome, MessageOrigin, RecoveryProofHash,
+        RegistrationRules, ReleaseDevice, RemovalReason, SendOrder, SetRecoveryCode, UsageTotals,
     },
     model::MessageId,
 };
@@ -33,15 +35,15 @@ fn message() -> Arc<Message> {
     })
 }
 
-pub(crate) fn rotate() -> machine::Rotate {
-    machine::Rotate { mailbox: mailbox(), before: 1, key_id: 2, key_hash: [3; 32] }
+pub(crate) fn rotate() -> machine::RotateKey {
+    machine::RotateKey { mailbox: mailbox(), old_key_id: 1, key_id: 2, key_hash: [3; 32] }
 }
 
 pub(crate) fn recovery() -> [RecoveryCommand; 2] {
-    let (code, right) = ([1; 32], RecoveryHash::Code([2; 32]));
+    let (code, proof) = ([1; 32], RecoveryProofHash::Code([2; 32]));
     [
-        RecoveryCommand::Set(SetRecovery { mailbox: mailbox(), code, right }),
-        RecoveryCommand::Use { code, register: register() },
+        RecoveryCommand::Set(SetRecoveryCode { mailbox: mailbox(), code, proof }),
+        RecoveryCommand::Redeem { code, register: register() },
     ]
 }
 
@@ -52,8 +54,8 @@ pub(crate) fn links() -> [LinkCommand; 2] {
         device: DeviceId::new("d").unwrap(),
         mailbox: mailbox(),
         shard: Some(ShardId(2)),
-        preface: "for d".into(),
-        told: "keys".into(),
+        content_prefix: "for d".into(),
+        peer_data: "keys".into(),
     };
     [
         LinkCommand::Add { mailbox: mailbox(), public_key: [1; 32], link },
@@ -72,9 +74,9 @@ pub(crate) fn enqueue() -> Enqueue {
         sender_fingerprint: 7,
         content_fingerprint: 8,
         content: Bytes::from_static(&[0xc0, 0x01]),
-        turn: Turn::new(9, Some((1 << 100, 8))),
+        order: SendOrder::new(9, Some((1 << 100, 8))),
         blob: None,
-        origin: Origin::Untold,
+        origin: MessageOrigin::Unspecified,
         receipt: None,
     }
 }
@@ -87,34 +89,34 @@ pub(crate) fn register() -> Register {
         signed: true,
         key_id: 2,
         key_hash: [3; 32],
-        rules: Rules::Former,
-        clears: false,
+        policy: RegistrationRules::Legacy,
+        clears_contacts: false,
     }
 }
 
-pub(crate) fn entity() -> EntityPlace {
-    EntityPlace { slot: Slot(1), id: EntityId::new(EntityKind(2), "e").unwrap() }
+pub(crate) fn entity() -> EntityAddress {
+    EntityAddress { slot: Slot(1), id: EntityId::new(EntityKind(2), "e").unwrap() }
 }
 
 /// A change with one of everything.
 pub(crate) fn entity_command() -> EntityCommand {
     let (to, from, body) = (entity(), entity().id, Bytes::from_static(b"body"));
-    let indexing = index::Indexing {
+    let indexing = index::IndexUpdate {
         keys: vec![("key".into(), true)],
-        news: Some("news".into()),
-        more_news: Vec::new(),
+        feed_payload: Some("news".into()),
+        extra_feed_payloads: Vec::new(),
     };
     EntityCommand::Change(EntityChange {
         entity: entity(),
-        cause: Cause::Message(3),
-        answer: Some("answer".into()),
-        read: Some(4),
+        cause: ChangeCause::Message(3),
+        response: Some("answer".into()),
+        read_version: Some(4),
         rows: vec![("put".into(), Some("value".into())), ("deleted".into(), None)],
-        sums: vec![Sum { key: "sum".into(), by: -5, min: 0, max: 6 }],
-        timers: vec![Timer { name: "timer".into(), set: Some((7, "message".into())) }],
-        parcels: vec![
-            (Some(ShardId(8)), machine::Parcel::Entity { to, from, body }),
-            (None, machine::Parcel::Mailbox(enqueue())),
+        increments: vec![Increment { key: "sum".into(), delta: -5, min: 0, max: 6 }],
+        timers: vec![TimerUpdate { name: "timer".into(), schedule: Some((7, "message".into())) }],
+        messages: vec![
+            (Some(ShardId(8)), machine::RoutedMessage::Entity { to, from, body }),
+            (None, machine::RoutedMessage::Mailbox(enqueue())),
         ],
         blobs: Vec::new(),
         index: Some(Box::new((entity(), indexing))),
@@ -123,18 +125,18 @@ pub(crate) fn entity_command() -> EntityCommand {
 
 pub(crate) fn requests() -> Vec<RelayRequest> {
     let subscribe = SubscribeEntry {
-        number: 1,
+        session_id: 1,
         generation: 2,
         mailbox: mailbox(),
         key_id: 3,
         connected_ms: 4,
-        window: Window { messages: 5, bytes: 6 },
+        window: DeliveryWindow { messages: 5, bytes: 6 },
         in_flight: vec![(Priority::Low, 7, 8)],
         delivered: vec![(Priority::Normal, 9)],
         unconfirmed: vec![(Priority::Urgent, 10)],
     };
     let update = UpdateEntry {
-        number: 1,
+        session_id: 1,
         generation: 2,
         written: vec![(Priority::Low, 3)],
         acked: vec![(Priority::Low, 4)],
@@ -150,72 +152,72 @@ pub(crate) fn requests() -> Vec<RelayRequest> {
         },
         RelayRequest::Receive { mailbox: mailbox(), limit: 1, wait_ms: 2, after: None },
         RelayRequest::Register(register),
-        RelayRequest::Authenticate { boot: 1, slot: Slot(2), key_id: 3 },
+        RelayRequest::Authenticate { boot_id: 1, slot: Slot(2), key_id: 3 },
         RelayRequest::Revoke { mailbox: mailbox(), key_id: Some(1) },
         RelayRequest::Locate { mailbox: mailbox() },
-        RelayRequest::Subscribe { boot: 1, shard: ShardId(2), entries: vec![subscribe] },
-        RelayRequest::Update { shard: ShardId(1), entries: vec![update], ended: vec![2] },
+        RelayRequest::Subscribe { boot_id: 1, shard: ShardId(2), entries: vec![subscribe] },
+        RelayRequest::Update { shard: ShardId(1), entries: vec![update], closed: vec![2] },
         RelayRequest::Renew { lease: 1, shards: vec![(ShardId(2), 3)], received: vec![(4, 5)] },
         RelayRequest::DropKeys { mailbox: mailbox(), key_id: None },
         RelayRequest::ReadEntity {
             entity: entity(),
-            wants: vec![Want::range("a", "b", 3)],
-            turn: Some(Cause::Once(Once([1; 16]))),
+            ranges: vec![RowRange::new("a", "b", 3)],
+            lock_for: Some(ChangeCause::Request(IdempotencyKey([1; 16]))),
         },
         RelayRequest::Entities { shard: ShardId(1), command: Box::new(entity_command()) },
         RelayRequest::Watch {
             shard: ShardId(1),
-            step: WatchStep {
+            request: WatchRequest {
                 lease: 2,
                 is_first: true,
-                heard: 3,
+                acked_seq: 3,
                 added: vec![entity()],
                 removed: vec![],
-                waits: false,
+                long_poll: false,
             },
         },
-        RelayRequest::Release(Release {
+        RelayRequest::Release(ReleaseDevice {
             mailbox: mailbox(),
             device: DeviceId::new("d").unwrap(),
             public_key: [1; 32],
-            since_ms: 2,
-            clears: false,
+            requested_ms: 2,
+            clears_contacts: false,
         }),
     ];
-    requests.extend(of_senders());
+    requests.extend(sender_feature_requests());
     requests
 }
 
 /// What came with senders that are told apart.
-fn of_senders() -> Vec<RelayRequest> {
+fn sender_feature_requests() -> Vec<RelayRequest> {
     vec![
-        RelayRequest::Enqueue(Enqueue { origin: Origin::Newcomer, ..enqueue() }),
+        RelayRequest::Enqueue(Enqueue { origin: MessageOrigin::NewDevice, ..enqueue() }),
         RelayRequest::Enqueue(Enqueue {
-            receipt: Some(Box::new(machine::Receipt {
-                to: Some(ShardId(2)),
-                letter: enqueue(),
-                expired: Bytes::from_static(b"expired"),
+            receipt: Some(Box::new(machine::ReceiptCommand {
+                shard: Some(ShardId(2)),
+                message: enqueue(),
+                expired_content: Bytes::from_static(b"expired"),
             })),
             ..enqueue()
         }),
-        RelayRequest::Contacts(Contacts {
+        RelayRequest::Contacts(UpdateContacts {
             key_id: None,
             mailbox: mailbox(),
-            change: ContactsChange::Accept(Accepts::Known, 1),
+            change: ContactsChange::SetPolicy(AcceptPolicy::Contacted, 1),
         }),
-        RelayRequest::Contacts(Contacts {
+        RelayRequest::Contacts(UpdateContacts {
             key_id: None,
             mailbox: mailbox(),
             change: ContactsChange::Set(1, Some(ContactState::Blocked)),
         }),
-        RelayRequest::RereadKeys { mailbox: mailbox() },
+        RelayRequest::RefreshKeys { mailbox: mailbox() },
         RelayRequest::LocateFor { mailbox: mailbox(), sender: 1 },
-        RelayRequest::Fate(Box::new(FateRequest {
+        RelayRequest::MessageStatus(Box::new(MessageStatusRequest {
             mailbox: mailbox(),
             sender: DeviceId::new("s").unwrap(),
             sender_fingerprint: 1,
             fingerprint: 2,
-            cancels: true,
+            cancel: true,
         })),
         RelayRequest::Ban(Box::new(Ban {
             mailbox: mailbox(),
@@ -223,33 +225,33 @@ fn of_senders() -> Vec<RelayRequest> {
             is_banned: true,
         })),
         RelayRequest::Rotate(Box::new(rotate())),
-        RelayRequest::DropFrom {
+        RelayRequest::PurgeSender {
             shard: ShardId(1),
             sender: DeviceId::new("s").unwrap(),
             from: Slot(7),
         },
         RelayRequest::Devices { from: mailbox(), is_single: false },
-        RelayRequest::Contact { mailbox: mailbox(), of: 1 },
+        RelayRequest::Contact { mailbox: mailbox(), contact: 1 },
         RelayRequest::Recovery(recovery()[0].clone().into()),
         RelayRequest::Link(links()[0].clone().into()),
         RelayRequest::Links { mailbox: mailbox() },
-        RelayRequest::Deposit(Box::new(Deposit {
+        RelayRequest::CheckQuota(Box::new(QuotaQuery {
             mailbox: mailbox(),
             sender: 1,
             sender_fingerprint: 2,
-            origin: Origin::Newcomer,
+            origin: MessageOrigin::NewDevice,
             bytes: 3,
         })),
-        RelayRequest::Stored { shard: ShardId(1), senders: vec![2] },
+        RelayRequest::SenderUsage { shard: ShardId(1), senders: vec![2] },
     ]
 }
 
-pub(crate) fn answers() -> Vec<RelayAnswer> {
+pub(crate) fn responses() -> Vec<RelayResponse> {
     let device = DeviceId::new("d").unwrap();
     let key = KeyRecord { device, mailbox: mailbox(), hash: [1; 32], sender: None };
-    let sender = Some(SenderRecord { registered_ms: 1, notes_contacts: true });
-    let known = KeyRecord { sender, ..key.clone() };
-    let facts = DeviceFacts {
+    let sender = Some(SenderRecord { registered_ms: 1, auto_approves_contacts: true });
+    let key_with_sender = KeyRecord { sender, ..key.clone() };
+    let info = DeviceInfo {
         device: DeviceId::new("d").unwrap(),
         pseudonym: "p".to_owned(),
         registered_ms: 1,
@@ -259,82 +261,88 @@ pub(crate) fn answers() -> Vec<RelayAnswer> {
         is_connected: true,
         messages: 3,
         bytes: 4,
-        is_woken: false,
+        is_push_enabled: false,
     };
     let [LinkCommand::Add { link, .. }, _] = links() else { unreachable!("it is one") };
     vec![
-        RelayAnswer::Failed(Failure::NotLeader { leader: Some((NodeId(1), 2)) }),
-        RelayAnswer::Failed(Failure::NotActing),
-        RelayAnswer::Done(Outcome::Enqueued { seq: 1, accepted_ms: 2, duplicate: false }),
-        RelayAnswer::Messages(vec![message()]),
-        RelayAnswer::Key { lease: Some(1), term: 2, key: Some(key) },
-        RelayAnswer::Revoked,
-        RelayAnswer::Nodes(vec![NodeId(1)]),
-        RelayAnswer::Subscribed {
+        RelayResponse::Failed(LeaderError::NotLeader { leader: Some((NodeId(1), 2)) }),
+        RelayResponse::Failed(LeaderError::NotReady),
+        RelayResponse::Done(Outcome::Enqueued { seq: 1, accepted_ms: 2, duplicate: false }),
+        RelayResponse::Messages(vec![message()]),
+        RelayResponse::Key { lease: Some(1), term: 2, key: Some(key) },
+        RelayResponse::Revoked,
+        RelayResponse::Nodes(vec![NodeId(1)]),
+        RelayResponse::Subscribed {
             lease: 1,
             term: 2,
             results: vec![SubscribeResult::Subscribed, SubscribeResult::Revoked],
         },
-        RelayAnswer::Updated(vec![UpdateResult::Confirmed, UpdateResult::Unknown]),
-        RelayAnswer::Renewed { gone: vec![ShardId(1)], behind: vec![(2, 3)] },
-        RelayAnswer::UnknownLease,
-        RelayAnswer::View(View {
+        RelayResponse::Updated(vec![UpdateResult::Confirmed, UpdateResult::Unknown]),
+        RelayResponse::Renewed { lost_shards: vec![ShardId(1)], lagging: vec![(2, 3)] },
+        RelayResponse::UnknownLease,
+        RelayResponse::View(EntityView {
             offsets: Default::default(),
             version: 1,
             now_ms: 2,
-            told: vec![Want::range("a", "b", 3)],
+            ranges: vec![RowRange::new("a", "b", 3)],
             rows: vec![("a".into(), "value".into())],
         }),
-        RelayAnswer::Done(Outcome::Entities(EntityOutcome::Change(Verdict::Known(None)))),
-        RelayAnswer::Changed(Changes { upto: 1, entities: vec![entity()] }),
-        RelayAnswer::Key { lease: Some(1), term: 2, key: Some(known) },
-        RelayAnswer::Located { nodes: vec![NodeId(1)], is_told: true },
-        RelayAnswer::Fate(Some(Fate::Delivered)),
-        RelayAnswer::Done(Outcome::NotAccepted),
-        RelayAnswer::Dropped(1, Some(Slot(7))),
-        RelayAnswer::Devices { devices: vec![facts], next: Some(mailbox()) },
-        RelayAnswer::Contact(Accepts::Known, Some(ContactState::Blocked)),
-        RelayAnswer::Done(Outcome::Recovered { key_ids: vec![1] }),
-        RelayAnswer::Links(vec![link]),
-        RelayAnswer::MayKeep(1),
-        RelayAnswer::Stored(vec![Tally { messages: 1, bytes: 2 }]),
+        RelayResponse::Done(Outcome::Entities(EntityOutcome::Change(CommitOutcome::Duplicate(
+            None,
+        )))),
+        RelayResponse::Changed(EntityChanges { last_seq: 1, entities: vec![entity()] }),
+        RelayResponse::Key { lease: Some(1), term: 2, key: Some(key_with_sender) },
+        RelayResponse::Located { nodes: vec![NodeId(1)], is_presence_visible: true },
+        RelayResponse::MessageStatus(Some(MessageStatus::Delivered)),
+        RelayResponse::Done(Outcome::SenderNotAccepted),
+        RelayResponse::Purged(1, Some(Slot(7))),
+        RelayResponse::Devices { devices: vec![info], next: Some(mailbox()) },
+        RelayResponse::Contact(AcceptPolicy::Contacted, Some(ContactState::Blocked)),
+        RelayResponse::Done(Outcome::Recovered { key_ids: vec![1] }),
+        RelayResponse::Links(vec![link]),
+        RelayResponse::QuotaAvailable(1),
+        RelayResponse::SenderUsage(vec![UsageTotals { messages: 1, bytes: 2 }]),
     ]
 }
 
 pub(crate) fn notices() -> Vec<RelayNotice> {
     let fence = Fence { shard: ShardId(1), term: 2 };
-    let deliver = |parcel| {
-        let (number, generation, delivery_no) = (3, 4, 5);
-        RelayNotice::Deliver(Deliver { number, generation, delivery_no, fence, parcel })
+    let deliver = |payload| {
+        let (session_id, generation, delivery_no) = (3, 4, 5);
+        RelayNotice::Deliver(Deliver { session_id, generation, delivery_no, fence, payload })
     };
-    let skipped =
-        Parcel::Skipped { priority: Priority::Low, from: 1, to: 2, reason: Removal::Expired };
+    let skipped = DeliveryPayload::Skipped {
+        priority: Priority::Low,
+        from: 1,
+        to: 2,
+        reason: RemovalReason::Expired,
+    };
     vec![
-        deliver(Parcel::Messages(vec![message()])),
+        deliver(DeliveryPayload::Messages(vec![message()])),
         deliver(skipped),
-        RelayNotice::Gone { subscriptions: vec![(1, 2)] },
-        RelayNotice::Dropped { number: 1, generation: 2 },
-        RelayNotice::Live { mailbox: mailbox(), payload: Bytes::from_static(&[1]) },
-        RelayNotice::LiveGone { mailbox: mailbox() },
-        RelayNotice::Orphaned { number: 1 },
-        RelayNotice::Sums(ShardSums {
+        RelayNotice::Unsubscribed { subscriptions: vec![(1, 2)] },
+        RelayNotice::Evicted { session_id: 1, generation: 2 },
+        RelayNotice::Ephemeral { mailbox: mailbox(), payload: Bytes::from_static(&[1]) },
+        RelayNotice::RecipientOffline { mailbox: mailbox() },
+        RelayNotice::Orphaned { session_id: 1 },
+        RelayNotice::SenderUsage(ShardUsageReport {
             shard: ShardId(1),
             term: 2,
-            senders: vec![(3, Tally { messages: 40, bytes: 5_000 })],
-            newcomers_mib: 6,
+            senders: vec![(3, UsageTotals { messages: 40, bytes: 5_000 })],
+            new_device_mib: 6,
         }),
     ]
 }
 
 #[test]
-fn everything_reads_back() {
+fn all_wire_messages_round_trip() {
     for request in requests() {
         let bytes = encode_outgoing(&request, 0);
         assert_eq!(bytes[0], 2, "the envelope");
         assert_eq!(decode(&bytes[1..]), Some(request));
     }
-    for answer in answers() {
-        assert_eq!(decode(&encode_answer(&answer)), Some(answer));
+    for response in responses() {
+        assert_eq!(decode(&encode_response(&response)), Some(response));
     }
     for notice in notices() {
         assert_eq!(decode(&encode_outgoing(&notice, 0)[1..]), Some(notice));
@@ -342,7 +350,7 @@ fn everything_reads_back() {
 }
 
 #[test]
-fn bytes_of_another_version_and_broken_ones_are_not_read() {
+fn unknown_version_and_truncated_input_fail_to_decode() {
     let mut bytes = encode_outgoing(&RelayRequest::Locate { mailbox: mailbox() }, 0)[1..].to_vec();
     assert_eq!(decode::<RelayRequest>(&[]), None);
     for end in 1..bytes.len() {
@@ -353,7 +361,7 @@ fn bytes_of_another_version_and_broken_ones_are_not_read() {
 }
 
 #[test]
-fn a_large_content_costs_no_more_than_its_bytes() {
+fn large_content_encodes_with_small_overhead() {
     let content = Bytes::from(vec![0xff; 60_000]);
     let request = RelayRequest::Enqueue(Enqueue { content, ..enqueue() });
     assert!(encode_outgoing(&request, 60_000).len() < 60_100);

@@ -12,15 +12,15 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::{
-    state::{OwnRecord, write_record},
-    wire::{self, CHECK_TIMEOUT, Request, Response},
+    state::{LocalRecord, write_record},
+    wire::{self, CHECK_TIMEOUT, IntegrityRequest, IntegrityResponse},
 };
 use crate::{
-    actors::node_message::{NodeMessage, Quarantine},
+    actors::node_message::{NodeMessage, QuarantineReason},
     context::Context,
-    groups::{OWN_COUNTER, PEER_COUNTERS, is_reserved},
+    groups::{LOCAL_COUNTER_GROUP, PEER_COUNTERS_GROUP, is_reserved},
     metrics,
-    raft::{GroupLog, RaftGroup, compares_counters, durably},
+    raft::{GroupLog, RaftGroup, supports_progress_counters, write_durably},
 };
 
 /// Minimum time between two increases of a busy node's counter. Each increase costs one small log
@@ -28,15 +28,20 @@ use crate::{
 const ADVANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of peers whose counters a node remembers. Each takes up to 18 bytes of a 4 KB
 /// record.
-const PEERS_MAX: usize = 220;
+const MAX_PEERS: usize = 220;
 
 /// Remembers a peer's counter, and returns the highest value seen from that disk.
-pub(super) fn remember(context: &Context, peer: NodeId, disk: u32, counter: u64) -> u64 {
+pub(super) fn record_peer_counter(
+    context: &Context,
+    peer: NodeId,
+    storage_id: u32,
+    counter: u64,
+) -> u64 {
     let mut counters = context.integrity.counters.lock();
-    let known = counters.peers.get(&peer).copied();
-    let highest = known.filter(|known| known.0 == disk).map_or(0, |known| known.1);
-    if counter > highest && (known.is_some() || counters.peers.len() < PEERS_MAX) {
-        counters.peers.insert(peer, (disk, counter));
+    let entry = counters.peers.get(&peer).copied();
+    let highest = entry.filter(|entry| entry.0 == storage_id).map_or(0, |entry| entry.1);
+    if counter > highest && (entry.is_some() || counters.peers.len() < MAX_PEERS) {
+        counters.peers.insert(peer, (storage_id, counter));
         counters.are_peers_dirty = true;
         context.integrity.changed.notify_one();
     }
@@ -46,25 +51,27 @@ pub(super) fn remember(context: &Context, peer: NodeId, disk: u32, counter: u64)
 /// Reports the counter to each connected peer that has not confirmed its current value.
 pub(super) fn report_to_peers(context: &Arc<Context>) {
     for (peer, _) in context.peers() {
-        if compares_counters(context.network.as_ref(), peer) != Some(true) {
+        if supports_progress_counters(context.network.as_ref(), peer) != Some(true) {
             continue;
         }
         let is_checked = context.integrity.gate.checked_by.read().contains(&peer);
         let mut counters = context.integrity.counters.lock();
         // Progress since the start must not hide a rollback from a peer that connects later.
-        let counter = if is_checked { counters.own.counter } else { counters.at_start };
+        let counter = if is_checked { counters.local.counter } else { counters.at_start };
         if counters.reported.get(&peer) != Some(&counter) && counters.reporting.insert(peer) {
-            tokio::spawn(report(Arc::clone(context), peer, counter));
+            tokio::spawn(report_to_peer(Arc::clone(context), peer, counter));
         }
     }
 }
 
-async fn report(context: Arc<Context>, peer: NodeId, counter: u64) {
+async fn report_to_peer(context: Arc<Context>, peer: NodeId, counter: u64) {
     let integrity = &context.integrity;
-    let disk = u32::from_be_bytes(*context.disk.first_chunk().expect("a mark has 16 bytes"));
-    let (request, deadline) = (Request::Counter { disk, counter }, Instant::now() + CHECK_TIMEOUT);
+    let storage_id =
+        u32::from_be_bytes(*context.storage_id.first_chunk().expect("a mark has 16 bytes"));
+    let (request, deadline) =
+        (IntegrityRequest::Counter { storage_id, counter }, Instant::now() + CHECK_TIMEOUT);
     let response = wire::call(context.network.as_ref(), peer, &request, deadline).await;
-    if let Some(Response::Counter(highest)) = response {
+    if let Some(IntegrityResponse::Counter(highest)) = response {
         let floor = integrity.counters.lock().floor;
         if highest > counter.max(floor) {
             tracing::warn!(%peer, counter, highest, "this node's disk was rolled back");
@@ -84,10 +91,10 @@ async fn report(context: Arc<Context>, peer: NodeId, counter: u64) {
 /// Any conflict then shows on the replica that returns with the older history.
 fn mark_rolled_back(context: &Context, highest: u64) {
     ::metrics::counter!(metrics::DISK_ROLLBACKS_TOTAL).increment(1);
-    let (integrity, log) = (&context.integrity, context.storages.log.as_ref());
+    let (integrity, log) = (&context.integrity, context.stores.log.as_ref());
     for group in log.groups().into_iter().filter(|group| !is_reserved(*group)) {
         let is_exempt = context.group(group).is_some_and(|running| running.has_participated());
-        if !is_exempt && let Some(incarnation) = held_incarnation(log, group) {
+        if !is_exempt && let Some(incarnation) = stored_incarnation(log, group) {
             integrity.gate.rolled_back.write().insert(group, incarnation);
         }
     }
@@ -101,10 +108,10 @@ fn mark_rolled_back(context: &Context, highest: u64) {
 pub(super) fn reseed_rolled_back(context: &Context) {
     let rolled_back = context.integrity.gate.rolled_back.read().clone();
     for (id, incarnation) in rolled_back {
-        let is_held = held_incarnation(context.storages.log.as_ref(), id) == Some(incarnation);
+        let is_on_disk = stored_incarnation(context.stores.log.as_ref(), id) == Some(incarnation);
         let running = context.group(id).filter(|group| group.incarnation() == incarnation);
         match running {
-            Some(group) if is_indispensable(&group) => {
+            Some(group) if is_required_for_quorum(&group) => {
                 tracing::warn!(
                     group = id.0,
                     "keeping a rolled-back replica because its group has no majority without it"
@@ -114,11 +121,11 @@ pub(super) fn reseed_rolled_back(context: &Context) {
                 context.notify_actor(NodeMessage::Quarantine(
                     id,
                     incarnation,
-                    Quarantine::Rollback,
+                    QuarantineReason::Rollback,
                 ));
                 continue;
             }
-            None if is_held => continue,
+            None if is_on_disk => continue,
             None => {}
         }
         context.integrity.gate.rolled_back.write().remove(&id);
@@ -126,47 +133,47 @@ pub(super) fn reseed_rolled_back(context: &Context) {
 }
 
 /// Returns whether the other voters are too few to re-seed this replica.
-fn is_indispensable(group: &RaftGroup) -> bool {
+fn is_required_for_quorum(group: &RaftGroup) -> bool {
     let voters: Vec<u64> = group.raft.voter_ids().collect();
     voters.len() <= 2 && voters.contains(group.raft.node_id())
 }
 
-fn held_incarnation(log: &dyn LogStore, group: GroupId) -> Option<u32> {
-    GroupLog::held_incarnation(log, group).ok().flatten()
+fn stored_incarnation(log: &dyn LogStore, group: GroupId) -> Option<u32> {
+    GroupLog::stored_incarnation(log, group).ok().flatten()
 }
 
 /// Increases and saves the counters. The monitor task owns the only instance.
 #[derive(Debug, Default)]
-pub(super) struct Writer {
+pub(super) struct CounterWriter {
     /// The sum of the applied indexes at the last increase.
     applied: u64,
     advanced_at: Option<Instant>,
 }
 
-impl Writer {
+impl CounterWriter {
     /// Saves this node's counter if an increase is due, and the peers' counters if they changed.
     pub(super) async fn save(&mut self, context: &Context) -> Result<(), Error> {
-        let (integrity, log) = (&context.integrity, context.storages.log.as_ref());
+        let (integrity, log) = (&context.integrity, context.stores.log.as_ref());
         if !integrity.is_enabled() {
             return Ok(());
         }
         // The floor is read before the marks, so a saved floor always comes with its marks.
         let counter = self.next_counter(context);
-        let own = OwnRecord { counter, rolled_back: integrity.gate.rolled_back.read().clone() };
-        if own != integrity.counters.lock().own {
-            replace_record(log, OWN_COUNTER, &own).await?;
-            integrity.counters.lock().own = own;
+        let own = LocalRecord { counter, rolled_back: integrity.gate.rolled_back.read().clone() };
+        if own != integrity.counters.lock().local {
+            replace_record(log, LOCAL_COUNTER_GROUP, &own).await?;
+            integrity.counters.lock().local = own;
         }
         let peers = {
             let mut counters = integrity.counters.lock();
-            if counters.peers.len() == PEERS_MAX {
+            if counters.peers.len() == MAX_PEERS {
                 let current = context.peers();
                 counters.peers.retain(|peer, _| current.iter().any(|(node, _)| node == peer));
             }
             std::mem::take(&mut counters.are_peers_dirty).then(|| counters.peers.clone())
         };
         match peers {
-            Some(peers) => replace_record(log, PEER_COUNTERS, &peers).await,
+            Some(peers) => replace_record(log, PEER_COUNTERS_GROUP, &peers).await,
             None => Ok(()),
         }
     }
@@ -175,21 +182,21 @@ impl Writer {
         let integrity = &context.integrity;
         let (current, is_start) = {
             let counters = integrity.counters.lock();
-            let current = counters.own.counter.max(counters.floor);
+            let current = counters.local.counter.max(counters.floor);
             (current, current == counters.at_start)
         };
         if integrity.gate.checked_by.read().is_empty() {
             return current;
         }
         let groups = context.all_groups();
-        let led = groups.iter().filter(|group| group.has_heard_a_leader());
-        let applied = led.map(|group| group.core.applied().index()).sum();
+        let with_leader = groups.iter().filter(|group| group.has_leader_commit());
+        let applied = with_leader.map(|group| group.state.applied().index()).sum();
         let is_due = self.advanced_at.is_none_or(|at| at.elapsed() >= ADVANCE_INTERVAL);
         if is_due && applied != self.applied {
             *self = Self { applied, advanced_at: Some(Instant::now()) };
             // Following the wall clock lets a disk that has moved on with a majority overtake the
             // values that it lost. Otherwise its next restart would take it out of that majority.
-            return current.saturating_add(1).max(context.surroundings.clock.wall_ms());
+            return current.saturating_add(1).max(context.env.clock.wall_ms());
         }
         current.saturating_add(u64::from(is_start))
     }
@@ -201,25 +208,25 @@ async fn replace_record(
     record: &(impl Serialize + Sync),
 ) -> Result<(), Error> {
     // A corrupt log group accepts no writes until it is dropped.
-    if log.damage(group).is_some() {
-        durably(log, |log, done| log.drop_group(group, done)).await?;
+    if log.corruption(group).is_some() {
+        write_durably(log, |log, done| log.drop_group(group, done)).await?;
     }
     write_record(log, group, record).await
 }
 
 #[cfg(test)]
 mod tests {
-    use heliograph_storage::VOTE_BYTES_MAX;
+    use heliograph_storage::MAX_VOTE_BYTES;
 
     use super::{super::state::PeerRecord, *};
 
     #[test]
-    fn largest_records_fit_a_vote() {
-        let nodes = (u16::MAX - 1000..).take(PEERS_MAX).map(NodeId);
+    fn largest_records_fit_in_vote_record() {
+        let nodes = (u16::MAX - 1000..).take(MAX_PEERS).map(NodeId);
         let peers: PeerRecord = nodes.map(|node| (node, (u32::MAX, u64::MAX))).collect();
-        assert!(rmp_serde::to_vec(&peers).unwrap().len() <= VOTE_BYTES_MAX);
+        assert!(rmp_serde::to_vec(&peers).unwrap().len() <= MAX_VOTE_BYTES);
         let rolled_back = (0..=256).map(|group| (GroupId(group), u32::MAX)).collect();
-        let own = OwnRecord { counter: u64::MAX, rolled_back };
-        assert!(rmp_serde::to_vec(&own).unwrap().len() <= VOTE_BYTES_MAX);
+        let own = LocalRecord { counter: u64::MAX, rolled_back };
+        assert!(rmp_serde::to_vec(&own).unwrap().len() <= MAX_VOTE_BYTES);
     }
 }

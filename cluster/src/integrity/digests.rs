@@ -2,16 +2,16 @@
 //!
 //! Every checkpoint yields a digest of all rows at no extra cost. Replicas that checkpoint at the
 //! same index must get the same digest. Idle replicas all checkpoint at the last index, and busy
-//! replicas also checkpoint at agreed entries (see `GroupCore::digest_period`).
+//! replicas also checkpoint at agreed entries (see `ReplicaState::digest_period`).
 
 use std::sync::Arc;
 
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use super::wire::{self, CHECK_TIMEOUT, Request, Response};
+use super::wire::{self, CHECK_TIMEOUT, IntegrityRequest, IntegrityResponse};
 use crate::{
-    actors::node_message::{NodeMessage, Quarantine},
+    actors::node_message::{NodeMessage, QuarantineReason},
     context::Context,
     raft::{RaftGroup, node_of},
 };
@@ -29,65 +29,72 @@ enum Verdict {
 
 /// Compares the digests of all local replicas once per checkpoint interval, until the node stops.
 pub(crate) async fn compare_periodically(context: Arc<Context>) {
-    let interval = context.config.checkpoint.age_max;
+    let interval = context.config.checkpoint.max_age;
     let rounds = async {
         loop {
             sleep(interval).await;
             if context.integrity.is_enabled() {
-                join_all(context.all_groups().iter().map(|group| compare(&context, group))).await;
+                join_all(
+                    context.all_groups().iter().map(|group| compare_with_peers(&context, group)),
+                )
+                .await;
             }
         }
     };
     context.stopping.run_until_cancelled(rounds).await;
 }
 
-async fn compare(context: &Context, group: &RaftGroup) {
+async fn compare_with_peers(context: &Context, group: &RaftGroup) {
     let voters: Vec<u64> = group.raft.voter_ids().collect();
-    let request = Request::Digests { group: group.id };
+    let request = IntegrityRequest::Digests { group: group.id };
     let deadline = Instant::now() + CHECK_TIMEOUT;
-    let peers = voters.iter().map(|id| node_of(*id)).filter(|node| *node != context.local());
+    let peers = voters.iter().map(|id| node_of(*id)).filter(|node| *node != context.local_id());
     // While a replica is re-seeded, its node can appear under two Raft ids.
     let peers: std::collections::BTreeSet<_> = peers.collect();
     let calls = peers.iter().map(|peer| wire::call(&*context.network, *peer, &request, deadline));
     let responses = join_all(calls).await.into_iter().filter_map(|response| match response {
-        Some(Response::Digests(digests)) => Some(digests),
+        Some(IntegrityResponse::Digests(digests)) => Some(digests),
         _ => None,
     });
-    let theirs: Vec<_> = responses.collect();
+    let peer_digests: Vec<_> = responses.collect();
     let is_voter = voters.contains(group.raft.node_id());
-    match judge(&group.core.digests(), is_voter, &theirs, voters.len()) {
+    match compare_digests(&group.state.digests(), is_voter, &peer_digests, voters.len()) {
         Verdict::Consistent => {}
         Verdict::Disputed => {
             // The alarm lasts until the next round has had time to renew it.
-            let until = deadline + 2 * context.config.checkpoint.age_max;
-            context.integrity.disputed.lock().insert(group.id, until);
+            let expires_at = deadline + 2 * context.config.checkpoint.max_age;
+            context.integrity.disputed.lock().insert(group.id, expires_at);
         }
         Verdict::Diverged => {
             let (id, incarnation) = (group.id, group.incarnation());
-            context.notify_actor(NodeMessage::Quarantine(id, incarnation, Quarantine::Divergence));
+            context.notify_actor(NodeMessage::Quarantine(
+                id,
+                incarnation,
+                QuarantineReason::Divergence,
+            ));
         }
     }
 }
 
 /// Decides by the newest index at which a majority of the `voters` agrees on a digest.
-fn judge(
-    own: &[(u64, u128)],
+fn compare_digests(
+    local: &[(u64, u128)],
     is_voter: bool,
     peers: &[Vec<(u64, u128)>],
     voters: usize,
 ) -> Verdict {
     let mut verdict = Verdict::Consistent;
-    for &(index, digest) in own.iter().rev() {
-        let theirs = peers.iter().filter_map(|peer| peer.iter().find(|(at, _)| *at == index));
-        let theirs: Vec<u128> = theirs.map(|(_, digest)| *digest).collect();
-        let count = |digest: u128| theirs.iter().filter(|other| **other == digest).count();
+    for &(index, digest) in local.iter().rev() {
+        let peer_digests = peers.iter().filter_map(|peer| peer.iter().find(|(at, _)| *at == index));
+        let peer_digests: Vec<u128> = peer_digests.map(|(_, digest)| *digest).collect();
+        let count = |digest: u128| peer_digests.iter().filter(|other| **other == digest).count();
         if count(digest) + usize::from(is_voter) > voters / 2 {
             break;
         }
-        if theirs.iter().any(|other| count(*other) > voters / 2) {
+        if peer_digests.iter().any(|other| count(*other) > voters / 2) {
             return Verdict::Diverged;
         }
-        if count(digest) < theirs.len() {
+        if count(digest) < peer_digests.len() {
             verdict = Verdict::Disputed;
         }
     }
@@ -99,7 +106,7 @@ mod tests {
     use super::*;
 
     fn verdict(second: &[(u64, u128)], third: &[(u64, u128)]) -> Verdict {
-        judge(&[(5, 50), (9, 90)], true, &[second.to_vec(), third.to_vec()], 3)
+        compare_digests(&[(5, 50), (9, 90)], true, &[second.to_vec(), third.to_vec()], 3)
     }
 
     #[test]
@@ -108,14 +115,14 @@ mod tests {
     }
 
     #[test]
-    fn only_the_outvoted_replica_has_diverged() {
+    fn only_outvoted_replica_has_diverged() {
         assert_eq!(verdict(&[(9, 90)], &[(9, 1)]), Verdict::Consistent);
         assert_eq!(verdict(&[(9, 1)], &[(9, 1)]), Verdict::Diverged);
         assert_eq!(verdict(&[(5, 1), (9, 2)], &[(5, 1)]), Verdict::Diverged);
     }
 
     #[test]
-    fn difference_without_a_majority_is_disputed() {
+    fn difference_without_majority_is_disputed() {
         assert_eq!(verdict(&[(9, 1)], &[]), Verdict::Disputed);
         assert_eq!(verdict(&[(9, 1)], &[(9, 2)]), Verdict::Disputed);
         assert_eq!(verdict(&[(5, 50), (9, 1)], &[(5, 50)]), Verdict::Disputed);

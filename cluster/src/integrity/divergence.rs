@@ -10,12 +10,12 @@ use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 use tokio::time::Instant;
 
-use super::wire::{self, CHECK_TIMEOUT, PeerHistory, Request, Response};
+use super::wire::{self, CHECK_TIMEOUT, IntegrityRequest, IntegrityResponse, PeerHistory};
 use crate::{
-    actors::node_message::{NodeMessage, Quarantine},
+    actors::node_message::{NodeMessage, QuarantineReason},
     context::Context,
     groups::shard_of,
-    raft::{GroupLog, History, RaftGroup, RpcKind, peek_vote},
+    raft::{AppliedHistory, GroupLog, RaftGroup, RpcKind, peek_vote},
 };
 
 /// Lifetime of the alarm for an undecided conflict. Elections repeat the check every few seconds.
@@ -35,7 +35,7 @@ enum Verdict {
 }
 
 /// Returns whether a Raft RPC from `peer` may be passed to the replica.
-pub(crate) async fn admits(
+pub(crate) async fn should_accept_rpc(
     context: &Arc<Context>,
     group: &RaftGroup,
     peer: NodeId,
@@ -58,9 +58,11 @@ pub(crate) async fn admits(
     let verdict = if is_from_leader && group.log.has_other_leader(&vote) {
         // The histories can be identical if the group was idle. Raft would still reject this
         // leader for the rest of the term, and the replica would never catch up.
-        fetch_history(context, group.id, peer, 0).await.map(|theirs| conflict_with(&theirs))
+        fetch_history(context, group.id, peer, 0)
+            .await
+            .map(|peer_history| conflict_verdict(&peer_history))
     } else {
-        compare(context, group.id, &group.log, peer).await.map(|(verdict, _)| verdict)
+        compare_with_peer(context, group.id, &group.log, peer).await.map(|(verdict, _)| verdict)
     };
     let Some(verdict) = verdict else { return false };
     match verdict {
@@ -77,7 +79,11 @@ pub(crate) async fn admits(
         }
         Verdict::Diverged => {
             let (id, incarnation) = (group.id, group.incarnation());
-            context.notify_actor(NodeMessage::Quarantine(id, incarnation, Quarantine::Divergence));
+            context.notify_actor(NodeMessage::Quarantine(
+                id,
+                incarnation,
+                QuarantineReason::Divergence,
+            ));
             false
         }
     }
@@ -88,7 +94,7 @@ pub(crate) async fn admits(
 /// A replica that was replaced while its node was down never hears from the leader, so this check
 /// precedes dropping its data. Returns `None` if no leader with a lease responds.
 pub(crate) async fn has_diverged(context: &Context, group: GroupId) -> Option<bool> {
-    let log = GroupLog::held(Arc::clone(&context.storages.log), group).ok();
+    let log = GroupLog::open_existing(Arc::clone(&context.stores.log), group).ok();
     let Some((shard, log)) = shard_of(group).zip(log.filter(GroupLog::saves_history)) else {
         return Some(false);
     };
@@ -96,61 +102,62 @@ pub(crate) async fn has_diverged(context: &Context, group: GroupId) -> Option<bo
     if !context.detector.lock().is_live(leader) {
         return None;
     }
-    let (verdict, is_leased) = compare(context, group, &log, leader).await?;
-    is_leased.then_some(verdict == Verdict::Diverged)
+    let (verdict, has_lease) = compare_with_peer(context, group, &log, leader).await?;
+    has_lease.then_some(verdict == Verdict::Diverged)
 }
 
 /// Compares the history in `log` with that of `peer`. Also returns whether the peer has a lease.
-async fn compare(
+async fn compare_with_peer(
     context: &Context,
     group: GroupId,
     log: &GroupLog,
     peer: NodeId,
 ) -> Option<(Verdict, bool)> {
     // The term is read second, so every entry in the history was committed in or before it.
-    let (own, term) = (log.history(), log.term());
-    let Some(last) = own.last() else { return Some((Verdict::Contained, false)) };
-    let theirs = fetch_history(context, group, peer, last.index).await?;
-    Some((judge(&own, term, &theirs), theirs.leased_term.is_some()))
+    let (local, term) = (log.history(), log.term());
+    let Some(last) = local.last() else { return Some((Verdict::Contained, false)) };
+    let peer_history = fetch_history(context, group, peer, last.index).await?;
+    Some((compare_histories(&local, term, &peer_history), peer_history.leased_term.is_some()))
 }
 
-/// Requests the history of a peer's replica. See [`describe`].
+/// Requests the history of a peer's replica. See [`describe_replica`].
 async fn fetch_history(
     context: &Context,
     group: GroupId,
     peer: NodeId,
     index: u64,
 ) -> Option<PeerHistory> {
-    let (request, deadline) = (Request::History { group, index }, Instant::now() + CHECK_TIMEOUT);
+    let (request, deadline) =
+        (IntegrityRequest::History { group, index }, Instant::now() + CHECK_TIMEOUT);
     match wire::call(context.network.as_ref(), peer, &request, deadline).await? {
-        Response::History(theirs) => Some(theirs),
+        IntegrityResponse::History(peer_history) => Some(peer_history),
         _ => None,
     }
 }
 
 /// Returns the verdict for a peer that is known to be on the other side of a fork.
-fn conflict_with(peer: &PeerHistory) -> Verdict {
+fn conflict_verdict(peer: &PeerHistory) -> Verdict {
     if peer.leased_term.is_some() { Verdict::Diverged } else { Verdict::Disputed }
 }
 
-fn judge(own: &History, own_term: u64, peer: &PeerHistory) -> Verdict {
-    if own.conflicts_with(&peer.history) {
-        return conflict_with(peer);
+fn compare_histories(local: &AppliedHistory, local_term: u64, peer: &PeerHistory) -> Verdict {
+    if local.conflicts_with(&peer.history) {
+        return conflict_verdict(peer);
     }
-    let is_missing = own.last().is_some_and(|last| {
+    let is_missing = local.last().is_some_and(|last| {
         peer.last_index < last.index || peer.term_at_index.is_some_and(|term| term != last.term)
     });
     match is_missing {
         // Raft guarantees that a leader has all entries committed up to its term.
-        true if peer.leased_term >= Some(own_term) => Verdict::Diverged,
+        true if peer.leased_term >= Some(local_term) => Verdict::Diverged,
         true => Verdict::Missing,
         false => Verdict::Contained,
     }
 }
 
 /// Describes a local replica to a peer that has applied the log up to `index`.
-pub(super) async fn describe(group: &RaftGroup, index: u64) -> Option<PeerHistory> {
-    let (leased_term, history) = (group.acting_term(), group.log.history());
+pub(super) async fn describe_replica(group: &RaftGroup, index: u64) -> Option<PeerHistory> {
+    let (leased_term, history) = (group.leased_term(), group.log.history());
     let last_index = group.log.last_index().unwrap_or(0);
     let is_applied = history.last().is_some_and(|last| last.index >= index);
     let term_at_index = if is_applied { None } else { group.log.term_at(index).await.ok()? };
@@ -161,34 +168,34 @@ pub(super) async fn describe(group: &RaftGroup, index: u64) -> Option<PeerHistor
 mod tests {
     use super::*;
 
-    const OWN: [(u64, &str); 3] = [(1, ""), (2, ""), (2, "a")];
+    const LOCAL: [(u64, &str); 3] = [(1, ""), (2, ""), (2, "a")];
 
     fn verdict(applied: &[(u64, &str)], log: (u64, Option<u64>), lease: Option<u64>) -> Verdict {
-        let (history, (last_index, term_at_index)) = (History::of(applied), log);
+        let (history, (last_index, term_at_index)) = (AppliedHistory::from_entries(applied), log);
         let peer = PeerHistory { history, leased_term: lease, last_index, term_at_index };
-        judge(&History::of(&OWN), 2, &peer)
+        compare_histories(&AppliedHistory::from_entries(&LOCAL), 2, &peer)
     }
 
     #[test]
-    fn new_leader_that_has_not_applied_our_entries_yet_is_followed() {
-        assert_eq!(verdict(&OWN[..1], (4, Some(2)), None), Verdict::Contained);
+    fn new_leader_with_unapplied_entries_is_followed() {
+        assert_eq!(verdict(&LOCAL[..1], (4, Some(2)), None), Verdict::Contained);
     }
 
     #[test]
-    fn replica_yields_only_to_a_leader_with_a_lease() {
+    fn replica_yields_only_to_leader_with_lease() {
         let other = [(1, ""), (3, "")];
         assert_eq!(verdict(&other, (2, None), None), Verdict::Disputed);
         assert_eq!(verdict(&other, (2, None), Some(3)), Verdict::Diverged);
     }
 
     #[test]
-    fn leader_of_our_term_with_a_shorter_log_proves_divergence() {
-        assert_eq!(verdict(&OWN[..2], (2, None), Some(2)), Verdict::Diverged);
+    fn current_leader_with_shorter_log_proves_divergence() {
+        assert_eq!(verdict(&LOCAL[..2], (2, None), Some(2)), Verdict::Diverged);
     }
 
     #[test]
-    fn deposed_or_unconfirmed_leader_proves_nothing() {
-        assert_eq!(verdict(&OWN[..1], (1, None), Some(1)), Verdict::Missing);
-        assert_eq!(verdict(&OWN[..1], (3, Some(3)), None), Verdict::Missing);
+    fn deposed_or_unconfirmed_leader_does_not_prove_divergence() {
+        assert_eq!(verdict(&LOCAL[..1], (1, None), Some(1)), Verdict::Missing);
+        assert_eq!(verdict(&LOCAL[..1], (3, Some(3)), None), Verdict::Missing);
     }
 }

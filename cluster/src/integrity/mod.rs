@@ -25,37 +25,39 @@ use bytes::Bytes;
 use heliograph_transport::NodeId;
 use tokio::time::Instant;
 
-use self::wire::{Request, Response};
+use self::wire::{IntegrityRequest, IntegrityResponse};
 pub(crate) use self::{
     digests::compare_periodically,
-    divergence::{admits, has_diverged},
-    monitor::{monitor, peer_connected},
+    divergence::{has_diverged, should_accept_rpc},
+    monitor::{on_peer_connected, run_monitor},
     quarantine::save_copy,
     salvage::salvage,
-    state::{Integrity, forget_counters},
+    state::{IntegrityState, clear_counters},
 };
-use crate::{context::Context, delivery::Delivery, node_wire};
+use crate::{context::Context, delivery::RelayService, node_wire};
 
 /// Serves a peer's request. Returns `None` for an unknown request or a replica that is not running.
-pub(crate) async fn serve(
+pub(crate) async fn handle_rpc(
     context: Arc<Context>,
-    delivery: Arc<Delivery>,
+    relay: Arc<RelayService>,
     from: NodeId,
     body: Bytes,
     deadline: Instant,
 ) -> Option<Bytes> {
     let response = match node_wire::decode(&body)? {
-        Request::Counter { disk, counter } => {
-            Response::Counter(counter::remember(&context, from, disk, counter))
-        }
-        Request::History { group, index } => {
+        IntegrityRequest::Counter { storage_id, counter } => IntegrityResponse::Counter(
+            counter::record_peer_counter(&context, from, storage_id, counter),
+        ),
+        IntegrityRequest::History { group, index } => {
             let group = context.group(group)?;
-            Response::History(divergence::describe(&group, index).await?)
+            IntegrityResponse::History(divergence::describe_replica(&group, index).await?)
         }
-        Request::Digests { group } => Response::Digests(context.group(group)?.core.digests()),
-        Request::Salvage(action) => {
-            Response::Salvage(salvage::run(&context, &delivery, action, deadline).await)
+        IntegrityRequest::Digests { group } => {
+            IntegrityResponse::Digests(context.group(group)?.state.digests())
         }
+        IntegrityRequest::Salvage(action) => IntegrityResponse::Salvage(
+            salvage::salvage_local(&context, &relay, action, deadline).await,
+        ),
     };
     // Responses have no envelope.
     Some(wire::encode(&response).slice(1..))

@@ -10,25 +10,25 @@ use super::{counter, quarantine};
 use crate::{context::Context, features::Feature};
 
 /// Time between two passes when no event wakes the task.
-const INTERVAL: Duration = Duration::from_secs(1);
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two passes. This limits retries and writes to 50 per second, and delays a
 /// new connection's Raft traffic by less than one replication backoff.
-const MIN_INTERVAL: Duration = Duration::from_millis(20);
+const MIN_TICK_INTERVAL: Duration = Duration::from_millis(20);
 
-const ROLLED_BACK: &str = "This node started from an older copy of its data directory. Its \
+const ROLLED_BACK_DETAIL: &str = "This node started from an older copy of its data directory. Its \
     replicas do not vote until they are re-seeded, which needs a majority of the other nodes.";
-const COPYING: &str =
+const COPYING_DETAIL: &str =
     "The replica has diverged from the majority. It is being copied before it is re-seeded.";
-const DISPUTED: &str = "The replica differs from another replica, and no majority decides which \
+const DISPUTED_DETAIL: &str = "The replica differs from another replica, and no majority decides which \
     one is right. Start the nodes that are down.";
 
 /// Runs until the node stops.
-pub(crate) async fn monitor(context: Arc<Context>) {
+pub(crate) async fn run_monitor(context: Arc<Context>) {
     let mut topology = context.topology.subscribe();
-    let mut writer = counter::Writer::default();
-    let passes = async {
+    let mut writer = counter::CounterWriter::default();
+    let ticks = async {
         loop {
-            if context.is_active(Feature::RollbackDetection) {
+            if context.is_feature_enabled(Feature::RollbackDetection) {
                 context.integrity.enable();
             }
             counter::report_to_peers(&context);
@@ -39,20 +39,20 @@ pub(crate) async fn monitor(context: Arc<Context>) {
                 tracing::debug!(%error, "cannot save the progress counters");
             }
             counter::report_to_peers(&context);
-            sleep(MIN_INTERVAL).await;
+            sleep(MIN_TICK_INTERVAL).await;
             tokio::select! {
                 biased; // All branches do the same; a fixed order keeps simulations deterministic.
                 () = context.integrity.changed.notified() => {}
                 _ = topology.changed() => {}
-                () = sleep(INTERVAL) => {}
+                () = sleep(TICK_INTERVAL) => {}
             }
         }
     };
-    context.stopping.run_until_cancelled(passes).await;
+    context.stopping.run_until_cancelled(ticks).await;
 }
 
 /// Repeats the checks with a peer that has connected, because the peer may have restarted.
-pub(crate) fn peer_connected(context: &Context, peer: NodeId) {
+pub(crate) fn on_peer_connected(context: &Context, peer: NodeId) {
     for group in context.all_groups() {
         group.checked_leader.lock().take_if(|(leader, _)| *leader == peer);
     }
@@ -62,18 +62,18 @@ pub(crate) fn peer_connected(context: &Context, peer: NodeId) {
 
 /// Raises and clears the alarms of this module to match the node's state.
 pub(super) fn update_alarms(context: &Context) {
-    let (integrity, alarms, node) = (&context.integrity, &context.alarms, context.local().0);
+    let (integrity, alarms, node) = (&context.integrity, &context.alarms, context.local_id().0);
     // This lock also orders concurrent updates.
     let mut disputed = integrity.disputed.lock();
     match integrity.gate.rolled_back.read().is_empty() {
         true => alarms.clear(AlarmKind::DiskRollback, None),
-        false => alarms.raise(AlarmKind::DiskRollback, None, ROLLED_BACK),
+        false => alarms.raise(AlarmKind::DiskRollback, None, ROLLED_BACK_DETAIL),
     }
-    disputed.retain(|_, until| Instant::now() < *until);
+    disputed.retain(|_, expires_at| Instant::now() < *expires_at);
     let mut details: BTreeMap<u32, String> =
-        disputed.keys().map(|group| (group.0, DISPUTED.to_owned())).collect();
+        disputed.keys().map(|group| (group.0, DISPUTED_DETAIL.to_owned())).collect();
     let copying = integrity.copying.lock().clone();
-    for (_, copy) in quarantine::list(context.storages.log.as_ref()) {
+    for (_, copy) in quarantine::list(context.stores.log.as_ref()) {
         let detail = format!(
             "The replica diverged, and a copy of it was saved. Run `heliograph cluster salvage \
              {node}` to recover its waiting messages. Other changes in the copy, such as key \
@@ -81,10 +81,10 @@ pub(super) fn update_alarms(context: &Context) {
         );
         details.insert(copy.group.0, detail);
     }
-    details.extend(copying.iter().map(|group| (group.0, COPYING.to_owned())));
+    details.extend(copying.iter().map(|group| (group.0, COPYING_DETAIL.to_owned())));
     for alarm in alarms.list(node) {
-        let has_ended = alarm.group.is_some_and(|group| !details.contains_key(&group));
-        if alarm.kind == AlarmKind::ReplicaDiverged && has_ended {
+        let is_resolved = alarm.group.is_some_and(|group| !details.contains_key(&group));
+        if alarm.kind == AlarmKind::ReplicaDiverged && is_resolved {
             alarms.clear(alarm.kind, alarm.group);
         }
     }

@@ -2,13 +2,13 @@
 //!
 //! A copy is a reserved group in the node's log and blob store, so it is durable, encrypted and
 //! scrubbed like other data. Each log entry holds a page of rows. The group's vote holds the
-//! [`Header`]. The header is written last, so a group without one is an unfinished copy.
+//! [`CopyHeader`]. The header is written last, so a group without one is an unfinished copy.
 
 use std::{io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use heliograph_storage::{
-    BlobStore, Error, GroupId, GroupState, KEY_BYTES_MAX, LogEntry, LogStore, Position,
+    BlobStore, Error, GroupId, GroupState, LogEntry, LogPosition, LogStore, MAX_KEY_BYTES,
     RowsRead as _,
 };
 use openraft::RaftLogReader as _;
@@ -21,9 +21,9 @@ use super::{
 use crate::{
     ShardObserver,
     context::Context,
-    groups::{QUARANTINE, shard_of},
+    groups::{QUARANTINE_GROUPS, shard_of},
     machine::{RowKind, row_kind},
-    raft::{GroupCore, GroupKind, GroupLog, Proposer, durably, offload},
+    raft::{GroupKind, GroupLog, Proposer, ReplicaState, spawn_blocking, write_durably},
     watch,
 };
 
@@ -40,7 +40,7 @@ pub(super) type Page = Vec<(Bytes, Bytes)>;
 
 /// The description of a complete copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Header {
+pub(super) struct CopyHeader {
     /// The group of the diverged replica.
     pub(super) group: GroupId,
     /// The incarnation of the diverged replica.
@@ -54,8 +54,8 @@ pub(super) struct Header {
 }
 
 /// Lists the complete copies and their log groups.
-pub(super) fn list(log: &dyn LogStore) -> Vec<(GroupId, Header)> {
-    let groups = log.groups().into_iter().filter(|group| QUARANTINE.contains(&group.0));
+pub(super) fn list(log: &dyn LogStore) -> Vec<(GroupId, CopyHeader)> {
+    let groups = log.groups().into_iter().filter(|group| QUARANTINE_GROUPS.contains(&group.0));
     groups.filter_map(|group| Some((group, read_record(log, group)?))).collect()
 }
 
@@ -68,7 +68,7 @@ pub(super) async fn read_page(log: &dyn LogStore, copy: GroupId, page: u64) -> i
 
 /// Copies a stopped replica, retrying until the copy is durable or the node stops.
 ///
-/// The caller has added `group` to `Integrity::copying`. This function removes it on success.
+/// The caller has added `group` to `IntegrityState::copying`. This function removes it on success.
 pub(crate) async fn save_copy(
     context: &Context,
     observer: Arc<dyn ShardObserver>,
@@ -77,7 +77,9 @@ pub(crate) async fn save_copy(
 ) {
     update_alarms(context);
     let attempts = async {
-        while let Err(error) = copy(context, Arc::clone(&observer), group, incarnation).await {
+        while let Err(error) =
+            copy_replica(context, Arc::clone(&observer), group, incarnation).await
+        {
             tracing::error!(group = group.0, %error, "cannot copy a diverged replica, retrying");
             tokio::time::sleep(RETRY_BACKOFF).await;
         }
@@ -88,46 +90,49 @@ pub(crate) async fn save_copy(
     context.stopping.run_until_cancelled(attempts).await;
 }
 
-async fn copy(
+async fn copy_replica(
     context: &Context,
     observer: Arc<dyn ShardObserver>,
     group: GroupId,
     incarnation: u32,
 ) -> io::Result<()> {
-    let _exclusive = context.integrity.copies.lock().await;
-    let log = context.storages.log.as_ref();
+    let _exclusive = context.integrity.quarantine_lock.lock().await;
+    let log = context.stores.log.as_ref();
     let copies = list(log);
     // The node may have restarted between copying the replica and dropping it.
-    if copies.iter().any(|(_, copy)| (copy.group, copy.incarnation) == (group, incarnation)) {
+    if copies.iter().any(|(_, header)| (header.group, header.incarnation) == (group, incarnation)) {
         return Ok(());
     }
-    if context.fitness.is_short() {
+    if context.disk_health.is_low_on_space() {
         return Err(io::Error::other("the disk is low on space"));
     }
-    let free = QUARANTINE.map(GroupId).find(|id| copies.iter().all(|(used, _)| used != id));
+    let free = QUARANTINE_GROUPS.map(GroupId).find(|id| copies.iter().all(|(used, _)| used != id));
     let target = free.ok_or_else(|| io::Error::other("too many copies; discard the old ones"))?;
     // Remove the remains of an unfinished copy.
     context.drop_group(target).await.map_err(io::Error::other)?;
 
-    let state = final_state(context, observer, group).await?;
-    let mut header = Header { group, incarnation, messages: 0, pages: 0, salvaged_pages: 0 };
+    let state = replay_log(context, observer, group).await?;
+    let mut header = CopyHeader { group, incarnation, messages: 0, pages: 0, salvaged_pages: 0 };
     let mut from = Vec::new();
     loop {
         let rows = state.clone();
-        let page = offload(move || scan_page(&rows, from)).await.map_err(io::Error::other)?;
+        let page =
+            spawn_blocking(move || scan_page(&rows, from)).await.map_err(io::Error::other)?;
         let Some((last, _)) = page.last() else { break };
         from = [last.as_ref(), &[0]].concat();
         let messages = page.iter().filter(|(key, _)| row_kind(key) == Some(RowKind::Message));
         header.messages += shard_of(group).map_or(0, |_| messages.count() as u64);
         header.pages += 1;
-        let position = Position { term: 1, index: header.pages };
+        let position = LogPosition { term: 1, index: header.pages };
         let payload = rmp_serde::to_vec(&page).map_err(io::Error::other)?.into();
         let entries = vec![LogEntry { position, payload }];
-        let appended = durably(log, |log, done| log.append(target, entries, done));
+        let appended = write_durably(log, |log, done| log.append(target, entries, done));
         appended.await.map_err(io::Error::other)?;
     }
-    let blobs = Arc::clone(&context.storages.blobs);
-    offload(move || copy_blobs(blobs.as_ref(), group, target)).await.map_err(io::Error::other)?;
+    let blobs = Arc::clone(&context.stores.blobs);
+    spawn_blocking(move || copy_blobs(blobs.as_ref(), group, target))
+        .await
+        .map_err(io::Error::other)?;
     write_record(log, target, &header).await.map_err(io::Error::other)
 }
 
@@ -135,46 +140,48 @@ async fn copy(
 ///
 /// The replica does not know exactly which of its last entries were committed, so all of them
 /// count. At worst, a message is salvaged whose sender never received a response.
-async fn final_state(
+async fn replay_log(
     context: &Context,
     observer: Arc<dyn ShardObserver>,
     group: GroupId,
 ) -> io::Result<GroupState> {
-    let storages = &context.storages;
+    let storages = &context.stores;
     let kind = match shard_of(group) {
         None => GroupKind::Meta(watch::Sender::new(None)),
         Some(shard) => {
             let topology = context.topology();
             let topology = topology.ok_or_else(|| io::Error::other("no cluster metadata yet"))?;
-            GroupKind::Shard { shard, limits: topology.settings.limits, observer }
+            GroupKind::Shard { shard, limits: topology.settings.shard_config, observer }
         }
     };
     let store = Arc::clone(&storages.state);
-    let state = offload(move || GroupState::open(store, group)).await.map_err(io::Error::other)?;
-    let mut log = GroupLog::held(Arc::clone(&storages.log), group)?;
+    let state =
+        spawn_blocking(move || GroupState::open(store, group)).await.map_err(io::Error::other)?;
+    let mut log = GroupLog::open_existing(Arc::clone(&storages.log), group)?;
     log.close_history();
     let snapshots = Arc::clone(&storages.snapshots);
-    let core = GroupCore::open(kind, state.clone(), group, snapshots, log.clone(), Arc::default());
-    let core = core.await?;
+    let replica_state =
+        ReplicaState::open(kind, state.clone(), group, snapshots, log.clone(), Arc::default());
+    let replica_state = replica_state.await?;
     let end = log.last_index().map_or(0, |last| last + 1);
-    let mut next = core.applied().log_id.map_or(0, |applied| applied.index + 1);
+    let mut next = replica_state.applied().log_id.map_or(0, |applied| applied.index + 1);
     while next < end {
         let entries = log.limited_get_log_entries(next, end).await?;
         let last = entries.last().ok_or_else(|| io::Error::other("the log has a gap"))?;
         next = last.log_id.index + 1;
         for entry in entries {
-            core.apply(entry, Proposer::Elsewhere)?;
+            replica_state.apply(entry, Proposer::Remote)?;
         }
     }
     // Freezing turns the state machine's caches into rows. The frozen layer is never committed.
-    drop(core.freeze().map_err(io::Error::other)?);
+    drop(replica_state.freeze().map_err(io::Error::other)?);
     Ok(state)
 }
 
 fn scan_page(state: &GroupState, mut from: Vec<u8>) -> Result<Page, Error> {
     let (mut page, mut bytes) = (Page::new(), 0);
     while bytes < PAGE_BYTES {
-        let rows = state.read().scan(&from, &[0xFF; KEY_BYTES_MAX / 2], SCAN_ROWS)?;
+        let rows = state.read().scan(&from, &[0xFF; MAX_KEY_BYTES / 2], SCAN_ROWS)?;
         let Some((last, _)) = rows.last() else { break };
         from = [last.as_ref(), &[0]].concat();
         bytes += rows.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
@@ -185,7 +192,7 @@ fn scan_page(state: &GroupState, mut from: Vec<u8>) -> Result<Page, Error> {
 
 fn copy_blobs(blobs: &dyn BlobStore, from: GroupId, to: GroupId) -> Result<(), Error> {
     let mut chunks = Vec::new();
-    blobs.each(from, &mut |blob, index| chunks.push((blob, index)))?;
+    blobs.for_each_chunk(from, &mut |blob, index| chunks.push((blob, index)))?;
     for (blob, index) in chunks {
         // Salvage reports the message of an unreadable chunk as rejected.
         if let Some(chunk) = blobs.get(from, blob, index) {

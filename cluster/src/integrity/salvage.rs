@@ -13,35 +13,37 @@ use tokio::time::Instant;
 
 use super::{
     monitor::update_alarms,
-    quarantine::{self, Header},
+    quarantine::{self, CopyHeader},
     state::write_record,
-    wire::{self, Request, Response},
+    wire::{self, IntegrityRequest, IntegrityResponse},
 };
 use crate::{
     context::Context,
-    delivery::Delivery,
+    delivery::RelayService,
     machine::queries::{self, StoredMessage},
     model::Blob,
-    raft::offload,
+    raft::spawn_blocking,
 };
 
-type Failure = Box<dyn Error + Send + Sync>;
+type BoxError = Box<dyn Error + Send + Sync>;
 
 /// Performs `action` on the copies of `node`, which may be this node.
 pub(crate) async fn salvage(
     context: &Context,
-    delivery: &Delivery,
+    relay: &RelayService,
     node: NodeNumber,
     action: SalvageAction,
     deadline: Instant,
 ) -> Result<SalvageReport, AdminError> {
-    let topology = context.topology().ok_or(AdminError::NotFormed)?;
+    let topology = context.topology().ok_or(AdminError::NotBootstrapped)?;
     let target = topology.member(NodeId(node)).ok_or(AdminError::UnknownNode(node))?.id;
-    let result = if target == context.local() {
-        run(context, delivery, action, deadline).await
+    let result = if target == context.local_id() {
+        salvage_local(context, relay, action, deadline).await
     } else {
-        match wire::call(&*context.network, target, &Request::Salvage(action), deadline).await {
-            Some(Response::Salvage(result)) => result,
+        match wire::call(&*context.network, target, &IntegrityRequest::Salvage(action), deadline)
+            .await
+        {
+            Some(IntegrityResponse::Salvage(result)) => result,
             _ => Err("the node did not respond. Check that it is running, then retry".to_owned()),
         }
     };
@@ -49,18 +51,18 @@ pub(crate) async fn salvage(
 }
 
 /// Performs `action` on this node's copies. An error is a message for the operator.
-pub(super) async fn run(
+pub(super) async fn salvage_local(
     context: &Context,
-    delivery: &Delivery,
+    relay: &RelayService,
     action: SalvageAction,
     deadline: Instant,
 ) -> Result<SalvageReport, String> {
-    let _exclusive = context.integrity.copies.lock().await;
+    let _exclusive = context.integrity.quarantine_lock.lock().await;
     if !context.integrity.copying.lock().is_empty() {
         return Err("a diverged replica is still being copied. Retry in a moment".to_owned());
     }
-    let copies = quarantine::list(context.storages.log.as_ref());
-    let is_pending = |copy: &Header| copy.messages > 0 && copy.salvaged_pages < copy.pages;
+    let copies = quarantine::list(context.stores.log.as_ref());
+    let is_pending = |copy: &CopyHeader| copy.messages > 0 && copy.salvaged_pages < copy.pages;
     if action == SalvageAction::Discard && copies.iter().any(|(_, copy)| is_pending(copy)) {
         return Err("a copy has messages that were not salvaged. Salvage them first, or add \
                     --yes-lose-data to delete them"
@@ -71,10 +73,10 @@ pub(super) async fn run(
         let result = match action {
             SalvageAction::Replay if !is_pending(&copy) => Ok(()),
             SalvageAction::Replay => {
-                replay(context, delivery, (id, copy), &mut report, deadline).await
+                replay(context, relay, (id, copy), &mut report, deadline).await
             }
             SalvageAction::Discard | SalvageAction::ForceDiscard => {
-                context.drop_group(id).await.map_err(Failure::from)
+                context.drop_group(id).await.map_err(BoxError::from)
             }
         };
         result.map_err(|error| format!("{error}. It is safe to run the command again"))?;
@@ -86,17 +88,17 @@ pub(super) async fn run(
 /// Replays the pages of a copy that have not been salvaged yet, and records the progress.
 async fn replay(
     context: &Context,
-    delivery: &Delivery,
-    (id, mut copy): (GroupId, Header),
+    relay: &RelayService,
+    (id, mut copy): (GroupId, CopyHeader),
     report: &mut SalvageReport,
     deadline: Instant,
-) -> Result<(), Failure> {
-    let log = context.storages.log.as_ref();
+) -> Result<(), BoxError> {
+    let log = context.stores.log.as_ref();
     let rejected_before = report.rejected;
     for page in copy.salvaged_pages + 1..=copy.pages {
         for (key, value) in quarantine::read_page(log, id, page).await? {
-            if let Some(message) = queries::stored_message(&key, &value)? {
-                replay_message(context, delivery, id, message, report, deadline).await?;
+            if let Some(message) = queries::decode_stored_message(&key, &value)? {
+                replay_message(context, relay, id, message, report, deadline).await?;
             }
         }
         // The next run starts at the first page that has a rejected message.
@@ -110,7 +112,7 @@ async fn replay(
 
 async fn replay_message(
     context: &Context,
-    delivery: &Delivery,
+    relay: &RelayService,
     copy: GroupId,
     mut message: StoredMessage,
     report: &mut SalvageReport,
@@ -123,7 +125,7 @@ async fn replay_message(
         report.expired += 1;
         return Ok(());
     }
-    if delivery.knows(&message, deadline).await? {
+    if relay.contains_message(&message, deadline).await? {
         report.already_present += 1;
         return Ok(());
     }
@@ -134,7 +136,7 @@ async fn replay_message(
         };
         message.content = content;
     }
-    match delivery.replay(message, ttl_ms, deadline).await {
+    match relay.replay(message, ttl_ms, deadline).await {
         Ok(accepted) if !accepted.duplicate => report.salvaged += 1,
         Ok(_) | Err(RelayError::MessageConflict) => report.already_present += 1,
         Err(error @ (RelayError::Unavailable | RelayError::Overloaded)) => return Err(error),
@@ -144,11 +146,11 @@ async fn replay_message(
 }
 
 async fn read_blob(context: &Context, copy: GroupId, blob: Blob) -> Option<Bytes> {
-    let store = Arc::clone(&context.storages.blobs);
-    offload(move || {
+    let store = Arc::clone(&context.stores.blobs);
+    spawn_blocking(move || {
         let (key, mut content) = (BlobKey::new(blob.key), Vec::new());
-        for index in 0..blob.pieces() {
-            content.extend(key.open(index, &store.get(copy, BlobId(blob.id), index)?)?);
+        for index in 0..blob.chunk_count() {
+            content.extend(key.decrypt(index, &store.get(copy, BlobId(blob.id), index)?)?);
         }
         Some(content.into())
     })

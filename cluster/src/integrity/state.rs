@@ -15,28 +15,28 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{sync::Notify, time::Instant};
 
 use crate::{
-    groups::{OWN_COUNTER, PEER_COUNTERS},
-    raft::{Gate, ReplicaGate, durably},
+    groups::{LOCAL_COUNTER_GROUP, PEER_COUNTERS_GROUP},
+    raft::{ReplicaGate, RollbackGate, write_durably},
 };
 
-/// The record under [`OWN_COUNTER`].
+/// The record under [`LOCAL_COUNTER_GROUP`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct OwnRecord {
+pub(super) struct LocalRecord {
     pub(super) counter: u64,
-    /// See [`Gate::rolled_back`].
+    /// See [`RollbackGate::rolled_back`].
     pub(super) rolled_back: BTreeMap<GroupId, u32>,
 }
 
-/// The record under [`PEER_COUNTERS`]: each peer's disk and the highest counter seen from it.
+/// The record under [`PEER_COUNTERS_GROUP`]: each peer's disk and the highest counter seen from it.
 pub(super) type PeerRecord = BTreeMap<NodeId, (u32, u64)>;
 
 /// This node's progress counter and those of its peers.
 #[derive(Debug, Default)]
-pub(super) struct Counters {
+pub(super) struct ProgressCounters {
     /// The counter that the disk held when the process started.
     pub(super) at_start: u64,
     /// The record that is durable now.
-    pub(super) own: OwnRecord,
+    pub(super) local: LocalRecord,
     /// The highest value by which a peer has proved a rollback. The counter continues above it.
     pub(super) floor: u64,
     pub(super) peers: PeerRecord,
@@ -50,44 +50,52 @@ pub(super) struct Counters {
 
 /// The state of a node's integrity checks.
 #[derive(Debug)]
-pub(crate) struct Integrity {
+pub(crate) struct IntegrityState {
     /// Whether counters and histories are written to disk. Release 0.2.0 cannot read them.
     pub(crate) is_enabled: Arc<AtomicBool>,
     /// The groups whose diverged replica is being copied. Their data must not be dropped yet.
     pub(crate) copying: Mutex<BTreeSet<GroupId>>,
-    pub(super) gate: Arc<Gate>,
-    pub(super) counters: Mutex<Counters>,
+    pub(super) gate: Arc<RollbackGate>,
+    pub(super) counters: Mutex<ProgressCounters>,
     /// The groups whose replica differs from a peer's while no majority decides which is right,
     /// and when each observation expires.
     pub(super) disputed: Mutex<BTreeMap<GroupId, Instant>>,
     /// Held while a quarantined copy is written, replayed or discarded.
-    pub(super) copies: tokio::sync::Mutex<()>,
+    pub(super) quarantine_lock: tokio::sync::Mutex<()>,
     /// Wakes the monitor task.
     pub(super) changed: Notify,
 }
 
-impl Integrity {
+impl IntegrityState {
     /// Loads the counters from the log.
     pub(crate) fn load(log: &dyn LogStore) -> Self {
-        let own: Option<OwnRecord> = read_record(log, OWN_COUNTER);
-        let is_enabled = Arc::new(AtomicBool::new(own.is_some()));
-        let own = own.unwrap_or_default();
-        let gate = Gate { rolled_back: RwLock::new(own.rolled_back.clone()), ..Gate::default() };
-        let peers = read_record(log, PEER_COUNTERS).unwrap_or_default();
-        let counters = Counters { at_start: own.counter, own, peers, ..Counters::default() };
+        let local: Option<LocalRecord> = read_record(log, LOCAL_COUNTER_GROUP);
+        let is_enabled = Arc::new(AtomicBool::new(local.is_some()));
+        let local = local.unwrap_or_default();
+        let gate = RollbackGate {
+            rolled_back: RwLock::new(local.rolled_back.clone()),
+            ..RollbackGate::default()
+        };
+        let peers = read_record(log, PEER_COUNTERS_GROUP).unwrap_or_default();
+        let counters = ProgressCounters {
+            at_start: local.counter,
+            local,
+            peers,
+            ..ProgressCounters::default()
+        };
         Self {
             is_enabled,
             copying: Mutex::default(),
             gate: Arc::new(gate),
             counters: Mutex::new(counters),
             disputed: Mutex::default(),
-            copies: tokio::sync::Mutex::default(),
+            quarantine_lock: tokio::sync::Mutex::default(),
             changed: Notify::new(),
         }
     }
 
     /// Returns the gate for the Raft RPCs of one local replica.
-    pub(crate) fn gate_of(&self, group: GroupId, incarnation: u32) -> ReplicaGate {
+    pub(crate) fn replica_gate(&self, group: GroupId, incarnation: u32) -> ReplicaGate {
         ReplicaGate { gate: Arc::clone(&self.gate), group, incarnation }
     }
 
@@ -101,10 +109,10 @@ impl Integrity {
 }
 
 /// Deletes the counters of a stopped node. The operator has accepted its disk as it is.
-pub(crate) async fn forget_counters(log: &dyn LogStore) -> Result<(), Error> {
-    for group in [OWN_COUNTER, PEER_COUNTERS] {
+pub(crate) async fn clear_counters(log: &dyn LogStore) -> Result<(), Error> {
+    for group in [LOCAL_COUNTER_GROUP, PEER_COUNTERS_GROUP] {
         if log.groups().contains(&group) {
-            durably(log, |log, done| log.drop_group(group, done)).await?;
+            write_durably(log, |log, done| log.drop_group(group, done)).await?;
         }
     }
     Ok(())
@@ -122,5 +130,5 @@ pub(super) async fn write_record(
     record: &(impl Serialize + Sync),
 ) -> Result<(), Error> {
     let bytes = rmp_serde::to_vec(record).expect("plain data encodes into memory");
-    durably(log, |log, done| log.save_vote(group, bytes.into(), done)).await
+    write_durably(log, |log, done| log.save_vote(group, bytes.into(), done)).await
 }

@@ -9,7 +9,7 @@ use heliograph_transport::{Lane, Network, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::{envelope, node_wire, raft::History};
+use crate::{envelope, node_wire, raft::AppliedHistory};
 
 /// The version of these messages.
 const VERSION: u8 = 1;
@@ -18,11 +18,11 @@ pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request to a peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Request {
+pub(super) enum IntegrityRequest {
     /// Reports the sender's progress counter.
     Counter {
         /// The first bytes of the sender's disk mark. A new disk starts a new counter.
-        disk: u32,
+        storage_id: u32,
         counter: u64,
     },
     /// Asks for a replica's history. `index` is the last index that the sender has applied.
@@ -33,9 +33,9 @@ pub(super) enum Request {
     Salvage(SalvageAction),
 }
 
-/// The response to the [`Request`] of the same name.
+/// The response to the [`IntegrityRequest`] of the same name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Response {
+pub(super) enum IntegrityResponse {
     /// The highest counter that the peer has seen from the sender's disk.
     Counter(u64),
     History(PeerHistory),
@@ -48,7 +48,7 @@ pub(super) enum Response {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PeerHistory {
     /// The entries that the replica has applied.
-    pub(super) history: History,
+    pub(super) history: AppliedHistory,
     /// The term in which the replica leads and holds a lease from a majority.
     pub(super) leased_term: Option<u64>,
     /// The last index in the replica's log.
@@ -59,16 +59,16 @@ pub(super) struct PeerHistory {
 
 /// Encodes a message with its envelope.
 pub(super) fn encode(message: &impl Serialize) -> Bytes {
-    envelope::finish(envelope::buffer(envelope::INTEGRITY, 64), VERSION, message)
+    envelope::encode_into(envelope::buffer(envelope::INTEGRITY, 64), VERSION, message)
 }
 
 /// Sends a request. Returns `None` if the peer rejects it or does not respond in time.
 pub(super) async fn call(
     network: &dyn Network,
     peer: NodeId,
-    request: &Request,
+    request: &IntegrityRequest,
     deadline: Instant,
-) -> Option<Response> {
+) -> Option<IntegrityResponse> {
     node_wire::decode(&network.call(peer, Lane::Urgent, encode(request), deadline).await.ok()?)
 }
 
@@ -77,8 +77,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counter_request_keeps_its_encoding() {
-        let request = Request::Counter { disk: 7, counter: 9 };
+    fn counter_request_encoding_is_stable() {
+        let request = IntegrityRequest::Counter { storage_id: 7, counter: 9 };
         let bytes = encode(&request);
         assert_eq!(&bytes[1..], b"\x01\x81\xA7Counter\x92\x07\x09");
         assert_eq!(node_wire::decode(&bytes[1..]), Some(request));

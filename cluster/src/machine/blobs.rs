@@ -14,27 +14,29 @@ use heliograph_storage::{self as storage, BlobId, Checksum, RowsRead, RowsWrite}
 use serde::{Deserialize, Serialize};
 
 use super::{
-    EntityPlace, layout,
+    EntityAddress, layout,
     rows::{self, KEY_ONLY},
 };
-use crate::model::{MailboxKey, Priority, ShardId, Uploaded, pieces};
+use crate::model::{MailboxKey, Priority, ShardId, UploadedBlob, chunk_count};
 
 /// Names of blobs that were let go which each command forgets once their time is over: more than it
 /// leaves.
-const FORGOTTEN_BY_EACH: usize = 2;
+const TOMBSTONES_PRUNED_PER_RELEASE: usize = 2;
 
 /// The root of a blob whose loss an operator has accepted. No real blob has this BLAKE3 hash.
 const WRITTEN_OFF: Checksum = [0; 32];
 
 /// Whose a blob is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Holder {
+pub enum BlobOwner {
     /// The content of a message.
     Message(MailboxKey, Priority, u64),
     /// A row of an entity.
-    Row(EntityPlace, Bytes),
+    #[serde(rename = "Row")]
+    EntityRow(EntityAddress, Bytes),
     /// A copy of a message on its way to another shard, by its number.
-    Sent(ShardId, u64),
+    #[serde(rename = "Sent")]
+    Outbox(ShardId, u64),
 }
 
 /// A blob that the shard holds.
@@ -46,16 +48,16 @@ pub struct BlobRow {
     #[serde(with = "serde_bytes")]
     pub root: Checksum,
     /// For whom.
-    pub holders: Vec<Holder>,
-    /// Whether it counts for those who registered within a day: see [`Uploaded::of_newcomer`].
+    pub owners: Vec<BlobOwner>,
+    /// Whether it counts for those who registered within a day: see [`UploadedBlob::from_new_device`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub of_newcomer: bool,
+    pub from_new_device: bool,
 }
 
 impl BlobRow {
     /// How many pieces it has.
-    pub fn pieces(&self) -> u32 {
-        pieces(self.bytes)
+    pub fn chunk_count(&self) -> u32 {
+        chunk_count(self.bytes)
     }
 
     /// Returns whether an operator has accepted the loss of the blob. Replicas no longer need its
@@ -66,64 +68,64 @@ impl BlobRow {
 }
 
 /// A blob that nobody holds any more, and how many pieces it has.
-pub type Released = (BlobId, u32);
+pub type ReleasedBlob = (BlobId, u32);
 
-/// The name of a blob that may be taken until `until_ms`, milliseconds of shard time since the Unix epoch.
-pub fn blob_id(until_ms: u64, random: u64) -> BlobId {
-    BlobId((u128::from(until_ms) << 64 | u128::from(random)).to_be_bytes())
+/// The name of a blob that may be taken until `commit_deadline_ms`, milliseconds of shard time since the Unix epoch.
+pub fn blob_id(deadline_ms: u64, random: u64) -> BlobId {
+    BlobId((u128::from(deadline_ms) << 64 | u128::from(random)).to_be_bytes())
 }
 
 /// Until when a blob may be taken.
-pub fn until_ms(id: BlobId) -> u64 {
+pub fn commit_deadline_ms(id: BlobId) -> u64 {
     u64::from_be_bytes(*id.0.first_chunk().expect("it is longer"))
 }
 
 /// What the shard has of its blobs beside rows.
 #[derive(Debug, Default)]
-pub(super) struct Blobs {
+pub(super) struct BlobTracker {
     /// The voters in force; two sets while they change.
     pub(super) voters: Vec<BTreeSet<u64>>,
     /// Let go since this was last asked.
-    pub(super) released: Vec<Released>,
+    pub(super) released: Vec<ReleasedBlob>,
     /// By how many bytes those of newcomers have grown since this was last asked.
-    pub(super) newcomers_grown: i64,
+    pub(super) new_device_bytes_delta: i64,
 }
 
-impl Blobs {
+impl BlobTracker {
     /// Whether a blob may be taken.
-    pub(super) fn may_hold(
+    pub(super) fn can_acquire(
         &self,
         source: &(impl RowsRead + ?Sized),
         time_ms: u64,
-        uploaded: &Uploaded,
+        uploaded: &UploadedBlob,
     ) -> Result<bool, storage::Error> {
         let id = BlobId(uploaded.blob.id);
-        let has = |voters: &BTreeSet<u64>| {
-            let having = voters.iter().filter(|voter| uploaded.on.contains(voter)).count();
-            having > voters.len() / 2
+        let has_majority = |voters: &BTreeSet<u64>| {
+            let copies = voters.iter().filter(|voter| uploaded.replicas.contains(voter)).count();
+            copies > voters.len() / 2
         };
-        if until_ms(id) < time_ms || !self.voters.iter().all(has) {
+        if commit_deadline_ms(id) < time_ms || !self.voters.iter().all(has_majority) {
             return Ok(false);
         }
-        let is_known = source.get(&layout::blob(id))?.is_some()
-            || source.get(&layout::released_blob(id))?.is_some();
-        Ok(!is_known)
+        let is_id_used = source.get(&layout::blob(id))?.is_some()
+            || source.get(&layout::blob_tombstone(id))?.is_some();
+        Ok(!is_id_used)
     }
 
     /// Holds a blob for one more `holder`.
-    pub(super) fn hold(
+    pub(super) fn acquire(
         target: &mut (impl RowsWrite + ?Sized),
-        uploaded: &Uploaded,
-        holder: Holder,
+        uploaded: &UploadedBlob,
+        owner: BlobOwner,
     ) -> Result<(), storage::Error> {
         let id = BlobId(uploaded.blob.id);
         let mut row = read(target, id)?.unwrap_or_else(|| BlobRow {
             bytes: uploaded.blob.bytes,
             root: uploaded.root,
-            holders: Vec::new(),
-            of_newcomer: uploaded.of_newcomer,
+            owners: Vec::new(),
+            from_new_device: uploaded.from_new_device,
         });
-        row.holders.push(holder);
+        row.owners.push(owner);
         write(target, id, &row);
         Ok(())
     }
@@ -133,27 +135,27 @@ impl Blobs {
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
         time_ms: u64,
-        (id, pieces): Released,
-        holder: &Holder,
+        (id, chunks): ReleasedBlob,
+        owner: &BlobOwner,
     ) -> Result<(), storage::Error> {
         if let Some(mut row) = read(target, id)? {
-            row.holders.retain(|one| one != holder);
-            if !row.holders.is_empty() {
+            row.owners.retain(|other| other != owner);
+            if !row.owners.is_empty() {
                 write(target, id, &row);
                 return Ok(());
             }
-            if row.of_newcomer {
-                self.newcomers_grown -= row.bytes.cast_signed();
+            if row.from_new_device {
+                self.new_device_bytes_delta -= row.bytes.cast_signed();
             }
         }
         target.delete(&layout::blob(id));
-        self.released.push((id, pieces));
-        if until_ms(id) >= time_ms {
-            target.put(&layout::released_blob(id), KEY_ONLY);
+        self.released.push((id, chunks));
+        if commit_deadline_ms(id) >= time_ms {
+            target.put(&layout::blob_tombstone(id), KEY_ONLY);
         }
-        let from = layout::released_blob(blob_id(0, 0));
-        let over = layout::released_blob(blob_id(time_ms, 0));
-        for (key, _) in target.scan(&from, &over, FORGOTTEN_BY_EACH)? {
+        let from = layout::blob_tombstone(blob_id(0, 0));
+        let end = layout::blob_tombstone(blob_id(time_ms, 0));
+        for (key, _) in target.scan(&from, &end, TOMBSTONES_PRUNED_PER_RELEASE)? {
             target.delete(&key);
         }
         Ok(())
@@ -191,23 +193,23 @@ fn write(target: &mut (impl RowsWrite + ?Sized), id: BlobId, row: &BlobRow) {
 ///
 /// # Errors
 /// When rows cannot be read or are damaged.
-pub fn held(
+pub fn list_blobs(
     source: &(impl RowsRead + ?Sized),
     from: BlobId,
     limit: usize,
 ) -> Result<Vec<(BlobId, BlobRow)>, storage::Error> {
-    let found = source.scan(&layout::blob(from), &layout::blobs_end(), limit)?;
-    let read = found.iter().map(|(key, value)| {
-        let id = layout::blob_entry(key).ok_or(rows::damage("blob key"))?;
+    let entries = source.scan(&layout::blob(from), &layout::blobs_end(), limit)?;
+    let decoded = entries.iter().map(|(key, value)| {
+        let id = layout::parse_blob_id(key).ok_or(rows::corruption("blob key"))?;
         Ok((id, rows::decode(value)?))
     });
-    read.collect()
+    decoded.collect()
 }
 
 /// The blob that a row is about, if it is about one.
-pub fn entry(key: &[u8], value: &[u8]) -> Option<(BlobId, BlobRow)> {
+pub fn decode_entry(key: &[u8], value: &[u8]) -> Option<(BlobId, BlobRow)> {
     let is_blob = (&layout::blob(blob_id(0, 0))[..]..&layout::blobs_end()[..]).contains(&key);
-    let id = layout::blob_entry(key).filter(|_| is_blob)?;
+    let id = layout::parse_blob_id(key).filter(|_| is_blob)?;
     Some((id, rows::decode(value).ok()?))
 }
 
@@ -217,7 +219,7 @@ pub fn next_id(id: BlobId) -> BlobId {
 }
 
 /// Forgets a blob that is not there, and leaves the row that holds it: for who restores a shard.
-pub(crate) fn forget(target: &mut (impl RowsWrite + ?Sized), id: BlobId) {
+pub(crate) fn remove_missing(target: &mut (impl RowsWrite + ?Sized), id: BlobId) {
     target.delete(&layout::blob(id));
 }
 
@@ -225,7 +227,10 @@ pub(crate) fn forget(target: &mut (impl RowsWrite + ?Sized), id: BlobId) {
 ///
 /// # Errors
 /// When rows cannot be read.
-pub fn is_held(source: &(impl RowsRead + ?Sized), id: BlobId) -> Result<bool, storage::Error> {
+pub fn is_referenced(
+    source: &(impl RowsRead + ?Sized),
+    id: BlobId,
+) -> Result<bool, storage::Error> {
     Ok(source.get(&layout::blob(id))?.is_some())
 }
 

@@ -4,35 +4,35 @@
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 use serde::{Deserialize, Serialize};
 
-use super::{Limits, Outcome, Shares, layout, rows};
+use super::{Outcome, SenderShares, ShardConfig, layout, rows};
 
 /// Bytes of the row.
 const ROW_BYTES: usize = 32;
 
 /// What may wait in the mailboxes of a shard. A mailbox that holds more keeps it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Bounds {
+pub struct ShardQuotas {
     /// Pending messages of a mailbox.
-    pub mailbox_messages_max: u32,
+    pub max_mailbox_messages: u32,
     /// Bytes of their rows and blobs.
-    pub mailbox_bytes_max: u64,
+    pub max_mailbox_bytes: u64,
     /// How much of it may be filled by whom.
-    pub shares: Shares,
+    pub shares: SenderShares,
     /// Messages for an id that nobody registered …
-    pub unregistered_messages_max: u32,
+    pub max_unregistered_messages: u32,
     /// … and their bytes: enough for who is about to.
-    pub unregistered_bytes_max: u64,
+    pub max_unregistered_bytes: u64,
 }
 
-impl Bounds {
+impl ShardQuotas {
     /// Those that a cluster has until somebody changes them.
-    pub fn formed(limits: &Limits) -> Self {
+    pub fn from_config(config: &ShardConfig) -> Self {
         Self {
-            mailbox_messages_max: limits.mailbox_messages_max,
-            mailbox_bytes_max: limits.mailbox_bytes_max,
-            shares: limits.shares,
-            unregistered_messages_max: 32,
-            unregistered_bytes_max: 1024 * 1024,
+            max_mailbox_messages: config.max_mailbox_messages,
+            max_mailbox_bytes: config.max_mailbox_bytes,
+            shares: config.shares,
+            max_unregistered_messages: 32,
+            max_unregistered_bytes: 1024 * 1024,
         }
     }
 
@@ -42,17 +42,17 @@ impl Bounds {
     /// When the row cannot be read or is damaged.
     pub fn read(
         source: &(impl RowsRead + ?Sized),
-        limits: &Limits,
+        config: &ShardConfig,
     ) -> Result<Self, storage::Error> {
-        match source.get(&layout::bounds())? {
+        match source.get(&layout::quotas())? {
             Some(value) => rows::decode(&value),
-            None => Ok(Self::formed(limits)),
+            None => Ok(Self::from_config(config)),
         }
     }
 
-    /// See `Command::Bound`.
+    /// See `Command::SetQuotas`.
     pub(super) fn write(&self, target: &mut (impl RowsWrite + ?Sized)) -> Outcome {
-        target.put(&layout::bounds(), rows::encode(self, ROW_BYTES));
-        Outcome::Bounded
+        target.put(&layout::quotas(), rows::encode(self, ROW_BYTES));
+        Outcome::QuotasSet
     }
 }

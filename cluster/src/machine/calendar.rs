@@ -9,12 +9,12 @@ use std::sync::Arc;
 use heliograph_contracts::{admin::ClockAction, entities::ClockOffsets};
 use serde::{Deserialize, Serialize};
 
-use super::clock::{JUMP_MS, LARGE_JUMP_MS};
+use super::clock::{JUMP_THRESHOLD_MS, LARGE_JUMP_THRESHOLD_MS};
 use crate::model::Message;
 
 /// The number of confirmed jumps and resets that the calendar remembers. Each outage of more than
 /// an hour adds one. Forgetting the oldest only shifts the dates shown for data from before it.
-const PERIODS_MAX: usize = 64;
+const MAX_PERIODS: usize = 64;
 
 /// The leader's report of the nodes' wall clock. Requires [`crate::Feature::ClockJumps`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,19 +31,19 @@ struct Jump {
     /// The shard time at which the jump was first seen.
     since_ms: u64,
     /// The wall clock minus the confirmed date.
-    by_ms: i64,
-    /// The shard time since which the jump has had about the size `stable_by_ms`.
+    skew_ms: i64,
+    /// The shard time since which the jump has had about the size `stable_skew_ms`.
     stable_since_ms: u64,
-    stable_by_ms: i64,
+    stable_skew_ms: i64,
 }
 
 /// Time that a confirmed jump has skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Skipped {
+pub(super) struct SkippedTime {
     /// Only data that was written before this shard time has aged by the jump.
     pub(super) written_before_ms: u64,
     /// Such data has expired if its deadline is at or before this shard time.
-    pub(super) due_until_ms: u64,
+    pub(super) expired_until_ms: u64,
 }
 
 /// The mapping from one shard's time to dates. The default maps every time to itself.
@@ -54,7 +54,7 @@ pub struct Calendar {
     /// The jump that is neither confirmed nor undone.
     jump: Option<Jump>,
     /// The size of the last reset, until a forward jump undoes that reset.
-    reset_by_ms: u64,
+    last_reset_ms: u64,
 }
 
 impl Calendar {
@@ -62,23 +62,23 @@ impl Calendar {
     pub fn offsets(&self) -> ClockOffsets {
         ClockOffsets {
             confirmed_ms: self.periods.last().map_or(0, |(_, offset_ms)| *offset_ms),
-            jump_ms: self.jump.map_or(0, |jump| jump.by_ms),
+            jump_ms: self.jump.map_or(0, |jump| jump.skew_ms),
         }
     }
 
     /// Returns the date to show for something that happened at shard time `time_ms`.
-    pub fn date(&self, time_ms: u64) -> u64 {
+    pub fn to_date_ms(&self, time_ms: u64) -> u64 {
         let period = self.periods.iter().rev().find(|(from_ms, _)| *from_ms <= time_ms);
         let jump = self.jump.filter(|jump| jump.since_ms <= time_ms);
         time_ms
             .saturating_add_signed(period.map_or(0, |(_, offset_ms)| *offset_ms))
-            .saturating_add_signed(jump.map_or(0, |jump| jump.by_ms))
+            .saturating_add_signed(jump.map_or(0, |jump| jump.skew_ms))
     }
 
     /// Converts the acceptance times of messages to dates, for delivery to a client.
-    pub fn date_messages(&self, messages: &mut [Arc<Message>]) {
+    pub fn convert_message_dates(&self, messages: &mut [Arc<Message>]) {
         for message in messages {
-            let date_ms = self.date(message.accepted_ms);
+            let date_ms = self.to_date_ms(message.accepted_ms);
             if date_ms != message.accepted_ms {
                 Arc::make_mut(message).accepted_ms = date_ms;
             }
@@ -86,7 +86,7 @@ impl Calendar {
     }
 
     /// Returns the shard time that corresponds to a recent reading of the wall clock.
-    pub fn shard_time(&self, wall_ms: u64) -> u64 {
+    pub fn to_shard_time_ms(&self, wall_ms: u64) -> u64 {
         let ClockOffsets { confirmed_ms, jump_ms } = self.offsets();
         wall_ms.saturating_sub_signed(confirmed_ms.saturating_add(jump_ms))
     }
@@ -94,55 +94,56 @@ impl Calendar {
     /// Returns how far the wall clock is ahead of the confirmed date at shard time `time_ms`.
     pub fn skew_ms(&self, time_ms: u64, wall_ms: u64) -> i64 {
         let date_ms = time_ms.saturating_add_signed(self.offsets().confirmed_ms);
-        let signed = |ms| i64::try_from(ms).unwrap_or(i64::MAX);
-        signed(wall_ms) - signed(date_ms)
+        let to_signed = |ms| i64::try_from(ms).unwrap_or(i64::MAX);
+        to_signed(wall_ms) - to_signed(date_ms)
     }
 
     /// Returns whether the calendar already describes this reading of the wall clock.
     pub fn has_recorded(&self, time_ms: u64, wall_ms: u64) -> bool {
         let skew_ms = self.skew_ms(time_ms, wall_ms);
         match self.jump {
-            Some(jump) if skew_ms.unsigned_abs() >= JUMP_MS => {
-                skew_ms.abs_diff(jump.by_ms) < JUMP_MS
+            Some(jump) if skew_ms.unsigned_abs() >= JUMP_THRESHOLD_MS => {
+                skew_ms.abs_diff(jump.skew_ms) < JUMP_THRESHOLD_MS
             }
             Some(_) => false,
-            None => skew_ms.unsigned_abs() < JUMP_MS,
+            None => skew_ms.unsigned_abs() < JUMP_THRESHOLD_MS,
         }
     }
 
     /// Returns whether a forward jump has kept its size for `duration_ms` of shard time.
-    pub fn has_jump_held(&self, time_ms: u64, duration_ms: u64) -> bool {
+    pub fn is_jump_stable(&self, time_ms: u64, duration_ms: u64) -> bool {
         self.jump.is_some_and(|jump| {
-            jump.by_ms > 0 && time_ms.saturating_sub(jump.stable_since_ms) >= duration_ms
+            jump.skew_ms > 0 && time_ms.saturating_sub(jump.stable_since_ms) >= duration_ms
         })
     }
 
     /// Records the difference between the wall clock and the confirmed date.
     pub(super) fn observe(&mut self, time_ms: u64, wall_ms: u64) {
-        let by_ms = self.skew_ms(time_ms, wall_ms);
-        let new = Jump { since_ms: time_ms, by_ms, stable_since_ms: time_ms, stable_by_ms: by_ms };
-        self.jump = match self.jump.filter(|jump| jump.by_ms.signum() == by_ms.signum()) {
-            _ if by_ms.unsigned_abs() < JUMP_MS => None,
-            Some(jump) if by_ms.abs_diff(jump.stable_by_ms) < LARGE_JUMP_MS => {
-                Some(Jump { by_ms, ..jump })
+        let skew_ms = self.skew_ms(time_ms, wall_ms);
+        let new_jump =
+            Jump { since_ms: time_ms, skew_ms, stable_since_ms: time_ms, stable_skew_ms: skew_ms };
+        self.jump = match self.jump.filter(|jump| jump.skew_ms.signum() == skew_ms.signum()) {
+            _ if skew_ms.unsigned_abs() < JUMP_THRESHOLD_MS => None,
+            Some(jump) if skew_ms.abs_diff(jump.stable_skew_ms) < LARGE_JUMP_THRESHOLD_MS => {
+                Some(Jump { skew_ms, ..jump })
             }
             // The clocks jumped again, so the new time has to prove itself for another day.
-            Some(jump) => Some(Jump { since_ms: jump.since_ms, ..new }),
-            None => Some(new),
+            Some(jump) => Some(Jump { since_ms: jump.since_ms, ..new_jump }),
+            None => Some(new_jump),
         };
     }
 
     /// Adopts a forward jump. Returns `None` if there is none.
-    pub(super) fn confirm(&mut self, time_ms: u64) -> Option<Skipped> {
-        let jump = self.jump.take_if(|jump| jump.by_ms > 0)?;
-        self.begin_period(jump.since_ms, self.offsets().confirmed_ms.saturating_add(jump.by_ms));
-        let mut skipped_ms = jump.by_ms.unsigned_abs();
+    pub(super) fn confirm(&mut self, time_ms: u64) -> Option<SkippedTime> {
+        let jump = self.jump.take_if(|jump| jump.skew_ms > 0)?;
+        self.start_period(jump.since_ms, self.offsets().confirmed_ms.saturating_add(jump.skew_ms));
+        let mut skipped_ms = jump.skew_ms.unsigned_abs();
         // If the date was reset to a wrong clock, correcting that clock does not age any data.
-        if skipped_ms + LARGE_JUMP_MS >= self.reset_by_ms {
-            skipped_ms = skipped_ms.saturating_sub(std::mem::take(&mut self.reset_by_ms));
+        if skipped_ms + LARGE_JUMP_THRESHOLD_MS >= self.last_reset_ms {
+            skipped_ms = skipped_ms.saturating_sub(std::mem::take(&mut self.last_reset_ms));
         }
-        let due_until_ms = time_ms.saturating_add(skipped_ms);
-        Some(Skipped { written_before_ms: jump.since_ms, due_until_ms })
+        let expired_until_ms = time_ms.saturating_add(skipped_ms);
+        Some(SkippedTime { written_before_ms: jump.since_ms, expired_until_ms })
     }
 
     /// Adopts a backward jump. Returns whether there was one.
@@ -150,22 +151,23 @@ impl Calendar {
     /// Data that is dated after `wall_ms` moves back by the size of the jump. Older data keeps its
     /// date, because it may be from before the clocks went wrong.
     pub(super) fn reset(&mut self, wall_ms: u64) -> bool {
-        let Some(jump) = self.jump.take_if(|jump| jump.by_ms < 0) else { return false };
+        let Some(jump) = self.jump.take_if(|jump| jump.skew_ms < 0) else { return false };
         let starts = std::iter::once((0, 0)).chain(self.periods.iter().copied());
         let ends = self.periods.iter().map(|(from_ms, _)| *from_ms).chain([u64::MAX]);
         let first_in_future = starts.zip(ends).find_map(|((from_ms, offset_ms), end_ms)| {
-            Some(wall_ms.saturating_sub_signed(offset_ms).max(from_ms)).filter(|at| *at < end_ms)
+            Some(wall_ms.saturating_sub_signed(offset_ms).max(from_ms))
+                .filter(|at_ms| *at_ms < end_ms)
         });
         let from_ms = first_in_future.map_or(jump.since_ms, |at_ms| at_ms.min(jump.since_ms));
-        self.begin_period(from_ms, self.offsets().confirmed_ms.saturating_add(jump.by_ms));
-        self.reset_by_ms = jump.by_ms.unsigned_abs();
+        self.start_period(from_ms, self.offsets().confirmed_ms.saturating_add(jump.skew_ms));
+        self.last_reset_ms = jump.skew_ms.unsigned_abs();
         true
     }
 
-    fn begin_period(&mut self, from_ms: u64, offset_ms: i64) {
+    fn start_period(&mut self, from_ms: u64, offset_ms: i64) {
         self.periods.retain(|(earlier_ms, _)| *earlier_ms < from_ms);
         self.periods.push((from_ms, offset_ms));
-        if self.periods.len() > PERIODS_MAX {
+        if self.periods.len() > MAX_PERIODS {
             self.periods.remove(0);
             self.periods[0].0 = 0;
         }

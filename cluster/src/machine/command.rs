@@ -6,11 +6,13 @@
 use std::num::NonZeroU16;
 
 use bytes::Bytes;
-use heliograph_contracts::{Accepts, ContactState};
+use heliograph_contracts::{AcceptPolicy, ContactState};
 use serde::{Deserialize, Serialize, Serializer, ser::SerializeStruct as _};
 
-use super::{Bounds, ClockCommand, EntityCommand, LinkCommand, RecoveryCommand, Rooms};
-use crate::model::{DeviceId, MailboxKey, MessageId, Priority, ShardId, Uploaded};
+use super::{
+    ClockCommand, EntityCommand, LinkCommand, QuotaOverrides, RecoveryCommand, ShardQuotas,
+};
+use crate::model::{DeviceId, MailboxKey, MessageId, Priority, ShardId, UploadedBlob};
 
 /// One Raft entry: commands in order, and the leader's time.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -62,32 +64,38 @@ pub enum Command {
     },
     /// An operator lets whoever has this public key register the device. All its API keys end. Nothing happens where
     /// it was registered since the operator was asked; where that was never, it is only done where nobody has the id.
-    Release(Release),
+    #[serde(rename = "Release")]
+    ReleaseDevice(ReleaseDevice),
     /// Stores a message for an id that nobody seems to have registered: there is little room while that is so, and it
     /// waits for a day. Boxed: two of this size make all commands larger.
-    EnqueueForNobody(Box<Enqueue>),
+    #[serde(rename = "EnqueueForNobody")]
+    EnqueueUnregisteredLegacy(Box<Enqueue>),
     /// Changes whom a mailbox takes messages from. Boxed as well.
-    Contacts(Box<Contacts>),
+    #[serde(rename = "Contacts")]
+    UpdateContacts(Box<UpdateContacts>),
     /// An operator bans a device, or no longer. All its API keys end.
     Ban(Box<Ban>),
     /// A device gets another API key for one of its own, which ends once the new one is used.
-    Rotate(Box<Rotate>),
+    #[serde(rename = "Rotate")]
+    RotateKey(Box<RotateKey>),
     /// Its sender takes a message back (idempotent).
     Cancel {
         /// The recipient's mailbox.
         mailbox: MailboxKey,
         /// Which message.
-        place: (Priority, u64),
+        position: (Priority, u64),
     },
     /// A device gets a recovery code, or a phone takes one over by it.
     Recovery(Box<RecoveryCommand>),
     /// Operators want more, or less, to wait in mailboxes from now on.
-    Bound(Box<Bounds>),
+    #[serde(rename = "Bound")]
+    SetQuotas(Box<ShardQuotas>),
     /// The same for single mailboxes: all that have a size of their own.
-    Rooms(Box<Rooms>),
+    #[serde(rename = "Rooms")]
+    SetQuotaOverrides(Box<QuotaOverrides>),
     /// A device gets a side of a link, or loses it.
     Link(Box<LinkCommand>),
-    /// Like [`Command::EnqueueForNobody`], but each sender may fill only its share of the mailbox.
+    /// Like [`Command::EnqueueUnregisteredLegacy`], but each sender may fill only its share of the mailbox.
     /// Requires the feature `UnregisteredShares`.
     EnqueueUnregistered(Box<Enqueue>),
     /// Retains pending messages that an early Pong confirmed (idempotent). Requires the feature
@@ -109,16 +117,16 @@ pub enum Command {
 
 impl Command {
     /// Whether the shard holds a blob by it.
-    pub fn holds_blob(&self) -> bool {
+    pub fn references_blob(&self) -> bool {
         match self {
             Self::Enqueue(enqueue) => enqueue.blob.is_some(),
-            Self::EnqueueForNobody(enqueue) | Self::EnqueueUnregistered(enqueue) => {
+            Self::EnqueueUnregisteredLegacy(enqueue) | Self::EnqueueUnregistered(enqueue) => {
                 enqueue.blob.is_some()
             }
             Self::Entities(command) => match &**command {
                 EntityCommand::Change(change) => !change.blobs.is_empty(),
-                EntityCommand::Arrive { parcels, .. } => {
-                    parcels.iter().any(|parcel| parcel.blob().is_some())
+                EntityCommand::Receive { messages, .. } => {
+                    messages.iter().any(|message| message.blob().is_some())
                 }
                 _ => false,
             },
@@ -130,7 +138,7 @@ impl Command {
     pub fn content_bytes(&self) -> usize {
         match self {
             Self::Enqueue(enqueue) => enqueue.content.len(),
-            Self::EnqueueForNobody(enqueue) | Self::EnqueueUnregistered(enqueue) => {
+            Self::EnqueueUnregisteredLegacy(enqueue) | Self::EnqueueUnregistered(enqueue) => {
                 enqueue.content.len()
             }
             Self::Acknowledge { items, .. } | Self::Retain { items, .. } => items.len() * 10,
@@ -140,15 +148,15 @@ impl Command {
             | Self::Expire { .. }
             | Self::UseKey { .. }
             | Self::Clock(_)
-            | Self::Release(_)
-            | Self::Contacts(_)
+            | Self::ReleaseDevice(_)
+            | Self::UpdateContacts(_)
             | Self::Ban(_)
-            | Self::Rotate(_)
+            | Self::RotateKey(_)
             | Self::Cancel { .. }
             | Self::Recovery(_)
-            | Self::Bound(_)
+            | Self::SetQuotas(_)
             | Self::Link(_) => 0,
-            Self::Rooms(rooms) => rooms.0.len() * 30,
+            Self::SetQuotaOverrides(overrides) => overrides.0.len() * 30,
             Self::WriteOffBlobs(blobs) => blobs.len() * 18,
         }
     }
@@ -172,19 +180,19 @@ pub struct Register {
     #[serde(with = "serde_bytes")]
     pub key_hash: [u8; 32],
     /// By which rules a known device may register again.
-    #[serde(default, skip_serializing_if = "Rules::are_former")]
-    pub rules: Rules,
+    #[serde(default, skip_serializing_if = "RegistrationRules::is_legacy")]
+    pub policy: RegistrationRules,
     /// Whether what the owner before said of senders and of being woken ends, where a signature takes the id from
-    /// who proved nothing; never by the former rules: [`Feature::NewOwners`].
+    /// who proved nothing; never by the former rules: [`Feature::OwnerChangeReset`].
     ///
-    /// [`Feature::NewOwners`]: heliograph_contracts::Feature::NewOwners
+    /// [`Feature::OwnerChangeReset`]: heliograph_contracts::Feature::NewOwners
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub clears: bool,
+    pub clears_contacts: bool,
 }
 
-/// See [`Command::Release`].
+/// See [`Command::ReleaseDevice`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Release {
+pub struct ReleaseDevice {
     /// The device's mailbox.
     pub mailbox: MailboxKey,
     /// The device.
@@ -193,24 +201,24 @@ pub struct Release {
     #[serde(with = "serde_bytes")]
     pub public_key: [u8; 32],
     /// When the operator was asked, in milliseconds since the Unix epoch.
-    pub since_ms: u64,
-    /// Whether what the owner before said of senders and of being woken ends: [`Feature::NewOwners`].
+    pub requested_ms: u64,
+    /// Whether what the owner before said of senders and of being woken ends: [`Feature::OwnerChangeReset`].
     ///
-    /// [`Feature::NewOwners`]: heliograph_contracts::Feature::NewOwners
+    /// [`Feature::OwnerChangeReset`]: heliograph_contracts::Feature::NewOwners
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub clears: bool,
+    pub clears_contacts: bool,
 }
 
-/// See [`Command::Contacts`].
+/// See [`Command::UpdateContacts`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Contacts {
+pub struct UpdateContacts {
     /// The device's mailbox.
     pub mailbox: MailboxKey,
     /// What changes.
     pub change: ContactsChange,
-    /// The API key that asked for it, which has to be the device's still: [`Feature::NewOwners`].
+    /// The API key that asked for it, which has to be the device's still: [`Feature::OwnerChangeReset`].
     ///
-    /// [`Feature::NewOwners`]: heliograph_contracts::Feature::NewOwners
+    /// [`Feature::OwnerChangeReset`]: heliograph_contracts::Feature::NewOwners
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_id: Option<u64>,
 }
@@ -219,14 +227,17 @@ pub struct Contacts {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ContactsChange {
     /// From whom in general, and the mailbox's own device: it may always write to itself.
-    Accept(Accepts, u64),
+    #[serde(rename = "Accept")]
+    SetPolicy(AcceptPolicy, u64),
     /// What it says of another device; nothing any more for `None`.
     Set(u64, Option<ContactState>),
     /// It writes to another device: approved where it takes messages from those alone, unless it said something of it
     /// before.
-    Note(u64),
+    #[serde(rename = "Note")]
+    AutoApprove(u64),
     /// Whether its device wants to be woken when something waits.
-    Wake(bool),
+    #[serde(rename = "Wake")]
+    SetPushEnabled(bool),
 }
 
 /// See [`Command::Ban`].
@@ -240,13 +251,13 @@ pub struct Ban {
     pub is_banned: bool,
 }
 
-/// See [`Command::Rotate`].
+/// See [`Command::RotateKey`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rotate {
+pub struct RotateKey {
     /// The device's mailbox.
     pub mailbox: MailboxKey,
     /// The key that it has.
-    pub before: u64,
+    pub old_key_id: u64,
     /// The new one.
     pub key_id: u64,
     /// The keyed BLAKE3 of the new one's secret.
@@ -257,36 +268,36 @@ pub struct Rotate {
 /// By which rules a device that is known may register again. Without a signature and by no other rule it may not.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "u8", try_from = "u8")]
-pub enum Rules {
+pub enum RegistrationRules {
     /// Those of releases before first use counted.
     #[default]
-    Former,
+    Legacy,
     /// Who proved nothing may register again as long as nobody used an API key, as who lost the answer does. After a
     /// week without that anybody may.
     FirstUse,
     /// The same for who showed an API key of the device: it may have another one.
-    WithKey,
+    WithApiKey,
 }
 
-impl Rules {
-    fn are_former(&self) -> bool {
-        *self == Self::Former
+impl RegistrationRules {
+    fn is_legacy(&self) -> bool {
+        *self == Self::Legacy
     }
 }
 
-impl From<Rules> for u8 {
-    fn from(rules: Rules) -> Self {
-        rules as Self
+impl From<RegistrationRules> for u8 {
+    fn from(policy: RegistrationRules) -> Self {
+        policy as Self
     }
 }
 
-impl TryFrom<u8> for Rules {
+impl TryFrom<u8> for RegistrationRules {
     type Error = &'static str;
-    fn try_from(rules: u8) -> Result<Self, Self::Error> {
-        match rules {
-            0 => Ok(Self::Former),
+    fn try_from(policy: u8) -> Result<Self, Self::Error> {
+        match policy {
+            0 => Ok(Self::Legacy),
             1 => Ok(Self::FirstUse),
-            2 => Ok(Self::WithKey),
+            2 => Ok(Self::WithApiKey),
             _ => Err("rules must be 0 to 2"),
         }
     }
@@ -314,100 +325,100 @@ pub struct Enqueue {
     /// The ciphertext.
     pub content: Bytes,
     /// Where it stands among what its connection sends; the default for what stands alone.
-    pub turn: Turn,
+    pub order: SendOrder,
     /// The ciphertext where it is too large for a row: then `content` is what stands before it.
     #[serde(default)]
-    pub blob: Option<Box<Uploaded>>,
+    pub blob: Option<Box<UploadedBlob>>,
     /// How much of the mailbox its sender may fill.
     #[serde(default)]
-    pub origin: Origin,
+    pub origin: MessageOrigin,
     /// What its sender is told once it left.
     #[serde(default)]
-    pub receipt: Option<Box<Receipt>>,
+    pub receipt: Option<Box<ReceiptCommand>>,
 }
 
 /// A message to the sender of another one, sent when that leaves its mailbox.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Receipt {
+pub struct ReceiptCommand {
     /// The shard of the sender's mailbox; `None` where both are in one.
-    pub to: Option<ShardId>,
+    pub shard: Option<ShardId>,
     /// What is sent where the recipient acknowledged the message.
-    pub letter: Enqueue,
+    pub message: Enqueue,
     /// Its content where the message expired.
-    pub expired: Bytes,
+    pub expired_content: Bytes,
 }
 
 /// Fields at the end that say nothing are left out: the release before knows fewer.
 impl Serialize for Enqueue {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let has_receipt = self.receipt.is_some();
-        let has_origin = has_receipt || self.origin != Origin::Untold;
+        let has_origin = has_receipt || self.origin != MessageOrigin::Unspecified;
         let has_blob = has_origin || self.blob.is_some();
         let fields =
             10 + usize::from(has_blob) + usize::from(has_origin) + usize::from(has_receipt);
-        let mut out = serializer.serialize_struct("Enqueue", fields)?;
-        out.serialize_field("mailbox", &self.mailbox)?;
-        out.serialize_field("sender", &self.sender)?;
-        out.serialize_field("message_id", &self.message_id)?;
-        out.serialize_field("priority", &self.priority)?;
-        out.serialize_field("ttl_ms", &self.ttl_ms)?;
-        out.serialize_field("fingerprint", &self.fingerprint)?;
-        out.serialize_field("sender_fingerprint", &self.sender_fingerprint)?;
-        out.serialize_field("content_fingerprint", &self.content_fingerprint)?;
-        out.serialize_field("content", &self.content)?;
-        out.serialize_field("turn", &self.turn)?;
+        let mut state = serializer.serialize_struct("Enqueue", fields)?;
+        state.serialize_field("mailbox", &self.mailbox)?;
+        state.serialize_field("sender", &self.sender)?;
+        state.serialize_field("message_id", &self.message_id)?;
+        state.serialize_field("priority", &self.priority)?;
+        state.serialize_field("ttl_ms", &self.ttl_ms)?;
+        state.serialize_field("fingerprint", &self.fingerprint)?;
+        state.serialize_field("sender_fingerprint", &self.sender_fingerprint)?;
+        state.serialize_field("content_fingerprint", &self.content_fingerprint)?;
+        state.serialize_field("content", &self.content)?;
+        state.serialize_field("turn", &self.order)?;
         if has_blob {
-            out.serialize_field("blob", &self.blob)?;
+            state.serialize_field("blob", &self.blob)?;
         }
         if has_origin {
-            out.serialize_field("origin", &self.origin)?;
+            state.serialize_field("origin", &self.origin)?;
         }
         if has_receipt {
-            out.serialize_field("receipt", &self.receipt)?;
+            state.serialize_field("receipt", &self.receipt)?;
         }
-        out.end()
+        state.end()
     }
 }
 
 /// What counts for how much of a mailbox a sender may fill.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "u8", try_from = "u8")]
-pub enum Origin {
+pub enum MessageOrigin {
     /// From before senders had shares: a node may apply it that knows neither them nor marks of message ids.
     #[default]
-    Untold,
+    Unspecified,
     /// A device that registered longer than a day ago.
-    Settled,
+    EstablishedDevice,
     /// A device that registered since.
-    Newcomer,
+    NewDevice,
     /// The recipient asked for it: a receipt. Whom it takes messages from does not matter.
-    Asked,
+    Receipt,
     /// A domain says it, in a sender's name: no share of that one keeps it back.
-    Domain,
+    Entity,
 }
 
-impl Origin {
+impl MessageOrigin {
     /// Whether what is stored counts for its sender.
-    pub fn is_counted(self) -> bool {
-        matches!(self, Self::Settled | Self::Newcomer)
+    pub fn counts_toward_sender_quota(self) -> bool {
+        matches!(self, Self::EstablishedDevice | Self::NewDevice)
     }
 }
 
-impl From<Origin> for u8 {
-    fn from(origin: Origin) -> Self {
+impl From<MessageOrigin> for u8 {
+    fn from(origin: MessageOrigin) -> Self {
         origin as Self
     }
 }
 
-impl TryFrom<u8> for Origin {
+impl TryFrom<u8> for MessageOrigin {
     type Error = &'static str;
     fn try_from(origin: u8) -> Result<Self, Self::Error> {
         match origin {
-            0 => Ok(Self::Untold),
-            1 => Ok(Self::Settled),
-            2 => Ok(Self::Newcomer),
-            3 => Ok(Self::Asked),
-            4 => Ok(Self::Domain),
+            0 => Ok(Self::Unspecified),
+            1 => Ok(Self::EstablishedDevice),
+            2 => Ok(Self::NewDevice),
+            3 => Ok(Self::Receipt),
+            4 => Ok(Self::Entity),
             _ => Err("an origin must be 0 to 4"),
         }
     }
@@ -415,31 +426,32 @@ impl TryFrom<u8> for Origin {
 
 /// Keeps the order in which a connection sends to one mailbox in one priority, whatever becomes of its
 /// requests on their way: a message that names the one before it is refused as long as that one has
-/// not had its turn ([`super::Outcome::OutOfTurn`]).
+/// not had its turn ([`super::Outcome::OutOfOrder`]).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Turn {
+pub struct SendOrder {
     /// Its number among the messages that the connection has under way; 0 where nothing follows it.
     pub number: u16,
-    after: Option<Before>,
+    predecessor: Option<Predecessor>,
 }
 
 /// A message's fingerprint and its number, as bytes: every message on its way carries room for one, and
 /// numbers would add as much again to have their place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Before(#[serde(with = "serde_bytes")] [u8; 16], NonZeroU16);
+struct Predecessor(#[serde(with = "serde_bytes")] [u8; 16], NonZeroU16);
 
-impl Turn {
+impl SendOrder {
     /// Behind the message `after`, where the sender does not know yet what became of that: its fingerprint
     /// and its number, which is not 0.
-    pub fn new(number: u16, after: Option<(u128, u16)>) -> Self {
-        let before = |(fingerprint, number): (u128, u16)| {
-            Some(Before(fingerprint.to_be_bytes(), NonZeroU16::new(number)?))
+    pub fn new(number: u16, predecessor: Option<(u128, u16)>) -> Self {
+        let to_predecessor = |(fingerprint, number): (u128, u16)| {
+            Some(Predecessor(fingerprint.to_be_bytes(), NonZeroU16::new(number)?))
         };
-        Self { number, after: after.and_then(before) }
+        Self { number, predecessor: predecessor.and_then(to_predecessor) }
     }
 
     /// The message before it.
-    pub fn after(&self) -> Option<(u128, u16)> {
-        self.after.map(|before| (u128::from_be_bytes(before.0), before.1.get()))
+    pub fn predecessor(&self) -> Option<(u128, u16)> {
+        self.predecessor
+            .map(|predecessor| (u128::from_be_bytes(predecessor.0), predecessor.1.get()))
     }
 }

@@ -4,13 +4,14 @@ use heliograph_storage::{self as storage, RowsRead};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Bounds, Limits, Origin, Outcome, Rooms, devices, mailboxes, room::Room, senders::welcome,
+    MessageOrigin, Outcome, QuotaOverrides, ShardConfig, ShardQuotas, devices, mailboxes,
+    room::MailboxQuota, senders::sender_access,
 };
 use crate::model::MailboxKey;
 
 /// See the module.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Deposit {
+pub struct QuotaQuery {
     /// The recipient's mailbox.
     pub mailbox: MailboxKey,
     /// The hash of the sender's id: see [`super::sender_hash`].
@@ -18,45 +19,45 @@ pub struct Deposit {
     /// The sender's fingerprint.
     pub sender_fingerprint: u64,
     /// What counts for how much of a mailbox the sender may fill.
-    pub origin: Origin,
+    pub origin: MessageOrigin,
     /// What it takes.
     pub bytes: u64,
 }
 
-impl Deposit {
+impl QuotaQuery {
     /// How long it may stay, in milliseconds, or as what a message would be refused.
     ///
     /// `unregistered_shares` says whether the feature `UnregisteredShares` is enabled.
     ///
     /// # Errors
     /// When rows cannot be read or are damaged.
-    pub fn judge(
+    pub fn evaluate(
         &self,
         rows: &(impl RowsRead + ?Sized),
-        limits: &Limits,
-        unregistered_shares: bool,
+        config: &ShardConfig,
+        has_unregistered_shares: bool,
     ) -> Result<Result<u64, Outcome>, storage::Error> {
-        let mut row = mailboxes::read(rows, &self.mailbox)?;
+        let mut row = mailboxes::read_mailbox(rows, &self.mailbox)?;
         let senders = row.senders.as_deref();
-        let welcome = welcome(rows, &self.mailbox, senders, self.sender_fingerprint)?;
-        if !welcome.is_accepted {
-            return Ok(Err(Outcome::NotAccepted));
+        let access = sender_access(rows, &self.mailbox, senders, self.sender_fingerprint)?;
+        if !access.is_accepted {
+            return Ok(Err(Outcome::SenderNotAccepted));
         }
-        let bounds = Bounds::read(rows, limits)?;
+        let quotas = ShardQuotas::read(rows, config)?;
         // A device's mailbox has to take the message that tells of it; an id that is nobody's gets no more than it may in
         // messages.
-        let room = match devices::read(rows, &self.mailbox)? {
+        let quota = match devices::read(rows, &self.mailbox)? {
             Some(_) => {
-                let own = Rooms::read(rows)?.0.get(&self.mailbox).copied();
-                Room::of_device(&bounds, limits).or_own(own)
+                let quota_override = QuotaOverrides::read(rows)?.0.get(&self.mailbox).copied();
+                MailboxQuota::for_registered(&quotas, config).with_override(quota_override)
             }
-            None => Room::of_nobody(&bounds, unregistered_shares),
+            None => MailboxQuota::for_unregistered(&quotas, has_unregistered_shares),
         };
-        if !room.has_owner && row.bytes.saturating_add(self.bytes) > room.bytes {
+        if !quota.has_owner && row.bytes.saturating_add(self.bytes) > quota.max_bytes {
             return Ok(Err(Outcome::MailboxFull));
         }
-        let taken = room.takes(&mut row, (self.sender, self.origin, 0), welcome);
-        Ok(taken.map(|_| room.ttl_ms).ok_or(Outcome::MailboxFull))
+        let reservation = quota.try_reserve(&mut row, (self.sender, self.origin, 0), access);
+        Ok(reservation.map(|_| quota.max_ttl_ms).ok_or(Outcome::MailboxFull))
     }
 }
 
@@ -66,38 +67,41 @@ mod tests {
 
     use super::*;
     use crate::machine::{
-        Command, Contacts, ContactsChange, Register, Rules,
-        test_support::{Bench, mailbox, message},
+        Command, ContactsChange, Register, RegistrationRules, UpdateContacts,
+        test_support::{TestShard, mailbox, message},
     };
 
     #[test]
-    fn what_a_mailbox_would_refuse_is_not_kept_for_it() {
+    fn quota_check_applies_same_rules_as_enqueue() {
         const DAY_MS: u64 = 24 * 60 * 60 * 1000;
-        let (mut bench, limits) = (Bench::new(Limits::default()), Limits::default());
-        let judge = |bench: &Bench, bytes| {
-            let deposit = Deposit {
+        let (mut shard, config) = (TestShard::new(ShardConfig::default()), ShardConfig::default());
+        let evaluate = |shard: &TestShard, bytes| {
+            let query = QuotaQuery {
                 mailbox: mailbox(1),
                 sender: 1,
                 sender_fingerprint: 2,
-                origin: Origin::Settled,
+                origin: MessageOrigin::EstablishedDevice,
                 bytes,
             };
-            deposit.judge(&bench.current(), &limits, true).unwrap()
+            query.evaluate(&shard.merged_rows(), &config, true).unwrap()
         };
-        assert_eq!(judge(&bench, 1 << 20), Ok(DAY_MS), "nobody has this id");
-        assert_eq!(judge(&bench, (1 << 20) + 1), Err(Outcome::MailboxFull));
+        assert_eq!(evaluate(&shard, 1 << 20), Ok(DAY_MS), "nobody has this id");
+        assert_eq!(evaluate(&shard, (1 << 20) + 1), Err(Outcome::MailboxFull));
         for number in 0..32 {
             let message = message(1, "a", &number.to_string(), "x");
-            bench.one(Command::EnqueueForNobody(message.into()));
+            shard.apply_one(Command::EnqueueUnregisteredLegacy(message.into()));
         }
-        assert_eq!(judge(&bench, 1), Err(Outcome::MailboxFull));
+        assert_eq!(evaluate(&shard, 1), Err(Outcome::MailboxFull));
 
         let register = crate::delivery::wire::tests::register();
-        let register = Register { mailbox: mailbox(1), rules: Rules::WithKey, ..register };
-        bench.one(Command::Register(register));
-        assert_eq!(judge(&bench, 1 << 30), Ok(limits.ttl_max_ms));
+        let register =
+            Register { mailbox: mailbox(1), policy: RegistrationRules::WithApiKey, ..register };
+        shard.apply_one(Command::Register(register));
+        assert_eq!(evaluate(&shard, 1 << 30), Ok(config.max_ttl_ms));
         let change = ContactsChange::Set(2, Some(ContactState::Blocked));
-        bench.one(Command::Contacts(Contacts { mailbox: mailbox(1), change, key_id: None }.into()));
-        assert_eq!(judge(&bench, 1), Err(Outcome::NotAccepted));
+        shard.apply_one(Command::UpdateContacts(
+            UpdateContacts { mailbox: mailbox(1), change, key_id: None }.into(),
+        ));
+        assert_eq!(evaluate(&shard, 1), Err(Outcome::SenderNotAccepted));
     }
 }

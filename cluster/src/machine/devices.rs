@@ -4,42 +4,43 @@ use heliograph_contracts::RecoveryCodes;
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
 use super::{
-    Ban, Effect, Limits, Outcome, Register, Release, Rotate, Rules, layout,
-    rows::{self, DeviceRow, KeyRow, Standing},
+    Ban, Effect, Outcome, Register, RegistrationRules, ReleaseDevice, RotateKey, ShardConfig,
+    layout,
+    rows::{self, ApiKeyRow, DeviceRow, OwnershipProof},
     senders,
-    target::Target,
+    target::ApplyContext,
 };
 use crate::model::{DeviceId, MailboxKey};
 
 /// Bytes of a device or key row besides the device id, about.
 const ROW_BYTES: usize = 128;
 /// How long an id is kept for whoever registered it and never used an API key: a week.
-const UNUSED_MS: u64 = 7 * 24 * 60 * 60 * 1000;
+const UNUSED_REGISTRATION_TTL_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 
 /// See `Command::Register`. Repeating it changes nothing.
 pub(super) fn register<R: RowsWrite + ?Sized>(
-    target: &mut Target<'_, R>,
+    ctx: &mut ApplyContext<'_, R>,
     register: &Register,
-    limits: &Limits,
+    config: &ShardConfig,
     now_ms: u64,
 ) -> Result<Outcome, storage::Error> {
-    let known = read(target.rows, &register.mailbox)?;
-    let key_place = layout::key(register.mailbox.slot(), register.key_id);
-    if let Some(value) = target.rows.get(&key_place)? {
-        let before: KeyRow = rows::decode(&value)?;
-        let repeated = before == key_row(register)
-            && known.is_some_and(|device| device.public_key == register.public_key);
-        return Ok(if repeated { Outcome::Registered } else { Outcome::KeyIdTaken });
+    let existing = read(ctx.rows, &register.mailbox)?;
+    let row_key = layout::api_key(register.mailbox.slot(), register.key_id);
+    if let Some(value) = ctx.rows.get(&row_key)? {
+        let stored_key: ApiKeyRow = rows::decode(&value)?;
+        let is_retry = stored_key == key_row(register)
+            && existing.is_some_and(|device| device.public_key == register.public_key);
+        return Ok(if is_retry { Outcome::Registered } else { Outcome::KeyIdTaken });
     }
-    if known.as_ref().is_some_and(|device| device.standing == Standing::Banned) {
+    if existing.as_ref().is_some_and(|device| device.ownership == OwnershipProof::Banned) {
         return Ok(Outcome::Banned);
     }
-    let by_first_use = register.rules != Rules::Former;
-    let mut device = match known {
-        None => first(register, now_ms),
-        Some(device) if by_first_use && is_lapsed(&device, now_ms) => {
-            forget_keys(target, &register.mailbox, &device.key_ids);
-            first(register, now_ms)
+    let uses_first_use_policy = register.policy != RegistrationRules::Legacy;
+    let mut device = match existing {
+        None => new_device_row(register, now_ms),
+        Some(device) if uses_first_use_policy && is_registration_expired(&device, now_ms) => {
+            delete_keys(ctx, &register.mailbox, &device.key_ids);
+            new_device_row(register, now_ms)
         }
         Some(device)
             if device.device != register.device || device.public_key != register.public_key =>
@@ -47,69 +48,69 @@ pub(super) fn register<R: RowsWrite + ?Sized>(
             return Ok(Outcome::DeviceTaken);
         }
         Some(mut device) if register.signed => {
-            let proven = match device.standing {
-                Standing::Claimed => Standing::Proven,
-                Standing::Used => Standing::Settled,
-                standing => standing,
+            let new_ownership = match device.ownership {
+                OwnershipProof::Claimed => OwnershipProof::Proven,
+                OwnershipProof::UsedUnproven => OwnershipProof::Established,
+                ownership => ownership,
             };
-            if proven != device.standing {
+            if new_ownership != device.ownership {
                 // Others know its public key, and one of them may have got these.
-                forget_keys(target, &register.mailbox, &std::mem::take(&mut device.key_ids));
+                delete_keys(ctx, &register.mailbox, &std::mem::take(&mut device.key_ids));
             }
-            if register.clears && device.standing == Standing::Used {
-                senders::clear(target.rows, &mut target.mailboxes, &register.mailbox)?;
+            if register.clears_contacts && device.ownership == OwnershipProof::UsedUnproven {
+                senders::clear_contacts(ctx.rows, &mut ctx.mailboxes, &register.mailbox)?;
             }
-            DeviceRow { standing: proven, ..device }
+            DeviceRow { ownership: new_ownership, ..device }
         }
         Some(device)
-            if by_first_use && device.standing == Standing::Claimed
-                || register.rules == Rules::WithKey =>
+            if uses_first_use_policy && device.ownership == OwnershipProof::Claimed
+                || register.policy == RegistrationRules::WithApiKey =>
         {
             device
         }
         Some(_) => return Ok(Outcome::DeviceTaken),
     };
-    if device.standing.is_unused() {
+    if device.ownership.is_unused() {
         // A week from the last time on.
         device.registered_ms = now_ms;
     }
-    let excess = (device.key_ids.len() + 1).saturating_sub(limits.device_keys_max.max(1));
+    let excess = (device.key_ids.len() + 1).saturating_sub(config.max_keys_per_device.max(1));
     let dropped: Vec<u64> = device.key_ids.drain(..excess).collect();
-    forget_keys(target, &register.mailbox, &dropped);
-    give_key(target, register, &mut device);
+    delete_keys(ctx, &register.mailbox, &dropped);
+    issue_key(ctx, register, &mut device);
     Ok(Outcome::Registered)
 }
 
-fn key_row(register: &Register) -> KeyRow {
+fn key_row(register: &Register) -> ApiKeyRow {
     let Register { mailbox, device, key_hash, .. } = register;
-    KeyRow { mailbox: *mailbox, device: device.clone(), hash: *key_hash, ends: None }
+    ApiKeyRow { mailbox: *mailbox, device: device.clone(), hash: *key_hash, replaces: None }
 }
 
 /// Gives a device the API key of a registration, and writes both.
-pub(super) fn give_key<R: RowsWrite + ?Sized>(
-    target: &mut Target<'_, R>,
+pub(super) fn issue_key<R: RowsWrite + ?Sized>(
+    ctx: &mut ApplyContext<'_, R>,
     register: &Register,
     device: &mut DeviceRow,
 ) {
     device.key_ids.push(register.key_id);
-    let place = layout::key(register.mailbox.slot(), register.key_id);
-    target.rows.put(&place, rows::encode(&key_row(register), ROW_BYTES));
-    write(target.rows, &register.mailbox, device);
+    let row_key = layout::api_key(register.mailbox.slot(), register.key_id);
+    ctx.rows.put(&row_key, rows::encode(&key_row(register), ROW_BYTES));
+    write(ctx.rows, &register.mailbox, device);
 }
 
 /// A device that nobody had before.
-pub(super) fn first(register: &Register, now_ms: u64) -> DeviceRow {
-    let standing = match (register.rules, register.signed) {
-        (Rules::Former, _) => Standing::Settled,
-        (_, true) => Standing::Proven,
-        (_, false) => Standing::Claimed,
+pub(super) fn new_device_row(register: &Register, now_ms: u64) -> DeviceRow {
+    let ownership = match (register.policy, register.signed) {
+        (RegistrationRules::Legacy, _) => OwnershipProof::Established,
+        (_, true) => OwnershipProof::Proven,
+        (_, false) => OwnershipProof::Claimed,
     };
     DeviceRow {
         device: register.device.clone(),
         public_key: register.public_key,
         registered_ms: now_ms,
         key_ids: Vec::new(),
-        standing,
+        ownership,
         recovery: RecoveryCodes::default(),
         links: Vec::new(),
     }
@@ -117,130 +118,134 @@ pub(super) fn first(register: &Register, now_ms: u64) -> DeviceRow {
 
 /// Whether somebody took an id long ago and never used it. One that an operator released waits for its phone, and one
 /// that somebody has a recovery code of for them.
-fn is_lapsed(device: &DeviceRow, now_ms: u64) -> bool {
-    let is_unused = device.standing.is_unused() && !device.key_ids.is_empty();
+fn is_registration_expired(device: &DeviceRow, now_ms: u64) -> bool {
+    let is_unused = device.ownership.is_unused() && !device.key_ids.is_empty();
     is_unused
-        && !device.recovery.has_any(now_ms)
-        && now_ms.saturating_sub(device.registered_ms) >= UNUSED_MS
+        && !device.recovery.has_valid_code(now_ms)
+        && now_ms.saturating_sub(device.registered_ms) >= UNUSED_REGISTRATION_TTL_MS
 }
 
 /// See `Command::UseKey`.
 pub(super) fn use_key<R: RowsWrite + ?Sized>(
-    target: &mut Target<'_, R>,
+    ctx: &mut ApplyContext<'_, R>,
     mailbox: &MailboxKey,
     key_id: u64,
 ) -> Result<Outcome, storage::Error> {
-    let nothing = Outcome::KeysRevoked { key_ids: Vec::new() };
-    let Some(mut device) = read(target.rows, mailbox)? else { return Ok(nothing) };
-    let place = layout::key(mailbox.slot(), key_id);
-    let key = target.rows.get(&place)?.map(|value| rows::decode::<KeyRow>(&value)).transpose()?;
+    let none_revoked = Outcome::KeysRevoked { key_ids: Vec::new() };
+    let Some(mut device) = read(ctx.rows, mailbox)? else { return Ok(none_revoked) };
+    let row_key = layout::api_key(mailbox.slot(), key_id);
+    let key = ctx.rows.get(&row_key)?.map(|value| rows::decode::<ApiKeyRow>(&value)).transpose()?;
     if let Some(key) = key.filter(|key| key.mailbox == *mailbox)
-        && let Some(before) = key.ends
+        && let Some(old_key_id) = key.replaces
     {
-        target.rows.put(&place, rows::encode(&KeyRow { ends: None, ..key }, ROW_BYTES));
-        return revoke(target, mailbox, Some(before));
+        ctx.rows.put(&row_key, rows::encode(&ApiKeyRow { replaces: None, ..key }, ROW_BYTES));
+        return revoke(ctx, mailbox, Some(old_key_id));
     }
-    if !device.standing.is_unused() || !device.key_ids.contains(&key_id) {
-        return Ok(nothing);
+    if !device.ownership.is_unused() || !device.key_ids.contains(&key_id) {
+        return Ok(none_revoked);
     }
     let mut others = Vec::new();
-    device.standing = match device.standing {
-        Standing::Claimed => {
+    device.ownership = match device.ownership {
+        OwnershipProof::Claimed => {
             (others, device.key_ids) = device.key_ids.iter().partition(|id| **id != key_id);
-            Standing::Used
+            OwnershipProof::UsedUnproven
         }
-        _ => Standing::Settled,
+        _ => OwnershipProof::Established,
     };
-    forget_keys(target, mailbox, &others);
-    write(target.rows, mailbox, &device);
+    delete_keys(ctx, mailbox, &others);
+    write(ctx.rows, mailbox, &device);
     Ok(Outcome::KeysRevoked { key_ids: others })
 }
 
-/// See `Command::Rotate`. Repeating it changes nothing.
+/// See `Command::RotateKey`. Repeating it changes nothing.
 pub(super) fn rotate<R: RowsWrite + ?Sized>(
-    target: &mut Target<'_, R>,
-    &Rotate { mailbox, before, key_id, key_hash }: &Rotate,
-    limits: &Limits,
+    ctx: &mut ApplyContext<'_, R>,
+    &RotateKey { mailbox, old_key_id, key_id, key_hash }: &RotateKey,
+    config: &ShardConfig,
 ) -> Result<Outcome, storage::Error> {
-    let device = read(target.rows, &mailbox)?.filter(|device| device.key_ids.contains(&before));
+    let device = read(ctx.rows, &mailbox)?.filter(|device| device.key_ids.contains(&old_key_id));
     let Some(mut device) = device else { return Ok(Outcome::DeviceTaken) };
-    let (place, ends) = (layout::key(mailbox.slot(), key_id), Some(before));
-    let key = KeyRow { mailbox, device: device.device.clone(), hash: key_hash, ends };
-    if let Some(value) = target.rows.get(&place)? {
-        let is_repeated = rows::decode::<KeyRow>(&value)? == key;
-        return Ok(if is_repeated { Outcome::Registered } else { Outcome::KeyIdTaken });
+    let (row_key, replaces) = (layout::api_key(mailbox.slot(), key_id), Some(old_key_id));
+    let key = ApiKeyRow { mailbox, device: device.device.clone(), hash: key_hash, replaces };
+    if let Some(value) = ctx.rows.get(&row_key)? {
+        let is_retry = rows::decode::<ApiKeyRow>(&value)? == key;
+        return Ok(if is_retry { Outcome::Registered } else { Outcome::KeyIdTaken });
     }
     device.key_ids.push(key_id);
-    let excess = device.key_ids.len().saturating_sub(limits.device_keys_max.max(2));
+    let excess = device.key_ids.len().saturating_sub(config.max_keys_per_device.max(2));
     // The one that it has counts until the new one does.
     let mut dropped = device.key_ids.clone();
-    dropped.retain(|id| *id != before);
+    dropped.retain(|id| *id != old_key_id);
     dropped.truncate(excess);
     device.key_ids.retain(|id| !dropped.contains(id));
-    forget_keys(target, &mailbox, &dropped);
-    target.rows.put(&place, rows::encode(&key, ROW_BYTES));
-    write(target.rows, &mailbox, &device);
+    delete_keys(ctx, &mailbox, &dropped);
+    ctx.rows.put(&row_key, rows::encode(&key, ROW_BYTES));
+    write(ctx.rows, &mailbox, &device);
     Ok(Outcome::Registered)
 }
 
-/// See `Command::Release`.
+/// See `Command::ReleaseDevice`.
 pub(super) fn release<R: RowsWrite + ?Sized>(
-    target: &mut Target<'_, R>,
-    Release { mailbox, device, public_key, since_ms, clears }: &Release,
+    ctx: &mut ApplyContext<'_, R>,
+    ReleaseDevice { mailbox, device, public_key, requested_ms, clears_contacts }: &ReleaseDevice,
     now_ms: u64,
 ) -> Result<Outcome, storage::Error> {
-    let known = read(target.rows, mailbox)?;
-    if known.as_ref().is_some_and(|known| known.standing == Standing::Banned) {
+    let existing = read(ctx.rows, mailbox)?;
+    if existing.as_ref().is_some_and(|existing| existing.ownership == OwnershipProof::Banned) {
         return Ok(Outcome::Banned);
     }
-    if *since_ms == 0 {
-        return Ok(reserve(target, known, (mailbox, device, public_key), now_ms));
+    if *requested_ms == 0 {
+        return Ok(reserve(ctx, existing, (mailbox, device, public_key), now_ms));
     }
-    if let Some(known) = &known
-        && (known.device != *device
-            || known.public_key == *public_key && known.registered_ms >= *since_ms)
+    if let Some(existing) = &existing
+        && (existing.device != *device
+            || existing.public_key == *public_key && existing.registered_ms >= *requested_ms)
     {
         return Ok(Outcome::KeysRevoked { key_ids: Vec::new() });
     }
-    let key_ids = known.map(|known| known.key_ids).unwrap_or_default();
-    forget_keys(target, mailbox, &key_ids);
-    if *clears {
-        senders::clear(target.rows, &mut target.mailboxes, mailbox)?;
+    let key_ids = existing.map(|existing| existing.key_ids).unwrap_or_default();
+    delete_keys(ctx, mailbox, &key_ids);
+    if *clears_contacts {
+        senders::clear_contacts(ctx.rows, &mut ctx.mailboxes, mailbox)?;
     }
-    write(target.rows, mailbox, &awaited(device, *public_key, now_ms));
+    write(ctx.rows, mailbox, &reserved_device_row(device, *public_key, now_ms));
     Ok(Outcome::KeysRevoked { key_ids })
 }
 
 /// Keeps an id for whoever has this public key; nobody is put out for them.
 fn reserve<R: RowsWrite + ?Sized>(
-    target: &mut Target<'_, R>,
-    known: Option<DeviceRow>,
+    ctx: &mut ApplyContext<'_, R>,
+    existing: Option<DeviceRow>,
     (mailbox, device, public_key): (&MailboxKey, &DeviceId, &[u8; 32]),
     now_ms: u64,
 ) -> Outcome {
-    match known {
-        Some(known) if !is_lapsed(&known, now_ms) => {
-            match known.device == *device && known.public_key == *public_key {
+    match existing {
+        Some(existing) if !is_registration_expired(&existing, now_ms) => {
+            match existing.device == *device && existing.public_key == *public_key {
                 true => Outcome::KeysRevoked { key_ids: Vec::new() },
                 false => Outcome::DeviceTaken,
             }
         }
-        known => {
-            forget_keys(target, mailbox, &known.map(|known| known.key_ids).unwrap_or_default());
-            write(target.rows, mailbox, &awaited(device, *public_key, now_ms));
+        existing => {
+            delete_keys(
+                ctx,
+                mailbox,
+                &existing.map(|existing| existing.key_ids).unwrap_or_default(),
+            );
+            write(ctx.rows, mailbox, &reserved_device_row(device, *public_key, now_ms));
             Outcome::Registered
         }
     }
 }
 
 /// A device whose owner has yet to come: its id does not lapse.
-fn awaited(device: &DeviceId, public_key: [u8; 32], now_ms: u64) -> DeviceRow {
+fn reserved_device_row(device: &DeviceId, public_key: [u8; 32], now_ms: u64) -> DeviceRow {
     DeviceRow {
         device: device.clone(),
         public_key,
         registered_ms: now_ms,
         key_ids: Vec::new(),
-        standing: Standing::Claimed,
+        ownership: OwnershipProof::Claimed,
         recovery: RecoveryCodes::default(),
         links: Vec::new(),
     }
@@ -248,69 +253,74 @@ fn awaited(device: &DeviceId, public_key: [u8; 32], now_ms: u64) -> DeviceRow {
 
 /// See `Command::Ban`.
 pub(super) fn ban<R: RowsWrite + ?Sized>(
-    target: &mut Target<'_, R>,
+    ctx: &mut ApplyContext<'_, R>,
     Ban { mailbox, device, is_banned }: &Ban,
     now_ms: u64,
 ) -> Result<Outcome, storage::Error> {
-    let known = read(target.rows, mailbox)?;
-    let was_banned = known.as_ref().is_some_and(|known| known.standing == Standing::Banned);
-    let nothing = Outcome::KeysRevoked { key_ids: Vec::new() };
+    let existing = read(ctx.rows, mailbox)?;
+    let was_banned =
+        existing.as_ref().is_some_and(|existing| existing.ownership == OwnershipProof::Banned);
+    let none_revoked = Outcome::KeysRevoked { key_ids: Vec::new() };
     if was_banned == *is_banned {
-        return Ok(nothing);
+        return Ok(none_revoked);
     }
     if !is_banned {
         // Whoever proves its public key may come back: to know it is not enough. One that never registered is anybody's.
-        match known.filter(|known| known.public_key != [0; 32]) {
-            Some(known) => {
-                write(target.rows, mailbox, &DeviceRow { standing: Standing::Used, ..known });
+        match existing.filter(|existing| existing.public_key != [0; 32]) {
+            Some(existing) => {
+                write(
+                    ctx.rows,
+                    mailbox,
+                    &DeviceRow { ownership: OwnershipProof::UsedUnproven, ..existing },
+                );
             }
-            None => target.rows.delete(&layout::device(mailbox)),
+            None => ctx.rows.delete(&layout::device(mailbox)),
         }
-        return Ok(nothing);
+        return Ok(none_revoked);
     }
-    let known = known.unwrap_or_else(|| DeviceRow {
+    let existing = existing.unwrap_or_else(|| DeviceRow {
         device: device.clone(),
         public_key: [0; 32],
         registered_ms: now_ms,
         key_ids: Vec::new(),
-        standing: Standing::Banned,
+        ownership: OwnershipProof::Banned,
         recovery: RecoveryCodes::default(),
         links: Vec::new(),
     });
-    let DeviceRow { key_ids, .. } = &known;
-    forget_keys(target, mailbox, key_ids);
+    let DeviceRow { key_ids, .. } = &existing;
+    delete_keys(ctx, mailbox, key_ids);
     let key_ids = key_ids.clone();
     let banned = DeviceRow {
         key_ids: Vec::new(),
-        standing: Standing::Banned,
+        ownership: OwnershipProof::Banned,
         recovery: RecoveryCodes::default(),
         links: Vec::new(),
-        ..known
+        ..existing
     };
-    write(target.rows, mailbox, &banned);
+    write(ctx.rows, mailbox, &banned);
     Ok(Outcome::KeysRevoked { key_ids })
 }
 
 /// See `Command::RevokeKey`.
 pub(super) fn revoke<R: RowsWrite + ?Sized>(
-    target: &mut Target<'_, R>,
+    ctx: &mut ApplyContext<'_, R>,
     mailbox: &MailboxKey,
     key_id: Option<u64>,
 ) -> Result<Outcome, storage::Error> {
-    let Some(mut device) = read(target.rows, mailbox)? else {
+    let Some(mut device) = read(ctx.rows, mailbox)? else {
         return Ok(Outcome::KeysRevoked { key_ids: Vec::new() });
     };
-    let (revoked, left): (Vec<u64>, Vec<u64>) =
-        device.key_ids.iter().partition(|id| key_id.is_none_or(|one| one == **id));
-    let ends_links = key_id.is_none() && !device.links.is_empty();
-    if !revoked.is_empty() || ends_links {
-        forget_keys(target, mailbox, &revoked);
-        device.key_ids = left;
-        if ends_links {
+    let (revoked, remaining): (Vec<u64>, Vec<u64>) =
+        device.key_ids.iter().partition(|id| key_id.is_none_or(|wanted| wanted == **id));
+    let removes_links = key_id.is_none() && !device.links.is_empty();
+    if !revoked.is_empty() || removes_links {
+        delete_keys(ctx, mailbox, &revoked);
+        device.key_ids = remaining;
+        if removes_links {
             // Somebody else may have made them.
             device.links = Vec::new();
         }
-        write(target.rows, mailbox, &device);
+        write(ctx.rows, mailbox, &device);
     }
     Ok(Outcome::KeysRevoked { key_ids: revoked })
 }
@@ -331,15 +341,15 @@ pub(super) fn write(
     target.put(&layout::device(mailbox), rows::encode(device, ROW_BYTES));
 }
 
-pub(super) fn forget_keys<R: RowsWrite + ?Sized>(
-    target: &mut Target<'_, R>,
+pub(super) fn delete_keys<R: RowsWrite + ?Sized>(
+    ctx: &mut ApplyContext<'_, R>,
     mailbox: &MailboxKey,
     key_ids: &[u64],
 ) {
     for key_id in key_ids {
-        target.rows.delete(&layout::key(mailbox.slot(), *key_id));
+        ctx.rows.delete(&layout::api_key(mailbox.slot(), *key_id));
     }
     if !key_ids.is_empty() {
-        target.tell(|| Effect::KeysRevoked { mailbox: *mailbox, key_ids: key_ids.to_vec() });
+        ctx.emit(|| Effect::KeysRevoked { mailbox: *mailbox, key_ids: key_ids.to_vec() });
     }
 }

@@ -13,7 +13,7 @@ use crate::model::{Blob, MailboxKey, Priority};
 
 /// A message that is not a row yet.
 #[derive(Clone, Debug)]
-pub(super) struct FreshMessage {
+pub(super) struct UnflushedMessage {
     pub(super) priority: Priority,
     pub(super) seq: u64,
     pub(super) expires_ms: u64,
@@ -24,12 +24,12 @@ pub(super) struct FreshMessage {
     /// The content where it is too large for a row.
     pub(super) blob: Option<Box<Blob>>,
     /// See [`super::senders::hash`].
-    pub(super) sender: u64,
-    /// Where it is remembered: see [`super::dedup::Dedup::remember`].
-    pub(super) location: u64,
+    pub(super) sender_hash: u64,
+    /// Where it is remembered: see [`super::dedup::DedupTable::insert`].
+    pub(super) dedup_location: u64,
 }
 
-impl FreshMessage {
+impl UnflushedMessage {
     /// Bytes of its row and its blob.
     pub(super) fn bytes(&self) -> usize {
         self.value.len() + self.blob.as_deref().map_or(0, blob_bytes)
@@ -40,55 +40,56 @@ impl FreshMessage {
     }
 
     /// Of its entry in the expiry index.
-    fn due_key(&self, mailbox: &MailboxKey) -> [u8; 36] {
+    fn expiry_key(&self, mailbox: &MailboxKey) -> [u8; 36] {
         layout::expiry(self.expires_ms, mailbox, self.priority, self.seq)
     }
 
     /// Of its entry in the index of ids.
     fn id_key(&self, mailbox: &MailboxKey) -> [u8; 36] {
-        layout::id(mailbox, self.fingerprint, (self.priority, self.seq))
+        layout::id_index(mailbox, self.fingerprint, (self.priority, self.seq))
     }
 }
 
 /// See the module. In the order of delivery.
 #[derive(Debug, Default)]
-pub(super) struct FreshMessages(VecDeque<FreshMessage>);
+pub(super) struct UnflushedMessages(VecDeque<UnflushedMessage>);
 
-impl FreshMessages {
+impl UnflushedMessages {
     /// Takes one in that is not there.
-    pub(super) fn add(&mut self, message: FreshMessage) {
+    pub(super) fn insert(&mut self, message: UnflushedMessage) {
         match self.find((message.priority, message.seq)) {
-            Err(at) => self.0.insert(at, message),
+            Err(index) => self.0.insert(index, message),
             Ok(_) => unreachable!("each number is given once"),
         }
     }
 
     /// Takes one out.
-    pub(super) fn take(&mut self, place: (Priority, u64)) -> Option<FreshMessage> {
-        self.find(place).ok().and_then(|at| self.0.remove(at))
+    pub(super) fn remove(&mut self, position: (Priority, u64)) -> Option<UnflushedMessage> {
+        self.find(position).ok().and_then(|index| self.0.remove(index))
     }
 
     /// One of them.
-    pub(super) fn get(&self, place: (Priority, u64)) -> Option<&FreshMessage> {
-        self.find(place).ok().map(|at| &self.0[at])
+    pub(super) fn get(&self, position: (Priority, u64)) -> Option<&UnflushedMessage> {
+        self.find(position).ok().map(|index| &self.0[index])
     }
 
     fn find(&self, (priority, seq): (Priority, u64)) -> Result<usize, usize> {
-        self.0
-            .binary_search_by_key(&(Reverse(priority), seq), |one| (Reverse(one.priority), one.seq))
+        self.0.binary_search_by_key(&(Reverse(priority), seq), |message| {
+            (Reverse(message.priority), message.seq)
+        })
     }
 
     /// Makes rows of all.
-    pub(super) fn write(&mut self, mailbox: &MailboxKey, target: &mut (impl RowsWrite + ?Sized)) {
+    pub(super) fn flush(&mut self, mailbox: &MailboxKey, target: &mut (impl RowsWrite + ?Sized)) {
         for message in self.0.drain(..) {
             target.put_new(&message.key(mailbox), message.value.clone());
-            target.put_new(&message.due_key(mailbox), KEY_ONLY);
+            target.put_new(&message.expiry_key(mailbox), KEY_ONLY);
             target.put_new(&message.id_key(mailbox), KEY_ONLY);
         }
     }
 
     /// The messages' rows at `from <= key < to`, in their order.
-    pub(super) fn messages(
+    pub(super) fn message_rows(
         &self,
         mailbox: &MailboxKey,
         from: &[u8],
@@ -101,7 +102,7 @@ impl FreshMessages {
     }
 
     /// Their entries in the index of ids at `from <= key < to`, in no order.
-    pub(super) fn ids(
+    pub(super) fn id_index_rows(
         &self,
         mailbox: &MailboxKey,
         from: &[u8],
@@ -116,9 +117,9 @@ impl FreshMessages {
     pub(super) fn rows(&self, mailbox: &MailboxKey) -> impl Iterator<Item = (Bytes, Bytes)> {
         self.0.iter().flat_map(|message| {
             let key = Bytes::copy_from_slice(&message.key(mailbox));
-            let due = Bytes::copy_from_slice(&message.due_key(mailbox));
+            let expiry = Bytes::copy_from_slice(&message.expiry_key(mailbox));
             let id = Bytes::copy_from_slice(&message.id_key(mailbox));
-            [(key, message.value.clone()), (due, KEY_ONLY), (id, KEY_ONLY)]
+            [(key, message.value.clone()), (expiry, KEY_ONLY), (id, KEY_ONLY)]
         })
     }
 

@@ -9,21 +9,23 @@ use heliograph_storage::{self as storage, BlobId, RowsRead, RowsWrite};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Effect, Enqueue, Origin, Outcome, Parcel, ShardMachine, Turn,
-    blobs::{Blobs, is_held},
-    dedup::{Known, Status},
+    Effect, Enqueue, MessageOrigin, Outcome, RoutedMessage, SendOrder, ShardStateMachine,
+    blobs::{BlobTracker, is_referenced},
+    dedup::{DedupMatch, DedupStatus},
     devices, entities, layout,
-    rows::Standing,
+    rows::OwnershipProof,
     senders,
-    target::Target,
+    target::ApplyContext,
 };
-use crate::model::{DeviceId, MailboxKey, Priority, ROW_CONTENT_BYTES_MAX, ShardId, Uploaded};
+use crate::model::{
+    DeviceId, MAX_INLINE_CONTENT_BYTES, MailboxKey, Priority, ShardId, UploadedBlob,
+};
 
 /// Links of a device: more than anybody has phones, and each message costs a copy for each.
-pub const LINKS_MAX: usize = 8;
+pub const MAX_LINKS: usize = 8;
 
 /// What may stand before the content of a copy, beside what a row has room for: the MOSA gateway needs 145 bytes.
-const PREFACE_BYTES_MAX: usize = 256;
+const MAX_CONTENT_PREFIX_BYTES: usize = 256;
 
 /// A device's side of a link.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,9 +39,9 @@ pub struct LinkRow {
     /// The shard of that; `None` where both are in one.
     pub shard: Option<ShardId>,
     /// What stands before the content of each copy that the other one gets.
-    pub preface: Bytes,
+    pub content_prefix: Bytes,
     /// What the other one told this one when they were linked. Opaque.
-    pub told: Bytes,
+    pub peer_data: Bytes,
 }
 
 /// See [`super::Command::Link`].
@@ -75,94 +77,94 @@ impl LinkCommand {
 
 /// A copy of a message on its way to a linked device.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Copied {
+pub struct LinkedCopy {
     /// The link's number.
-    pub link: u64,
+    pub link_id: u64,
     /// What is to be stored there.
-    pub letter: Enqueue,
+    pub message: Enqueue,
 }
 
 /// See `Command::Link`.
 pub(super) fn apply<R: RowsWrite + ?Sized>(
-    target: &mut Target<'_, R>,
+    ctx: &mut ApplyContext<'_, R>,
     command: &LinkCommand,
 ) -> Result<Outcome, storage::Error> {
-    let Some(mut device) = devices::read(target.rows, &command.mailbox())? else {
+    let Some(mut device) = devices::read(ctx.rows, &command.mailbox())? else {
         return Ok(match command {
             LinkCommand::Add { .. } => Outcome::DeviceTaken,
-            LinkCommand::Remove { .. } => Outcome::Linked,
+            LinkCommand::Remove { .. } => Outcome::LinkUpdated,
         });
     };
     match command {
-        LinkCommand::Add { .. } if device.standing == Standing::Banned => {
+        LinkCommand::Add { .. } if device.ownership == OwnershipProof::Banned => {
             return Ok(Outcome::Banned);
         }
         LinkCommand::Add { public_key, .. } if device.public_key != *public_key => {
             return Ok(Outcome::DeviceTaken);
         }
         LinkCommand::Add { mailbox, link, .. } => {
-            device.links.retain(|known| known.device != link.device);
-            if device.links.len() >= LINKS_MAX {
-                return Ok(Outcome::LinksFull);
+            device.links.retain(|existing| existing.device != link.device);
+            if device.links.len() >= MAX_LINKS {
+                return Ok(Outcome::TooManyLinks);
             }
             device.links.push(link.clone());
-            let mailbox = target.mailboxes.get(target.rows, mailbox)?;
+            let mailbox = ctx.mailboxes.get_mut(ctx.rows, mailbox)?;
             mailbox.row.senders.get_or_insert_default().has_links = true;
         }
         // The mailbox learns with its next message that there are none.
-        LinkCommand::Remove { id, .. } => device.links.retain(|known| known.id != *id),
+        LinkCommand::Remove { id, .. } => device.links.retain(|existing| existing.id != *id),
     }
-    devices::write(target.rows, &command.mailbox(), &device);
-    Ok(Outcome::Linked)
+    devices::write(ctx.rows, &command.mailbox(), &device);
+    Ok(Outcome::LinkUpdated)
 }
 
 /// The links of a mailbox's device.
-pub(super) fn links(
+pub(super) fn read_links(
     source: &(impl RowsRead + ?Sized),
     mailbox: &MailboxKey,
 ) -> Result<Vec<LinkRow>, storage::Error> {
     Ok(devices::read(source, mailbox)?.map_or_else(Vec::new, |device| device.links))
 }
 
-impl ShardMachine {
+impl ShardStateMachine {
     /// Sends copies of a message to the devices that are linked with its recipient.
-    pub(super) fn copy<R: RowsWrite + ?Sized>(
+    pub(super) fn send_copies<R: RowsWrite + ?Sized>(
         &mut self,
-        target: &mut Target<'_, R>,
+        ctx: &mut ApplyContext<'_, R>,
         enqueue: &Enqueue,
     ) -> Result<(), storage::Error> {
-        let links = links(target.rows, &enqueue.mailbox)?;
+        let links = read_links(ctx.rows, &enqueue.mailbox)?;
         if links.is_empty() {
             // They ended with the device, or were taken away.
-            let row = &mut target.mailboxes.get(target.rows, &enqueue.mailbox)?.row;
+            let row = &mut ctx.mailboxes.get_mut(ctx.rows, &enqueue.mailbox)?.row;
             if let Some(senders) = &mut row.senders {
                 senders.has_links = false;
             }
         }
         // Who sent it has it.
         for link in links.iter().filter(|link| link.device != enqueue.sender) {
-            let copy = Parcel::Copy(copy(enqueue, link).into());
-            let posted = entities::post(target.rows, link.shard, &copy)?;
-            self.take_copies(target, &posted.copies)?;
-            if posted.is_posted {
-                target.tell(|| Effect::Posted);
+            let copy = RoutedMessage::LinkedCopy(make_copy(enqueue, link).into());
+            let routed = entities::route(ctx.rows, link.shard, &copy)?;
+            self.enqueue_copies(ctx, &routed.copies)?;
+            if routed.needs_dispatch {
+                ctx.emit(|| Effect::EntityMessagesPending);
             }
         }
         Ok(())
     }
 
     /// Takes copies in for devices that agreed to them.
-    pub(super) fn take_copies<R: RowsWrite + ?Sized>(
+    pub(super) fn enqueue_copies<R: RowsWrite + ?Sized>(
         &mut self,
-        target: &mut Target<'_, R>,
-        copies: &[Copied],
+        ctx: &mut ApplyContext<'_, R>,
+        copies: &[LinkedCopy],
     ) -> Result<(), storage::Error> {
-        for Copied { link, letter } in copies {
-            if links(target.rows, &letter.mailbox)?.iter().any(|one| one.id == *link) {
-                let room = self.room(&letter.mailbox);
-                let outcome = self.enqueue(target, letter, &room, Way::Copied)?;
+        for LinkedCopy { link_id, message } in copies {
+            if read_links(ctx.rows, &message.mailbox)?.iter().any(|other| other.id == *link_id) {
+                let quota = self.mailbox_quota(&message.mailbox);
+                let outcome = self.enqueue(ctx, message, &quota, EnqueuePath::LinkedCopy)?;
                 if matches!(outcome, Outcome::MailboxFull | Outcome::TooLarge) {
-                    entities::note_refused(target.rows)?;
+                    entities::count_rejected(ctx.rows)?;
                 }
             }
         }
@@ -172,63 +174,75 @@ impl ShardMachine {
 
 /// How a message comes to a mailbox.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Way {
-    Sent,
+pub(super) enum EnqueuePath {
+    Direct,
     /// From that of a linked device.
-    Copied,
+    LinkedCopy,
 }
 
-impl Way {
+impl EnqueuePath {
     /// Whether its id is to be shown with a mark, and which messages hold it back.
-    pub(super) fn marks(self, enqueue: &Enqueue, known: &[Known]) -> (bool, Vec<(Priority, u64)>) {
+    pub(super) fn resolve_id_collision(
+        self,
+        enqueue: &Enqueue,
+        duplicates: &[DedupMatch],
+    ) -> (bool, Vec<(Priority, u64)>) {
         match enqueue.origin {
             // It has one.
-            _ if self == Self::Copied => (false, Vec::new()),
+            _ if self == Self::LinkedCopy => (false, Vec::new()),
             // As a release does that knows no marks.
-            Origin::Untold => {
-                let pending = known.iter().filter(|one| one.entry.status == Status::Pending);
-                let places = pending.map(|one| (one.entry.priority, one.entry.seq));
-                (!known.is_empty(), places.collect())
+            MessageOrigin::Unspecified => {
+                let pending = duplicates
+                    .iter()
+                    .filter(|duplicate| duplicate.entry.status == DedupStatus::Pending);
+                let positions =
+                    pending.map(|duplicate| (duplicate.entry.priority, duplicate.entry.seq));
+                (!duplicates.is_empty(), positions.collect())
             }
-            _ => (!known.is_empty() || enqueue.message_id.unmarked().is_some(), Vec::new()),
+            _ => (
+                !duplicates.is_empty() || enqueue.message_id.without_suffix().is_some(),
+                Vec::new(),
+            ),
         }
     }
 
     /// The largest content of a row.
-    pub(super) fn content_bytes_max(self) -> usize {
+    pub(super) fn max_content_bytes(self) -> usize {
         match self {
-            Self::Sent => ROW_CONTENT_BYTES_MAX,
-            Self::Copied => ROW_CONTENT_BYTES_MAX + PREFACE_BYTES_MAX,
+            Self::Direct => MAX_INLINE_CONTENT_BYTES,
+            Self::LinkedCopy => MAX_INLINE_CONTENT_BYTES + MAX_CONTENT_PREFIX_BYTES,
         }
     }
 
     /// Whether a message may hold a blob. A copy that stays in the shard holds the same as the message.
-    pub(super) fn may_hold(
+    pub(super) fn can_acquire_blob(
         self,
         rows: &(impl RowsRead + ?Sized),
-        (blobs, time_ms): (&Blobs, u64),
-        uploaded: &Uploaded,
+        (blobs, time_ms): (&BlobTracker, u64),
+        uploaded: &UploadedBlob,
     ) -> Result<bool, storage::Error> {
-        let is_shared = self == Self::Copied && is_held(rows, BlobId(uploaded.blob.id))?;
-        Ok(is_shared || blobs.may_hold(rows, time_ms, uploaded)?)
+        let is_shared = self == Self::LinkedCopy && is_referenced(rows, BlobId(uploaded.blob.id))?;
+        Ok(is_shared || blobs.can_acquire(rows, time_ms, uploaded)?)
     }
 
     /// Whether a message stays out whose sender the mailbox does not accept.
-    pub(super) fn needs_welcome(
+    pub(super) fn rejects_unaccepted_sender(
         self,
         rows: &(impl RowsRead + ?Sized),
         enqueue: &Enqueue,
     ) -> Result<bool, storage::Error> {
         match self {
-            Self::Sent => Ok(enqueue.origin != Origin::Asked),
+            Self::Direct => Ok(enqueue.origin != MessageOrigin::Receipt),
             // The device that it was for has taken it.
-            Self::Copied => senders::blocks(rows, &enqueue.mailbox, enqueue.sender_fingerprint),
+            Self::LinkedCopy => {
+                senders::is_blocked(rows, &enqueue.mailbox, enqueue.sender_fingerprint)
+            }
         }
     }
 }
 
 /// What the other device gets of a message that this one got. A blob has no preface: that stands in the row.
-fn copy(enqueue: &Enqueue, link: &LinkRow) -> Copied {
+fn make_copy(enqueue: &Enqueue, link: &LinkRow) -> LinkedCopy {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&enqueue.fingerprint.to_le_bytes());
     hasher.update(&enqueue.sender_fingerprint.to_le_bytes());
@@ -236,23 +250,23 @@ fn copy(enqueue: &Enqueue, link: &LinkRow) -> Copied {
     let mut fingerprint = [0; 16];
     fingerprint.copy_from_slice(&hasher.finalize().as_bytes()[..16]);
     let fingerprint = u128::from_le_bytes(fingerprint);
-    let letter = Enqueue {
+    let message = Enqueue {
         mailbox: link.mailbox,
         sender: enqueue.sender.clone(),
         // Its sender may have sent another one under the same id there, and learns of this one nothing.
-        message_id: enqueue.message_id.with_mark(layout::found_by(fingerprint)),
+        message_id: enqueue.message_id.with_suffix(layout::id_hash(fingerprint)),
         priority: enqueue.priority,
         ttl_ms: enqueue.ttl_ms,
         fingerprint,
         sender_fingerprint: enqueue.sender_fingerprint,
         content_fingerprint: enqueue.content_fingerprint,
-        content: [&link.preface[..], &enqueue.content].concat().into(),
-        turn: Turn::default(),
+        content: [&link.content_prefix[..], &enqueue.content].concat().into(),
+        order: SendOrder::default(),
         blob: enqueue.blob.clone(),
         origin: enqueue.origin,
         receipt: None,
     };
-    Copied { link: link.id, letter }
+    LinkedCopy { link_id: link.id, message }
 }
 
 #[cfg(test)]

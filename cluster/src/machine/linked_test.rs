@@ -1,10 +1,10 @@
-use heliograph_contracts::{Accepts, ContactState};
+use heliograph_contracts::{AcceptPolicy, ContactState};
 
 use super::{
     super::{
-        Ban, Command, Contacts, ContactsChange, EntityCommand, EntityOutcome, Epoch, Limits,
-        Parcel, Release, blobs, entities, queries, rows,
-        test_support::{Bench, large, mailbox, message, register},
+        Ban, Command, ContactsChange, EntityCommand, EntityOutcome, OutboxEpoch, ReleaseDevice,
+        RoutedMessage, ShardConfig, UpdateContacts, blobs, entities, queries, rows,
+        test_support::{TestShard, mailbox, message, register, with_blob},
     },
     *,
 };
@@ -17,247 +17,263 @@ fn device(number: u8) -> DeviceId {
 }
 
 /// One side of the link.
-fn add(from: u8, to: u8, shard: Option<ShardId>) -> Command {
+fn add_link(from: u8, to: u8, shard: Option<ShardId>) -> Command {
     let link = LinkRow {
         id: LINK,
         device: device(to),
         mailbox: mailbox(to),
         shard,
-        preface: format!("for {from}: ").into(),
-        told: Bytes::new(),
+        content_prefix: format!("for {from}: ").into(),
+        peer_data: Bytes::new(),
     };
-    let add = LinkCommand::Add { mailbox: mailbox(from), public_key: [from; 32], link };
-    Command::Link(add.into())
+    let command = LinkCommand::Add { mailbox: mailbox(from), public_key: [from; 32], link };
+    Command::Link(command.into())
 }
 
 /// Devices 1 and 2, linked with each other in one shard.
-fn bench() -> Bench {
-    let mut bench = Bench::new(Limits::default());
+fn shard() -> TestShard {
+    let mut shard = TestShard::new(ShardConfig::default());
     for number in [1, 2, 3] {
-        bench.one(Command::Register(register(number, number, number.into())));
+        shard.apply_one(Command::Register(register(number, number, number.into())));
     }
-    assert_eq!(bench.one(add(1, 2, None)), Outcome::Linked);
-    assert_eq!(bench.one(add(2, 1, None)), Outcome::Linked);
-    bench
+    assert_eq!(shard.apply_one(add_link(1, 2, None)), Outcome::LinkUpdated);
+    assert_eq!(shard.apply_one(add_link(2, 1, None)), Outcome::LinkUpdated);
+    shard
 }
 
-fn waiting(bench: &Bench, of: u8) -> Vec<Message> {
-    let all = queries::mailbox_pending(&bench.current(), &mailbox(of), None, 100, usize::MAX, 0);
-    all.unwrap().into_iter().map(|one| (*one).clone()).collect()
+fn pending(shard: &TestShard, to: u8) -> Vec<Message> {
+    let all =
+        queries::pending_messages(&shard.merged_rows(), &mailbox(to), None, 100, usize::MAX, 0);
+    all.unwrap().into_iter().map(|item| (*item).clone()).collect()
 }
 
-fn contents(bench: &Bench, of: u8) -> Vec<String> {
-    let text = |one: &Message| String::from_utf8(one.content.to_vec()).unwrap();
-    waiting(bench, of).iter().map(text).collect()
+fn contents(shard: &TestShard, to: u8) -> Vec<String> {
+    let to_text = |item: &Message| String::from_utf8(item.content.to_vec()).unwrap();
+    pending(shard, to).iter().map(to_text).collect()
 }
 
-fn send(bench: &mut Bench, to: u8, sender: &str, id: &str) {
-    let outcome = bench.one(Command::Enqueue(message(to, sender, id, id)));
+fn send(shard: &mut TestShard, to: u8, sender: &str, id: &str) {
+    let outcome = shard.apply_one(Command::Enqueue(message(to, sender, id, id)));
     assert!(matches!(outcome, Outcome::Enqueued { .. }), "{outcome:?}");
 }
 
 #[test]
-fn each_gets_a_copy_of_what_the_other_one_gets_and_no_copy_of_that() {
-    let mut bench = bench();
-    send(&mut bench, 1, "bob", "m");
-    send(&mut bench, 1, "bob", "m");
-    send(&mut bench, 2, "bob", "m");
-    bench.reload();
-    send(&mut bench, 2, "bob", "n");
-    send(&mut bench, 3, "bob", "o");
-    assert_eq!(contents(&bench, 1), ["m", "for 2: m", "for 2: n"]);
-    assert_eq!(contents(&bench, 2), ["for 1: m", "m", "n"]);
-    assert_eq!(contents(&bench, 3), ["o"]);
-    let copy = &waiting(&bench, 2)[0];
-    assert_eq!((copy.sender.as_str(), copy.message_id.unmarked().unwrap().as_str()), ("bob", "m"));
+fn linked_devices_receive_copies_without_loops() {
+    let mut shard = shard();
+    send(&mut shard, 1, "bob", "m");
+    send(&mut shard, 1, "bob", "m");
+    send(&mut shard, 2, "bob", "m");
+    shard.reload();
+    send(&mut shard, 2, "bob", "n");
+    send(&mut shard, 3, "bob", "o");
+    assert_eq!(contents(&shard, 1), ["m", "for 2: m", "for 2: n"]);
+    assert_eq!(contents(&shard, 2), ["for 1: m", "m", "n"]);
+    assert_eq!(contents(&shard, 3), ["o"]);
+    let copy = &pending(&shard, 2)[0];
+    assert_eq!(
+        (copy.sender.as_str(), copy.message_id.without_suffix().unwrap().as_str()),
+        ("bob", "m")
+    );
     // It has a name of its own, by which it is found.
-    let by = copy.message_id.mark().unwrap();
-    let found = queries::find_by_mark(&bench.current(), &mailbox(2), by).unwrap();
+    let suffix = copy.message_id.suffix().unwrap();
+    let found = queries::find_by_suffix(&shard.merged_rows(), &mailbox(2), suffix).unwrap();
     assert_eq!(found[0].message_id, copy.message_id);
     // What one of the two writes to the other they have both.
-    send(&mut bench, 1, device(2).as_str(), "p");
-    assert_eq!(waiting(&bench, 2).len(), 3);
+    send(&mut shard, 1, device(2).as_str(), "p");
+    assert_eq!(pending(&shard, 2).len(), 3);
 }
 
 #[test]
-fn one_side_alone_gets_nothing_and_whatever_ends_a_device_ends_its_links() {
+fn unlink_release_ban_and_revocation_stop_copies() {
     let ban =
         |is_banned| Command::Ban(Ban { mailbox: mailbox(1), device: device(1), is_banned }.into());
-    let release = Release {
+    let release = ReleaseDevice {
         mailbox: mailbox(1),
         device: device(1),
         public_key: [9; 32],
-        since_ms: 9,
-        clears: false,
+        requested_ms: 9,
+        clears_contacts: false,
     };
-    let ends: [Vec<Command>; 4] = [
+    let revocations: [Vec<Command>; 4] = [
         vec![Command::Link(LinkCommand::Remove { mailbox: mailbox(1), id: LINK }.into())],
-        vec![Command::Release(release)],
+        vec![Command::ReleaseDevice(release)],
         vec![ban(true), ban(false)],
         vec![Command::RevokeKey { mailbox: mailbox(1), key_id: None }],
     ];
-    for end in ends {
-        let mut bench = bench();
-        end.into_iter().for_each(|command| drop(bench.one(command)));
-        send(&mut bench, 1, "bob", "to 1");
-        send(&mut bench, 2, "bob", "to 2");
+    for commands in revocations {
+        let mut shard = shard();
+        commands.into_iter().for_each(|command| drop(shard.apply_one(command)));
+        send(&mut shard, 1, "bob", "to 1");
+        send(&mut shard, 2, "bob", "to 2");
         assert_eq!(
-            (contents(&bench, 1), contents(&bench, 2)),
+            (contents(&shard, 1), contents(&shard, 2)),
             (vec!["to 1".into()], vec!["to 2".into()])
         );
     }
 }
 
 #[test]
-fn a_link_takes_the_devices_key_and_there_are_few() {
-    let mut bench = bench();
-    let Command::Link(mut theirs) = add(1, 3, None) else { unreachable!() };
-    if let LinkCommand::Add { public_key, .. } = &mut *theirs {
+fn link_requires_device_key_and_respects_limit() {
+    let mut shard = shard();
+    let Command::Link(mut forged) = add_link(1, 3, None) else { unreachable!() };
+    if let LinkCommand::Add { public_key, .. } = &mut *forged {
         *public_key = [66; 32];
     }
-    assert_eq!(bench.one(Command::Link(theirs)), Outcome::DeviceTaken);
-    let added = (3..100).take_while(|other| bench.one(add(1, *other, None)) == Outcome::Linked);
-    assert_eq!(added.count(), LINKS_MAX - 1);
-    assert_eq!(bench.one(add(1, 2, None)), Outcome::Linked, "another one to the same device");
+    assert_eq!(shard.apply_one(Command::Link(forged)), Outcome::DeviceTaken);
+    let added = (3..100)
+        .take_while(|other| shard.apply_one(add_link(1, *other, None)) == Outcome::LinkUpdated);
+    assert_eq!(added.count(), MAX_LINKS - 1);
+    assert_eq!(
+        shard.apply_one(add_link(1, 2, None)),
+        Outcome::LinkUpdated,
+        "another one to the same device"
+    );
 }
 
 #[test]
-fn a_stranger_fills_no_more_of_a_mailbox_by_copies() {
-    let limits = Limits { mailbox_messages_max: 40, ..Limits::default() };
-    let mut bench = Bench::new(limits);
+fn copies_count_against_sender_share() {
+    let config = ShardConfig { max_mailbox_messages: 40, ..ShardConfig::default() };
+    let mut shard = TestShard::new(config);
     for number in [1, 2] {
-        bench.one(Command::Register(register(number, number, number.into())));
+        shard.apply_one(Command::Register(register(number, number, number.into())));
     }
-    bench.one(add(1, 2, None));
-    bench.one(add(2, 1, None));
+    shard.apply_one(add_link(1, 2, None));
+    shard.apply_one(add_link(2, 1, None));
     for number in 0..30 {
         let id = number.to_string();
         let mut spam = message(1, "mallory", &id, &id);
-        spam.origin = crate::machine::Origin::Settled;
-        bench.one(Command::Enqueue(spam));
-        let items = waiting(&bench, 1).iter().map(Message::place).collect();
-        bench.one(Command::Acknowledge { mailbox: mailbox(1), items });
+        spam.origin = crate::machine::MessageOrigin::EstablishedDevice;
+        shard.apply_one(Command::Enqueue(spam));
+        let items = pending(&shard, 1).iter().map(Message::position).collect();
+        shard.apply_one(Command::Acknowledge { mailbox: mailbox(1), items });
     }
-    let shared = waiting(&bench, 2).len();
-    assert!((1..=10).contains(&shared), "a quarter: {shared}");
+    let copy_count = pending(&shard, 2).len();
+    assert!((1..=10).contains(&copy_count), "a quarter: {copy_count}");
 }
 
 #[test]
-fn who_is_blocked_comes_by_no_other_way_and_a_policy_keeps_no_copy_out() {
-    let mut bench = bench();
-    let contacts =
-        |change| Command::Contacts(Contacts { mailbox: mailbox(2), change, key_id: None }.into());
-    bench.one(contacts(ContactsChange::Accept(Accepts::Listed, 1)));
-    send(&mut bench, 1, "bob", "m");
-    let bob = message(2, "bob", "m", "m").sender_fingerprint;
-    bench.one(contacts(ContactsChange::Set(bob, Some(ContactState::Blocked))));
-    send(&mut bench, 1, "bob", "n");
-    assert_eq!(contents(&bench, 2), ["for 1: m"]);
-}
-
-#[test]
-fn copies_go_to_other_shards_once() {
-    let mut bench = bench();
-    let there = ShardId(5);
-    bench.one(add(1, 4, Some(there)));
-    send(&mut bench, 1, "bob", "m");
-    bench.reload();
-    // The outbox: see `docs/reference/rows.md`.
-    let sent = bench.rows.iter().find(|(key, _)| key.starts_with(b"\xff\xff\x09")).unwrap();
-    let parcel: Parcel = rows::decode(sent.1).unwrap();
-    let mut other = Bench::new(Limits::default());
-    other.one(Command::Register(register(4, 4, 1)));
-    let arrive = |first| {
-        let epoch = Epoch::default();
-        let parcels = vec![parcel.clone()];
-        Command::Entities(EntityCommand::Arrive { from: ShardId(0), epoch, first, parcels }.into())
+fn copies_bypass_accept_policy_but_not_blocks() {
+    let mut shard = shard();
+    let contacts = |change| {
+        Command::UpdateContacts(UpdateContacts { mailbox: mailbox(2), change, key_id: None }.into())
     };
-    other.one(arrive(1));
+    shard.apply_one(contacts(ContactsChange::SetPolicy(AcceptPolicy::Listed, 1)));
+    send(&mut shard, 1, "bob", "m");
+    let bob = message(2, "bob", "m", "m").sender_fingerprint;
+    shard.apply_one(contacts(ContactsChange::Set(bob, Some(ContactState::Blocked))));
+    send(&mut shard, 1, "bob", "n");
+    assert_eq!(contents(&shard, 2), ["for 1: m"]);
+}
+
+#[test]
+fn cross_shard_copy_is_stored_once() {
+    let mut shard = shard();
+    let remote_shard = ShardId(5);
+    shard.apply_one(add_link(1, 4, Some(remote_shard)));
+    send(&mut shard, 1, "bob", "m");
+    shard.reload();
+    // The outbox: see `docs/reference/rows.md`.
+    let outbox_row = shard.rows.iter().find(|(key, _)| key.starts_with(b"\xff\xff\x09")).unwrap();
+    let outbox_message: RoutedMessage = rows::decode(outbox_row.1).unwrap();
+    let mut other = TestShard::new(ShardConfig::default());
+    other.apply_one(Command::Register(register(4, 4, 1)));
+    let receive = |first_seq| {
+        let epoch = OutboxEpoch::default();
+        let messages = vec![outbox_message.clone()];
+        Command::Entities(
+            EntityCommand::Receive { from: ShardId(0), epoch, first_seq, messages }.into(),
+        )
+    };
+    other.apply_one(receive(1));
     assert_eq!(contents(&other, 4), [""; 0], "it has not agreed");
-    other.one(add(4, 1, Some(ShardId(0))));
+    other.apply_one(add_link(4, 1, Some(ShardId(0))));
     for _ in 0..3 {
-        other.one(arrive(2));
+        other.apply_one(receive(2));
     }
     assert_eq!(contents(&other, 4), ["for 1: m"]);
-    assert_eq!(waiting(&other, 4)[0].priority, Priority::Normal);
+    assert_eq!(pending(&other, 4)[0].priority, Priority::Normal);
 }
 
 #[test]
-fn the_largest_content_of_a_row_is_copied_whole() {
-    let mut bench = bench();
-    let content = "x".repeat(ROW_CONTENT_BYTES_MAX);
-    bench.one(Command::Enqueue(message(1, "bob", "m", &content)));
-    assert_eq!(contents(&bench, 2), [format!("for 1: {content}")]);
+fn largest_inline_message_is_copied_with_prefix() {
+    let mut shard = shard();
+    let content = "x".repeat(MAX_INLINE_CONTENT_BYTES);
+    shard.apply_one(Command::Enqueue(message(1, "bob", "m", &content)));
+    assert_eq!(contents(&shard, 2), [format!("for 1: {content}")]);
 }
 
-fn acknowledge(bench: &mut Bench, of: u8) {
-    let items = waiting(bench, of).iter().map(Message::place).collect();
-    bench.one(Command::Acknowledge { mailbox: mailbox(of), items });
+fn acknowledge(shard: &mut TestShard, to: u8) {
+    let items = pending(shard, to).iter().map(Message::position).collect();
+    shard.apply_one(Command::Acknowledge { mailbox: mailbox(to), items });
 }
 
 /// How many blobs the shard holds, and how many it let go since this was last asked.
-fn blobs(bench: &mut Bench) -> (usize, usize) {
-    let held = blobs::held(&bench.current(), blobs::blob_id(0, 0), 9).unwrap().len();
-    (held, bench.machine.take_released().len())
+fn blob_counts(shard: &mut TestShard) -> (usize, usize) {
+    let referenced =
+        blobs::list_blobs(&shard.merged_rows(), blobs::blob_id(0, 0), 9).unwrap().len();
+    (referenced, shard.machine.take_released_blobs().len())
 }
 
 #[test]
-fn a_blob_stays_until_the_last_copy_has_left() {
+fn blob_is_released_after_last_copy_is_acknowledged() {
     for first in [1, 2] {
-        let mut bench = bench();
-        bench.machine.set_voters(vec![[1, 2, 3].into()]);
-        let large = large(message(1, "bob", "m", "x"), 50, 500_000);
-        bench.one(Command::Enqueue(large.clone()));
-        bench.one(Command::Enqueue(large));
-        bench.reload();
-        let [own, copy] = [1, 2].map(|of| waiting(&bench, of).remove(0));
-        assert_eq!((&copy.content[..], &copy.blob), (&b"for 1: "[..], &own.blob));
-        assert_eq!(blobs(&mut bench), (1, 0));
-        acknowledge(&mut bench, first);
-        assert_eq!(blobs(&mut bench), (1, 0), "the other one waits");
-        acknowledge(&mut bench, 3 - first);
-        assert_eq!(blobs(&mut bench), (0, 1));
+        let mut shard = shard();
+        shard.machine.set_voters(vec![[1, 2, 3].into()]);
+        let large = with_blob(message(1, "bob", "m", "x"), 50, 500_000);
+        shard.apply_one(Command::Enqueue(large.clone()));
+        shard.apply_one(Command::Enqueue(large));
+        shard.reload();
+        let [original, copy] = [1, 2].map(|to| pending(&shard, to).remove(0));
+        assert_eq!((&copy.content[..], &copy.blob), (&b"for 1: "[..], &original.blob));
+        assert_eq!(blob_counts(&mut shard), (1, 0));
+        acknowledge(&mut shard, first);
+        assert_eq!(blob_counts(&mut shard), (1, 0), "the other one waits");
+        acknowledge(&mut shard, 3 - first);
+        assert_eq!(blob_counts(&mut shard), (0, 1));
     }
 }
 
 #[test]
-fn a_blob_stays_until_its_copy_is_in_the_other_shard() {
-    let (mut bench, there) = (bench(), ShardId(5));
-    bench.machine.set_voters(vec![[1, 2, 3].into()]);
-    bench.one(add(1, 4, Some(there)));
-    bench.one(Command::Link(LinkCommand::Remove { mailbox: mailbox(2), id: LINK }.into()));
-    send(&mut bench, 1, "bob", "small");
-    bench.one(Command::Enqueue(large(message(1, "bob", "m", "x"), 50, 500_000)));
-    acknowledge(&mut bench, 1);
-    assert_eq!(blobs(&mut bench), (1, 0), "it is on its way");
-    let batch = entities::queries::batch(&bench.current(), there, 9, usize::MAX).unwrap();
-    assert_eq!(batch.parcels.len(), 2);
+fn blob_is_referenced_until_remote_shard_stores_copy() {
+    let (mut shard, remote_shard) = (shard(), ShardId(5));
+    shard.machine.set_voters(vec![[1, 2, 3].into()]);
+    shard.apply_one(add_link(1, 4, Some(remote_shard)));
+    shard.apply_one(Command::Link(LinkCommand::Remove { mailbox: mailbox(2), id: LINK }.into()));
+    send(&mut shard, 1, "bob", "small");
+    shard.apply_one(Command::Enqueue(with_blob(message(1, "bob", "m", "x"), 50, 500_000)));
+    acknowledge(&mut shard, 1);
+    assert_eq!(blob_counts(&mut shard), (1, 0), "it is on its way");
+    let batch =
+        entities::queries::outbox_batch(&shard.merged_rows(), remote_shard, 9, usize::MAX).unwrap();
+    assert_eq!(batch.messages.len(), 2);
 
-    let mut other = Bench::new(Limits::default());
+    let mut other = TestShard::new(ShardConfig::default());
     other.machine.set_voters(vec![[3, 4, 5].into()]);
-    other.one(Command::Register(register(4, 4, 1)));
-    other.one(add(4, 1, Some(ShardId(0))));
-    let mut arrive = |parcels: &[Parcel]| {
-        let (from, epoch, parcels) = (ShardId(0), batch.epoch, parcels.to_vec());
-        let command = EntityCommand::Arrive { from, epoch, first: batch.first, parcels };
+    other.apply_one(Command::Register(register(4, 4, 1)));
+    other.apply_one(add_link(4, 1, Some(ShardId(0))));
+    let mut receive = |messages: &[RoutedMessage]| {
+        let (from, epoch, messages) = (ShardId(0), batch.epoch, messages.to_vec());
+        let command = EntityCommand::Receive { from, epoch, first_seq: batch.first_seq, messages };
         let command = Command::Entities(command.into());
-        assert!(command.holds_blob());
-        let outcome = other.one(command);
-        let Outcome::Entities(EntityOutcome::Arrived { last }) = outcome else { unreachable!() };
-        (last, contents(&other, 4).len(), blobs(&mut other))
+        assert!(command.references_blob());
+        let outcome = other.apply_one(command);
+        let Outcome::Entities(EntityOutcome::Received { last_seq }) = outcome else {
+            unreachable!()
+        };
+        (last_seq, contents(&other, 4).len(), blob_counts(&mut other))
     };
-    assert_eq!(arrive(&batch.parcels), (1, 1, (0, 0)), "its content is not there yet");
-    let mut parcels = batch.parcels.clone();
-    let Parcel::Copy(copied) = &mut parcels[1] else { unreachable!() };
-    copied.letter.blob.as_mut().unwrap().on = vec![4, 5];
-    assert_eq!(arrive(&parcels), (2, 2, (1, 0)));
-    assert_eq!(arrive(&parcels), (2, 2, (1, 0)), "once");
+    assert_eq!(receive(&batch.messages), (1, 1, (0, 0)), "its content is not there yet");
+    let mut messages = batch.messages.clone();
+    let RoutedMessage::LinkedCopy(linked_copy) = &mut messages[1] else { unreachable!() };
+    linked_copy.message.blob.as_mut().unwrap().replicas = vec![4, 5];
+    assert_eq!(receive(&messages), (2, 2, (1, 0)));
+    assert_eq!(receive(&messages), (2, 2, (1, 0)), "once");
     acknowledge(&mut other, 4);
-    assert_eq!(blobs(&mut other), (0, 1));
+    assert_eq!(blob_counts(&mut other), (0, 1));
 
-    for last in [1, 2, 2] {
-        let sent = EntityCommand::Sent { to: there, last };
-        bench.one(Command::Entities(sent.into()));
-        assert_eq!(blobs(&mut bench).0, usize::from(last == 1));
+    for last_seq in [1, 2, 2] {
+        let outbox_command = EntityCommand::TruncateOutbox { to: remote_shard, last_seq };
+        shard.apply_one(Command::Entities(outbox_command.into()));
+        assert_eq!(blob_counts(&mut shard).0, usize::from(last_seq == 1));
     }
 }

@@ -38,24 +38,29 @@ mod target;
 #[cfg(test)]
 pub(crate) mod test_support;
 
-pub use blobs::{BlobRow, Holder, Released};
-pub use bounds::Bounds;
+pub use blobs::{BlobOwner, BlobRow, ReleasedBlob};
+pub use bounds::ShardQuotas;
 pub use calendar::{Calendar, ClockCommand};
-pub use clock::{JUMP_MS, LARGE_JUMP_MS, Readings, ShardClock};
+pub use clock::{ClockReadings, JUMP_THRESHOLD_MS, LARGE_JUMP_THRESHOLD_MS, ShardClock};
 pub use codec::DecodeError;
 pub use command::*;
-pub use current_rows::CurrentRows;
-pub use delivery::{Delivery, DeliveryLimits, Input, Output, Resting, Resume, SubscriptionId};
-pub use deposit::Deposit;
-pub use entities::{EntityChange, EntityCommand, EntityOutcome, EntityPlace, Epoch, Parcel};
+pub use current_rows::MergedRows;
+pub use delivery::{
+    DeliveryInput, DeliveryLimits, DeliveryOutput, DeliveryState, PassivatedDelivery,
+    SubscriptionId, SubscriptionResume,
+};
+pub use deposit::QuotaQuery;
+pub use entities::{
+    EntityAddress, EntityChange, EntityCommand, EntityOutcome, OutboxEpoch, RoutedMessage,
+};
 pub use layout::{RowKind, row_kind};
-pub use limits::{Limits, Shares};
-pub use linked::{Copied, LINKS_MAX, LinkCommand, LinkRow};
-pub use outcome::{Effect, Outcome, Removal};
-pub use pending::{Found, Gap, LaneCounts, LaneRead, MailboxCounts};
-pub use recovery::{RecoveryCommand, RecoveryHash, SetRecovery};
-pub use rooms::Rooms;
-pub use rows::{DeviceRow, KeyRow, Standing};
+pub use limits::{SenderShares, ShardConfig};
+pub use linked::{LinkCommand, LinkRow, LinkedCopy, MAX_LINKS};
+pub use outcome::{Effect, Outcome, RemovalReason};
+pub use pending::{Gap, MailboxCounts, MessageSummary, QueueCounts, QueuePage};
+pub use recovery::{RecoveryCommand, RecoveryProofHash, SetRecoveryCode};
+pub use rooms::QuotaOverrides;
+pub use rows::{ApiKeyRow, DeviceRow, OwnershipProof};
 pub use senders::hash as sender_hash;
-pub use shard::{Applied, ShardMachine};
-pub use tallies::Tally;
+pub use shard::{ApplyResult, ShardStateMachine};
+pub use tallies::UsageTotals;

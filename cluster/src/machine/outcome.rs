@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{EntityOutcome, EntityPlace};
+use super::{EntityAddress, EntityOutcome};
 use crate::model::{MailboxKey, Message, Priority};
 
 /// What applying a [`super::Command`] answers to whoever proposed it.
@@ -45,25 +45,28 @@ pub enum Outcome {
         /// How many.
         count: u32,
         /// Whether more are due.
-        more: bool,
+        has_more: bool,
     },
-    /// The content exceeds [`crate::model::ROW_CONTENT_BYTES_MAX`]. Whoever proposes checks before;
+    /// The content exceeds [`crate::model::MAX_INLINE_CONTENT_BYTES`]. Whoever proposes checks before;
     /// this keeps a faulty proposal from stopping the shard.
     TooLarge,
     /// Another device of the slot has an API key with this id: propose again with another one.
     KeyIdTaken,
     /// The message that goes before this one has not had its turn: see [`super::Turn`]. Nothing was done.
-    OutOfTurn,
+    #[serde(rename = "OutOfTurn")]
+    OutOfOrder,
     /// To [`super::Command::Entities`].
     Entities(EntityOutcome),
     /// The blob cannot be held: see [`crate::model::Uploaded`]. Nothing was done; write it anew.
     NotUploaded,
     /// The recipient takes no messages from this sender.
-    NotAccepted,
+    #[serde(rename = "NotAccepted")]
+    SenderNotAccepted,
     /// The contacts are as they were asked to be.
     ContactsChanged,
     /// The mailbox names as many others as it may. Nothing was done.
-    ContactsFull,
+    #[serde(rename = "ContactsFull")]
+    TooManyContacts,
     /// An operator has banned the device.
     Banned,
     /// To [`super::Command::Cancel`]: whether the message was still there.
@@ -73,22 +76,28 @@ pub enum Outcome {
     /// The recovery code is none of the device's, or does not count any more. Nothing was done.
     RecoveryInvalid,
     /// Too many recovery codes were set by signatures. Nothing was done.
-    RecoveryFull,
+    #[serde(rename = "RecoveryFull")]
+    TooManyRecoveryCodes,
     /// A phone took the device over, and has the API key.
     Recovered {
         /// The API keys that ended.
         key_ids: Vec<u64>,
     },
     /// The shard goes by the bounds.
-    Bounded,
+    #[serde(rename = "Bounded")]
+    QuotasSet,
     /// As much of the sender waits as may, everywhere together. Leaders say it, before anything is proposed.
-    SenderFull,
+    #[serde(rename = "SenderFull")]
+    SenderQuotaExceeded,
     /// The disks fill up, and the sender is new, or the message large. The same.
-    NoRoom,
+    #[serde(rename = "NoRoom")]
+    InsufficientStorage,
     /// The device's side of the link is as it was asked to be.
-    Linked,
+    #[serde(rename = "Linked")]
+    LinkUpdated,
     /// The device is linked with as many others as it may be. Nothing was done.
-    LinksFull,
+    #[serde(rename = "LinksFull")]
+    TooManyLinks,
     /// The number of blobs that [`super::Command::WriteOffBlobs`] wrote off.
     BlobsWrittenOff(u32),
     /// To [`super::Command::Clock`]: whether the shard's confirmed date changed.
@@ -100,13 +109,13 @@ pub enum Outcome {
 #[non_exhaustive]
 pub enum Effect {
     /// A message arrived in a mailbox.
-    Arrived {
+    Enqueued {
         /// Which mailbox.
         mailbox: MailboxKey,
         /// The message.
         message: Arc<Message>,
         /// Whether its recipient wants to be woken for it.
-        wakes: bool,
+        push_enabled: bool,
     },
     /// Messages left a mailbox.
     Removed {
@@ -115,7 +124,7 @@ pub enum Effect {
         /// Which messages.
         items: Vec<(Priority, u64)>,
         /// Why.
-        reason: Removal,
+        reason: RemovalReason,
     },
     /// API keys were revoked.
     KeysRevoked {
@@ -125,18 +134,18 @@ pub enum Effect {
         key_ids: Vec<u64>,
     },
     /// Messages of entities wait: to be received here, or to be sent to another shard.
-    Posted,
+    EntityMessagesPending,
     /// Rows of an entity changed.
     EntityChanged {
         /// Which one.
-        entity: EntityPlace,
+        entity: EntityAddress,
     },
 }
 
 /// Why a message left its mailbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "u8", try_from = "u8")]
-pub enum Removal {
+pub enum RemovalReason {
     /// The recipient has it.
     Acknowledged,
     /// Its time ran out; its number reaches the recipient as `skipped`.
@@ -145,9 +154,9 @@ pub enum Removal {
     Cancelled,
 }
 
-impl Removal {
+impl RemovalReason {
     /// The word clients see in a `skipped` frame; `None` where no client is told.
-    pub fn reason(self) -> Option<&'static str> {
+    pub fn skip_reason(self) -> Option<&'static str> {
         match self {
             Self::Acknowledged => None,
             Self::Expired => Some("expired"),
@@ -156,17 +165,17 @@ impl Removal {
     }
 }
 
-impl From<Removal> for u8 {
-    fn from(reason: Removal) -> Self {
+impl From<RemovalReason> for u8 {
+    fn from(reason: RemovalReason) -> Self {
         match reason {
-            Removal::Acknowledged => 1,
-            Removal::Expired => 2,
-            Removal::Cancelled => 3,
+            RemovalReason::Acknowledged => 1,
+            RemovalReason::Expired => 2,
+            RemovalReason::Cancelled => 3,
         }
     }
 }
 
-impl TryFrom<u8> for Removal {
+impl TryFrom<u8> for RemovalReason {
     type Error = &'static str;
     fn try_from(reason: u8) -> Result<Self, Self::Error> {
         match reason {

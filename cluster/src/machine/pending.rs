@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::Removal;
+use super::RemovalReason;
 use crate::model::{DeviceId, Message, MessageId, Priority};
 
 /// Numbers of one priority that will never come, and why.
@@ -12,14 +12,14 @@ pub struct Gap {
     pub from: u64,
     /// The last number.
     pub to: u64,
-    /// [`Removal::Expired`] or [`Removal::Cancelled`].
-    pub reason: Removal,
+    /// [`RemovalReason::Expired`] or [`RemovalReason::Cancelled`].
+    pub reason: RemovalReason,
 }
 
 /// Everything there is to tell of the numbers `from..end` of one priority: what is neither in
 /// `items` nor in `gaps` was acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LaneRead {
+pub struct QueuePage {
     /// The first number asked for.
     pub from: u64,
     /// The first number that this read does not tell of.
@@ -32,7 +32,7 @@ pub struct LaneRead {
 
 /// What a mailbox holds of one priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LaneCounts {
+pub struct QueueCounts {
     /// The number the next message gets.
     pub next_seq: u64,
     /// How many messages are pending.
@@ -45,12 +45,12 @@ pub struct LaneCounts {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MailboxCounts {
     /// By priority level.
-    pub lanes: [LaneCounts; crate::model::PRIORITIES],
+    pub queues: [QueueCounts; crate::model::PRIORITY_COUNT],
     /// Bytes of pending contents, with their headers.
     pub bytes: u64,
 }
 
-impl Default for LaneCounts {
+impl Default for QueueCounts {
     fn default() -> Self {
         Self { next_seq: 1, count: 0, gaps: 0 }
     }
@@ -58,7 +58,7 @@ impl Default for LaneCounts {
 
 /// A pending message found by its id or number, without its content.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct MessageSummary {
     /// Its priority.
     pub priority: Priority,
     /// Its number.

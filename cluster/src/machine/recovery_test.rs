@@ -1,191 +1,245 @@
-use heliograph_contracts::{Accepts, ContactState};
+use heliograph_contracts::{AcceptPolicy, ContactState};
 
 use super::{
     super::{
-        Ban, Command, CommandBatch, Contacts, ContactsChange, Limits, Register, Release, Rules,
-        queries, senders,
-        test_support::{Bench, mailbox, message, register},
+        Ban, Command, CommandBatch, ContactsChange, Register, RegistrationRules, ReleaseDevice,
+        ShardConfig, UpdateContacts, queries, senders,
+        test_support::{TestShard, mailbox, message, register},
     },
     *,
 };
 
 const DAY: u64 = 24 * 60 * 60 * 1000;
 const OWNER: u8 = 7;
-const PAPER: [u8; 32] = [1; 32];
+const PAPER_CODE: [u8; 32] = [1; 32];
 
-fn set(code: [u8; 32], right: RecoveryHash) -> Command {
-    let set = SetRecovery { mailbox: mailbox(1), code, right };
-    Command::Recovery(RecoveryCommand::Set(set).into())
+fn set_code(code: [u8; 32], proof: RecoveryProofHash) -> Command {
+    let command = SetRecoveryCode { mailbox: mailbox(1), code, proof };
+    Command::Recovery(RecoveryCommand::Set(command).into())
 }
 
 /// A phone that cannot sign takes the device over.
 fn recover(code: [u8; 32], public_key: u8, key_id: u64) -> Command {
-    let register =
-        Register { signed: false, rules: Rules::FirstUse, ..register(1, public_key, key_id) };
-    Command::Recovery(RecoveryCommand::Use { code, register }.into())
+    let register = Register {
+        signed: false,
+        policy: RegistrationRules::FirstUse,
+        ..register(1, public_key, key_id)
+    };
+    Command::Recovery(RecoveryCommand::Redeem { code, register }.into())
 }
 
 /// A device that uses API key 1 and has a code on paper.
-fn bench() -> Bench {
-    let mut bench = Bench::new(Limits::default());
-    let first = Register { rules: Rules::FirstUse, ..register(1, OWNER, 1) };
-    bench.apply(DAY, vec![Command::Register(first)]);
-    bench.one(Command::UseKey { mailbox: mailbox(1), key_id: 1 });
-    let signed = RecoveryHash::PublicKey([OWNER; 32]);
-    assert_eq!(bench.one(set(PAPER, signed)), Outcome::RecoverySet);
-    bench.reload();
-    bench
+fn shard() -> TestShard {
+    let mut shard = TestShard::new(ShardConfig::default());
+    let first = Register { policy: RegistrationRules::FirstUse, ..register(1, OWNER, 1) };
+    shard.apply(DAY, vec![Command::Register(first)]);
+    shard.apply_one(Command::UseKey { mailbox: mailbox(1), key_id: 1 });
+    let signed = RecoveryProofHash::PublicKey([OWNER; 32]);
+    assert_eq!(shard.apply_one(set_code(PAPER_CODE, signed)), Outcome::RecoverySet);
+    shard.reload();
+    shard
 }
 
-fn device(bench: &Bench) -> DeviceRow {
-    queries::device(&bench.current(), &mailbox(1)).unwrap().unwrap()
+fn device(shard: &TestShard) -> DeviceRow {
+    queries::device(&shard.merged_rows(), &mailbox(1)).unwrap().unwrap()
 }
 
 #[test]
-fn a_new_phone_has_the_id_and_what_waits_and_the_old_one_nothing() {
-    let mut bench = bench();
-    bench.one(Command::Enqueue(message(1, "bob", "m", "hello")));
-    assert_eq!(bench.one(recover([2; 32], 8, 2)), Outcome::RecoveryInvalid);
-    assert_eq!(bench.one(recover(PAPER, 8, 1)), Outcome::KeyIdTaken);
-    assert_eq!(bench.one(recover(PAPER, 8, 2)), Outcome::Recovered { key_ids: vec![1] });
-    assert_eq!(bench.one(recover(PAPER, 8, 2)), Outcome::Registered, "the network repeats it");
-    let (row, slot) = (device(&bench), mailbox(1).slot());
+fn recovery_transfers_id_and_messages_and_revokes_old_keys() {
+    let mut shard = shard();
+    shard.apply_one(Command::Enqueue(message(1, "bob", "m", "hello")));
+    assert_eq!(shard.apply_one(recover([2; 32], 8, 2)), Outcome::RecoveryInvalid);
+    assert_eq!(shard.apply_one(recover(PAPER_CODE, 8, 1)), Outcome::KeyIdTaken);
+    assert_eq!(shard.apply_one(recover(PAPER_CODE, 8, 2)), Outcome::Recovered { key_ids: vec![1] });
+    assert_eq!(
+        shard.apply_one(recover(PAPER_CODE, 8, 2)),
+        Outcome::Registered,
+        "the network repeats it"
+    );
+    let (row, slot) = (device(&shard), mailbox(1).slot());
     assert_eq!((row.public_key, row.key_ids), ([8; 32], vec![2]));
-    assert!(queries::key(&bench.current(), slot, 1).unwrap().is_none());
-    let waiting = queries::mailbox_counts(&bench.current(), &mailbox(1)).unwrap();
-    assert_eq!(waiting.lanes.iter().map(|lane| lane.count).sum::<u32>(), 1);
-    let old = Register { rules: Rules::FirstUse, ..register(1, OWNER, 3) };
-    assert_eq!(bench.one(Command::Register(old)), Outcome::DeviceTaken, "its key is nobody's");
+    assert!(queries::api_key(&shard.merged_rows(), slot, 1).unwrap().is_none());
+    let counts = queries::mailbox_counts(&shard.merged_rows(), &mailbox(1)).unwrap();
+    assert_eq!(counts.queues.iter().map(|queue| queue.count).sum::<u32>(), 1);
+    let old = Register { policy: RegistrationRules::FirstUse, ..register(1, OWNER, 3) };
+    assert_eq!(
+        shard.apply_one(Command::Register(old)),
+        Outcome::DeviceTaken,
+        "its key is nobody's"
+    );
 }
 
 #[test]
-fn a_used_code_works_for_nobody_and_a_lost_answer_costs_no_id() {
-    let mut bench = bench();
-    bench.one(recover(PAPER, 8, 2));
+fn used_code_is_rejected_except_on_retry() {
+    let mut shard = shard();
+    shard.apply_one(recover(PAPER_CODE, 8, 2));
     // The same phone again, with another API key: as anybody who registers again.
-    assert_eq!(bench.one(recover(PAPER, 8, 3)), Outcome::Registered);
-    assert_eq!(bench.one(recover(PAPER, 9, 4)), Outcome::RecoveryInvalid);
-    bench.one(Command::UseKey { mailbox: mailbox(1), key_id: 3 });
-    assert_eq!(bench.one(recover(PAPER, 8, 5)), Outcome::RecoveryInvalid, "it has got in");
-    bench.at(100 * DAY);
+    assert_eq!(shard.apply_one(recover(PAPER_CODE, 8, 3)), Outcome::Registered);
+    assert_eq!(shard.apply_one(recover(PAPER_CODE, 9, 4)), Outcome::RecoveryInvalid);
+    shard.apply_one(Command::UseKey { mailbox: mailbox(1), key_id: 3 });
+    assert_eq!(
+        shard.apply_one(recover(PAPER_CODE, 8, 5)),
+        Outcome::RecoveryInvalid,
+        "it has got in"
+    );
+    shard.advance_to(100 * DAY);
     for key in [8, 9, OWNER] {
-        assert_eq!(bench.one(recover(PAPER, key, 6)), Outcome::RecoveryInvalid);
+        assert_eq!(shard.apply_one(recover(PAPER_CODE, key, 6)), Outcome::RecoveryInvalid);
     }
-    assert_eq!(device(&bench).key_ids, [3]);
+    assert_eq!(device(&shard).key_ids, [3]);
 }
 
 /// Each of these is how somebody ends what another one can do.
 #[test]
-fn a_code_ends_with_the_device() {
+fn ban_and_release_invalidate_recovery_codes() {
     let (mailbox, id) = (mailbox(1), register(1, 0, 0).device);
     let ban = |is_banned| Command::Ban(Ban { mailbox, device: id.clone(), is_banned }.into());
-    let mut banned = bench();
-    banned.one(ban(true));
-    assert_eq!(banned.one(recover(PAPER, 8, 2)), Outcome::Banned);
-    let signed = RecoveryHash::PublicKey([OWNER; 32]);
-    assert_eq!(banned.one(set(PAPER, signed)), Outcome::Banned);
-    banned.one(ban(false));
-    assert_eq!(banned.one(recover(PAPER, 8, 2)), Outcome::RecoveryInvalid);
+    let mut banned = shard();
+    banned.apply_one(ban(true));
+    assert_eq!(banned.apply_one(recover(PAPER_CODE, 8, 2)), Outcome::Banned);
+    let signed = RecoveryProofHash::PublicKey([OWNER; 32]);
+    assert_eq!(banned.apply_one(set_code(PAPER_CODE, signed)), Outcome::Banned);
+    banned.apply_one(ban(false));
+    assert_eq!(banned.apply_one(recover(PAPER_CODE, 8, 2)), Outcome::RecoveryInvalid);
 
-    let mut released = bench();
-    let release =
-        Release { mailbox, device: id, public_key: [9; 32], since_ms: 2 * DAY, clears: false };
-    released.one(Command::Release(release));
-    assert_eq!(released.one(recover(PAPER, 8, 2)), Outcome::RecoveryInvalid);
+    let mut released = shard();
+    let release = ReleaseDevice {
+        mailbox,
+        device: id,
+        public_key: [9; 32],
+        requested_ms: 2 * DAY,
+        clears_contacts: false,
+    };
+    released.apply_one(Command::ReleaseDevice(release));
+    assert_eq!(released.apply_one(recover(PAPER_CODE, 8, 2)), Outcome::RecoveryInvalid);
 }
 
 #[test]
-fn an_api_key_alone_sets_no_code_and_to_end_all_of_them_ends_no_paper() {
-    let mut bench = bench();
-    let mallory = RecoveryHash::PublicKey([66; 32]);
-    assert_eq!(bench.one(set([2; 32], mallory)), Outcome::DeviceTaken);
-    let guessed = RecoveryHash::Code([3; 32]);
-    assert_eq!(bench.one(set([2; 32], guessed)), Outcome::RecoveryInvalid);
-    bench.one(Command::RevokeKey { mailbox: mailbox(1), key_id: None });
-    assert_eq!(bench.one(recover([2; 32], 8, 2)), Outcome::RecoveryInvalid);
-    assert_eq!(bench.one(recover(PAPER, 8, 2)), Outcome::Recovered { key_ids: vec![] });
+fn code_requires_proof_and_survives_key_revocation() {
+    let mut shard = shard();
+    let mallory = RecoveryProofHash::PublicKey([66; 32]);
+    assert_eq!(shard.apply_one(set_code([2; 32], mallory)), Outcome::DeviceTaken);
+    let guessed = RecoveryProofHash::Code([3; 32]);
+    assert_eq!(shard.apply_one(set_code([2; 32], guessed)), Outcome::RecoveryInvalid);
+    shard.apply_one(Command::RevokeKey { mailbox: mailbox(1), key_id: None });
+    assert_eq!(shard.apply_one(recover([2; 32], 8, 2)), Outcome::RecoveryInvalid);
+    assert_eq!(shard.apply_one(recover(PAPER_CODE, 8, 2)), Outcome::Recovered { key_ids: vec![] });
 }
 
 /// He has its key: he can sign.
 #[test]
-fn who_steals_a_phone_cannot_keep_the_id_from_who_has_the_paper() {
-    let mut bench = bench();
-    let thief = RecoveryHash::PublicKey([OWNER; 32]);
-    assert_eq!(bench.one(set([2; 32], thief)), Outcome::RecoverySet);
-    assert_eq!(bench.one(recover([2; 32], 66, 2)), Outcome::Recovered { key_ids: vec![1] });
+fn older_code_recovers_device_from_thief() {
+    let mut shard = shard();
+    let thief = RecoveryProofHash::PublicKey([OWNER; 32]);
+    assert_eq!(shard.apply_one(set_code([2; 32], thief)), Outcome::RecoverySet);
+    assert_eq!(shard.apply_one(recover([2; 32], 66, 2)), Outcome::Recovered { key_ids: vec![1] });
     // He never uses what he got, and hopes that the id lapses with all that is known of it.
-    bench.at(10 * DAY);
-    assert_eq!(bench.one(recover([2; 32], 66, 3)), Outcome::Registered);
-    assert_eq!(bench.one(recover(PAPER, 8, 4)), Outcome::Recovered { key_ids: vec![2, 3] });
-    for code in [PAPER, [2; 32]] {
-        assert_eq!(bench.one(recover(code, 66, 5)), Outcome::RecoveryInvalid);
+    shard.advance_to(10 * DAY);
+    assert_eq!(shard.apply_one(recover([2; 32], 66, 3)), Outcome::Registered);
+    assert_eq!(
+        shard.apply_one(recover(PAPER_CODE, 8, 4)),
+        Outcome::Recovered { key_ids: vec![2, 3] }
+    );
+    for code in [PAPER_CODE, [2; 32]] {
+        assert_eq!(shard.apply_one(recover(code, 66, 5)), Outcome::RecoveryInvalid);
     }
 }
 
 /// A device that has said it takes nothing from anybody, twice over, and wants to be woken. Its neighbour has said the same.
-fn unwelcoming() -> Bench {
-    let mut bench = Bench::new(Limits::default());
+fn shard_with_contact_settings() -> TestShard {
+    let mut shard = TestShard::new(ShardConfig::default());
     for number in [1, 2] {
         let key_id = number.into();
-        let first =
-            Register { signed: false, rules: Rules::FirstUse, ..register(number, OWNER, key_id) };
-        bench.apply(DAY, vec![Command::Register(first)]);
-        bench.one(Command::UseKey { mailbox: mailbox(number), key_id });
+        let first = Register {
+            signed: false,
+            policy: RegistrationRules::FirstUse,
+            ..register(number, OWNER, key_id)
+        };
+        shard.apply(DAY, vec![Command::Register(first)]);
+        shard.apply_one(Command::UseKey { mailbox: mailbox(number), key_id });
         let blocked = |sender| ContactsChange::Set(sender, Some(ContactState::Blocked));
-        let listed = ContactsChange::Accept(Accepts::Listed, 5);
-        for change in [listed, blocked(0), blocked(u64::MAX), ContactsChange::Wake(true)] {
-            bench.one(Command::Contacts(
-                Contacts { mailbox: mailbox(number), change, key_id: None }.into(),
+        let listed = ContactsChange::SetPolicy(AcceptPolicy::Listed, 5);
+        for change in [listed, blocked(0), blocked(u64::MAX), ContactsChange::SetPushEnabled(true)]
+        {
+            shard.apply_one(Command::UpdateContacts(
+                UpdateContacts { mailbox: mailbox(number), change, key_id: None }.into(),
             ));
         }
     }
-    bench.reload();
-    bench
+    shard.reload();
+    shard
 }
 
 /// Which of all that still stands.
-fn stands(bench: &Bench, number: u8) -> [bool; 4] {
-    let (rows, mailbox) = (bench.current(), mailbox(number));
-    let is_blocked = |sender| senders::blocks(&rows, &mailbox, sender).unwrap();
-    let is_listed = queries::accepts(&rows, &mailbox).unwrap() == Accepts::Listed;
-    [is_listed, is_blocked(0), is_blocked(u64::MAX), queries::is_woken(&rows, &mailbox).unwrap()]
+fn contact_settings(shard: &TestShard, number: u8) -> [bool; 4] {
+    let (rows, mailbox) = (shard.merged_rows(), mailbox(number));
+    let is_blocked = |sender| senders::is_blocked(&rows, &mailbox, sender).unwrap();
+    let is_listed = queries::accept_policy(&rows, &mailbox).unwrap() == AcceptPolicy::Listed;
+    [
+        is_listed,
+        is_blocked(0),
+        is_blocked(u64::MAX),
+        queries::is_push_enabled(&rows, &mailbox).unwrap(),
+    ]
 }
 
 #[test]
-fn a_new_owner_has_nothing_of_what_the_one_before_said() {
-    for clears in [true, false] {
-        let signed = Register { rules: Rules::FirstUse, clears, ..register(1, OWNER, 3) };
+fn new_owner_does_not_inherit_contact_settings() {
+    for clears_contacts in [true, false] {
+        let signed = Register {
+            policy: RegistrationRules::FirstUse,
+            clears_contacts,
+            ..register(1, OWNER, 3)
+        };
         let Register { mailbox, device, .. } = signed.clone();
-        let release = Release { mailbox, device, public_key: [9; 32], since_ms: 2 * DAY, clears };
-        for command in [Command::Register(signed), Command::Release(release)] {
-            let mut bench = unwelcoming();
-            let logged = CommandBatch { time_ms: DAY, commands: vec![command] }.encode();
-            bench.apply(DAY, CommandBatch::decode(&logged).unwrap().commands);
-            bench.reload();
-            assert_eq!((stands(&bench, 1), stands(&bench, 2)), ([!clears; 4], [true; 4]));
+        let release = ReleaseDevice {
+            mailbox,
+            device,
+            public_key: [9; 32],
+            requested_ms: 2 * DAY,
+            clears_contacts,
+        };
+        for command in [Command::Register(signed), Command::ReleaseDevice(release)] {
+            let mut shard = shard_with_contact_settings();
+            let encoded = CommandBatch { time_ms: DAY, commands: vec![command] }.encode();
+            shard.apply(DAY, CommandBatch::decode(&encoded).unwrap().commands);
+            shard.reload();
+            assert_eq!(
+                (contact_settings(&shard, 1), contact_settings(&shard, 2)),
+                ([!clears_contacts; 4], [true; 4])
+            );
         }
     }
 }
 
 #[test]
-fn an_owner_who_has_proven_the_key_before_keeps_what_they_said() {
-    let mut bench = unwelcoming();
-    for (key_id, clears) in [(3, false), (4, true)] {
-        let signed = Register { rules: Rules::FirstUse, clears, ..register(1, OWNER, key_id) };
-        assert_eq!(bench.one(Command::Register(signed)), Outcome::Registered);
+fn proven_owner_keeps_contact_settings_on_reregistration() {
+    let mut shard = shard_with_contact_settings();
+    for (key_id, clears_contacts) in [(3, false), (4, true)] {
+        let signed = Register {
+            policy: RegistrationRules::FirstUse,
+            clears_contacts,
+            ..register(1, OWNER, key_id)
+        };
+        assert_eq!(shard.apply_one(Command::Register(signed)), Outcome::Registered);
     }
-    assert_eq!(stands(&bench, 1), [true; 4]);
+    assert_eq!(contact_settings(&shard, 1), [true; 4]);
 }
 
 #[test]
-fn what_the_owner_before_still_had_on_its_way_is_refused() {
-    let mut bench = unwelcoming();
-    let signed = Register { rules: Rules::FirstUse, clears: true, ..register(1, OWNER, 3) };
-    bench.one(Command::Register(signed));
+fn late_contact_change_from_previous_owner_is_rejected() {
+    let mut shard = shard_with_contact_settings();
+    let signed = Register {
+        policy: RegistrationRules::FirstUse,
+        clears_contacts: true,
+        ..register(1, OWNER, 3)
+    };
+    shard.apply_one(Command::Register(signed));
     for (key_id, outcome) in [(1, Outcome::DeviceTaken), (3, Outcome::ContactsChanged)] {
-        let (change, key_id) = (ContactsChange::Wake(true), Some(key_id));
-        let is_done = outcome == Outcome::ContactsChanged;
-        let late = Command::Contacts(Contacts { mailbox: mailbox(1), change, key_id }.into());
-        assert_eq!((bench.one(late), stands(&bench, 1)[3]), (outcome, is_done));
+        let (change, key_id) = (ContactsChange::SetPushEnabled(true), Some(key_id));
+        let is_applied = outcome == Outcome::ContactsChanged;
+        let late =
+            Command::UpdateContacts(UpdateContacts { mailbox: mailbox(1), change, key_id }.into());
+        assert_eq!((shard.apply_one(late), contact_settings(&shard, 1)[3]), (outcome, is_applied));
     }
 }

@@ -11,24 +11,24 @@ use crate::model::MailboxKey;
 /// What may wait in each of them: messages, and their bytes. An operator names 1,000 devices at most in a cluster: 30 bytes
 /// each are well within a row.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rooms(pub BTreeMap<MailboxKey, (u32, u64)>);
+pub struct QuotaOverrides(pub BTreeMap<MailboxKey, (u32, u64)>);
 
-impl Rooms {
+impl QuotaOverrides {
     /// Those of a shard.
     ///
     /// # Errors
     /// When the row cannot be read or is damaged.
     pub fn read(source: &(impl RowsRead + ?Sized)) -> Result<Self, storage::Error> {
-        let value = source.get(&layout::rooms())?;
+        let value = source.get(&layout::quota_overrides())?;
         value.map_or(Ok(Self::default()), |value| rows::decode(&value))
     }
 
-    /// See `Command::Rooms`.
+    /// See `Command::SetQuotaOverrides`.
     pub(super) fn write(&self, target: &mut (impl RowsWrite + ?Sized)) -> Outcome {
         match self.0.is_empty() {
-            true => target.delete(&layout::rooms()),
-            false => target.put(&layout::rooms(), rows::encode(self, self.0.len() * 30)),
+            true => target.delete(&layout::quota_overrides()),
+            false => target.put(&layout::quota_overrides(), rows::encode(self, self.0.len() * 30)),
         }
-        Outcome::Bounded
+        Outcome::QuotasSet
     }
 }

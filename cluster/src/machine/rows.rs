@@ -11,10 +11,10 @@ use heliograph_storage as storage;
 use serde::{Deserialize, Serialize, Serializer, ser::SerializeStruct as _};
 
 use super::{
-    Found, Gap, LaneCounts, LinkRow, MailboxCounts, Removal,
-    senders::{SendersRow, Share},
+    Gap, LinkRow, MailboxCounts, MessageSummary, QueueCounts, RemovalReason,
+    senders::{SenderCharge, SendersRow},
 };
-use crate::model::{Blob, DeviceId, MailboxKey, Message, MessageId, PRIORITIES, Priority};
+use crate::model::{Blob, DeviceId, MailboxKey, Message, MessageId, PRIORITY_COUNT, Priority};
 
 /// The version of every row written today.
 pub(super) const VERSION: u8 = 1;
@@ -37,7 +37,7 @@ pub struct DeviceRow {
     pub key_ids: Vec<u64>,
     /// How sure it is whose it is.
     #[serde(default)]
-    pub standing: Standing,
+    pub ownership: OwnershipProof,
     /// By what another phone may take it over.
     #[serde(default)]
     pub recovery: RecoveryCodes,
@@ -51,65 +51,65 @@ impl Serialize for DeviceRow {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let has_links = !self.links.is_empty();
         let has_recovery = has_links || !self.recovery.is_empty();
-        let has_standing = has_recovery || self.standing != Standing::Settled;
-        let more = [has_standing, has_recovery, has_links].map(usize::from);
-        let fields = 4 + more.iter().sum::<usize>();
-        let mut out = serializer.serialize_struct("DeviceRow", fields)?;
-        out.serialize_field("device", &self.device)?;
-        out.serialize_field("public_key", serde_bytes::Bytes::new(&self.public_key))?;
-        out.serialize_field("registered_ms", &self.registered_ms)?;
-        out.serialize_field("key_ids", &self.key_ids)?;
-        if has_standing {
-            out.serialize_field("standing", &self.standing)?;
+        let has_ownership = has_recovery || self.ownership != OwnershipProof::Established;
+        let optional_fields = [has_ownership, has_recovery, has_links].map(usize::from);
+        let fields = 4 + optional_fields.iter().sum::<usize>();
+        let mut state = serializer.serialize_struct("DeviceRow", fields)?;
+        state.serialize_field("device", &self.device)?;
+        state.serialize_field("public_key", serde_bytes::Bytes::new(&self.public_key))?;
+        state.serialize_field("registered_ms", &self.registered_ms)?;
+        state.serialize_field("key_ids", &self.key_ids)?;
+        if has_ownership {
+            state.serialize_field("standing", &self.ownership)?;
         }
         if has_recovery {
-            out.serialize_field("recovery", &self.recovery)?;
+            state.serialize_field("recovery", &self.recovery)?;
         }
         if has_links {
-            out.serialize_field("links", &self.links)?;
+            state.serialize_field("links", &self.links)?;
         }
-        out.end()
+        state.end()
     }
 }
 
 /// How sure it is whose a device is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "u8", try_from = "u8")]
-pub enum Standing {
+pub enum OwnershipProof {
     /// Its owner proved the public key and used an API key; or it registered when nobody asked.
     #[default]
-    Settled,
+    Established,
     /// Somebody registered it, and neither proved the key nor used what they got.
     Claimed,
     /// Its owner proved the public key and has used no API key yet.
     Proven,
     /// Whoever used an API key first has it; nobody proved the public key.
-    Used,
+    UsedUnproven,
     /// An operator lets nobody register it.
     Banned,
 }
 
-impl Standing {
+impl OwnershipProof {
     /// Whether nobody used an API key yet.
     pub fn is_unused(self) -> bool {
         matches!(self, Self::Claimed | Self::Proven)
     }
 }
 
-impl From<Standing> for u8 {
-    fn from(standing: Standing) -> Self {
-        standing as Self
+impl From<OwnershipProof> for u8 {
+    fn from(ownership: OwnershipProof) -> Self {
+        ownership as Self
     }
 }
 
-impl TryFrom<u8> for Standing {
+impl TryFrom<u8> for OwnershipProof {
     type Error = &'static str;
-    fn try_from(standing: u8) -> Result<Self, Self::Error> {
-        match standing {
-            0 => Ok(Self::Settled),
+    fn try_from(ownership: u8) -> Result<Self, Self::Error> {
+        match ownership {
+            0 => Ok(Self::Established),
             1 => Ok(Self::Claimed),
             2 => Ok(Self::Proven),
-            3 => Ok(Self::Used),
+            3 => Ok(Self::UsedUnproven),
             4 => Ok(Self::Banned),
             _ => Err("a standing must be 0 to 4"),
         }
@@ -118,7 +118,7 @@ impl TryFrom<u8> for Standing {
 
 /// An API key, by its slot and id.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeyRow {
+pub struct ApiKeyRow {
     /// The device's mailbox.
     pub mailbox: MailboxKey,
     /// The device.
@@ -128,10 +128,10 @@ pub struct KeyRow {
     pub hash: [u8; 32],
     /// The key that ends when this one is first used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ends: Option<u64>,
+    pub replaces: Option<u64>,
 }
 
-impl std::fmt::Debug for KeyRow {
+impl std::fmt::Debug for ApiKeyRow {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("KeyRow").field("mailbox", &self.mailbox).finish_non_exhaustive()
     }
@@ -141,11 +141,11 @@ impl std::fmt::Debug for KeyRow {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 pub(super) struct MailboxRow {
     /// By priority level.
-    pub(super) lanes: [LaneRow; PRIORITIES],
+    pub(super) queues: [QueueRow; PRIORITY_COUNT],
     /// Bytes of the pending messages' rows and blobs.
     pub(super) bytes: u64,
     /// How many messages were ever accepted: numbers them across priorities.
-    pub(super) accepted: u64,
+    pub(super) total_accepted: u64,
     /// Those who write to it, as far as there is something to say of them.
     #[serde(default)]
     pub(super) senders: Option<Box<SendersRow>>,
@@ -157,21 +157,21 @@ pub(super) struct MailboxRow {
 /// Omits empty trailing fields, so that release 0.2 can read the row.
 impl Serialize for MailboxRow {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let senders = self.senders.as_deref().filter(|senders| !senders.is_silent());
+        let senders = self.senders.as_deref().filter(|senders| !senders.is_empty());
         let has_retained = self.has_retained();
         let has_senders = has_retained || senders.is_some();
         let fields = 3 + usize::from(has_senders) + usize::from(has_retained);
-        let mut out = serializer.serialize_struct("MailboxRow", fields)?;
-        out.serialize_field("lanes", &self.lanes)?;
-        out.serialize_field("bytes", &self.bytes)?;
-        out.serialize_field("accepted", &self.accepted)?;
+        let mut state = serializer.serialize_struct("MailboxRow", fields)?;
+        state.serialize_field("lanes", &self.queues)?;
+        state.serialize_field("bytes", &self.bytes)?;
+        state.serialize_field("accepted", &self.total_accepted)?;
         if has_senders {
-            out.serialize_field("senders", &senders)?;
+            state.serialize_field("senders", &senders)?;
         }
         if has_retained {
-            out.serialize_field("retained", &self.retained)?;
+            state.serialize_field("retained", &self.retained)?;
         }
-        out.end()
+        state.end()
     }
 }
 
@@ -190,7 +190,7 @@ pub(super) struct RetainedUsage {
 
 /// One priority of a mailbox.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct LaneRow {
+pub(super) struct QueueRow {
     /// The last number given; 0 where none was.
     pub(super) last_seq: u64,
     /// How many messages are pending.
@@ -202,46 +202,50 @@ pub(super) struct LaneRow {
 impl MailboxRow {
     /// Whether it says no more than no row, and there never was one.
     pub(super) fn is_empty(&self) -> bool {
-        self.accepted == 0 && self.senders.is_none()
+        self.total_accepted == 0 && self.senders.is_none()
     }
 
-    pub(super) fn pending(&self) -> u32 {
-        self.lanes.iter().map(|lane| lane.count).sum()
+    pub(super) fn pending_count(&self) -> u32 {
+        self.queues.iter().map(|queue| queue.count).sum()
     }
 
     pub(super) fn has_retained(&self) -> bool {
         self.retained.count > 0
     }
 
-    pub(super) fn lane_mut(&mut self, priority: Priority) -> &mut LaneRow {
-        &mut self.lanes[usize::from(priority.level())]
+    pub(super) fn queue_mut(&mut self, priority: Priority) -> &mut QueueRow {
+        &mut self.queues[usize::from(priority.level())]
     }
 
     /// A message of so many bytes came.
     pub(super) fn add(&mut self, priority: Priority, bytes: usize) {
         self.bytes += bytes as u64;
-        self.accepted += 1;
-        self.lane_mut(priority).count += 1;
+        self.total_accepted += 1;
+        self.queue_mut(priority).count += 1;
     }
 
     /// A message of so many bytes left.
     pub(super) fn remove(&mut self, priority: Priority, bytes: usize) {
         self.bytes -= bytes as u64;
-        self.lane_mut(priority).count -= 1;
+        self.queue_mut(priority).count -= 1;
     }
 
     /// The same for its sender's share, if it has one; answers what it was there.
-    pub(super) fn take_share(&mut self, sender: u64, bytes: usize) -> Option<Share> {
+    pub(super) fn release_sender_charge(
+        &mut self,
+        sender: u64,
+        bytes: usize,
+    ) -> Option<SenderCharge> {
         self.senders.as_mut()?.remove(sender, bytes as u64)
     }
 
     pub(super) fn counts(&self) -> MailboxCounts {
-        let lanes = self.lanes.map(|lane| LaneCounts {
-            next_seq: lane.last_seq + 1,
-            count: lane.count,
-            gaps: lane.gaps,
+        let queues = self.queues.map(|queue| QueueCounts {
+            next_seq: queue.last_seq + 1,
+            count: queue.count,
+            gaps: queue.gaps,
         });
-        MailboxCounts { lanes, bytes: self.bytes }
+        MailboxCounts { queues, bytes: self.bytes }
     }
 }
 
@@ -255,10 +259,10 @@ pub(super) struct MessageRow<'a> {
     pub(super) accepted_ms: u64,
     pub(super) expires_ms: u64,
     /// Whether its id needs a mark: another sender's message with that id was remembered when it was accepted.
-    pub(super) is_marked: bool,
-    /// Those of them that were pending, in a cluster with nodes of a release before [`crate::Feature::Senders`]: they
+    pub(super) has_suffix: bool,
+    /// Those of them that were pending, in a cluster with nodes of a release before [`crate::Feature::SenderControls`]: they
     /// held it back until those were gone.
-    pub(super) held_for: Vec<(Priority, u64)>,
+    pub(super) blocked_by: Vec<(Priority, u64)>,
     pub(super) sender: &'a str,
     pub(super) message_id: &'a str,
     #[serde(with = "serde_bytes")]
@@ -275,12 +279,12 @@ impl MessageRow<'_> {
     }
 
     /// The row as its mailbox's readers see it; the content is shared with `value`.
-    pub(super) fn message(
+    pub(super) fn to_message(
         &self,
         (priority, seq): (Priority, u64),
         value: &Bytes,
     ) -> Result<Arc<Message>, storage::Error> {
-        let (sender, message_id) = self.names()?;
+        let (sender, message_id) = self.sender_and_id()?;
         Ok(Arc::new(Message {
             seq,
             priority,
@@ -293,20 +297,27 @@ impl MessageRow<'_> {
         }))
     }
 
-    pub(super) fn found(
+    pub(super) fn to_summary(
         &self,
         (priority, seq): (Priority, u64),
         is_retained: bool,
-    ) -> Result<Found, storage::Error> {
-        let (sender, message_id) = self.names()?;
-        Ok(Found { priority, seq, sender, message_id, accepted_ms: self.accepted_ms, is_retained })
+    ) -> Result<MessageSummary, storage::Error> {
+        let (sender, message_id) = self.sender_and_id()?;
+        Ok(MessageSummary {
+            priority,
+            seq,
+            sender,
+            message_id,
+            accepted_ms: self.accepted_ms,
+            is_retained,
+        })
     }
 
     /// Its sender, and its id in this mailbox.
-    fn names(&self) -> Result<(DeviceId, MessageId), storage::Error> {
-        let sender = DeviceId::new(self.sender).map_err(|_| damage("sender"))?;
-        let id = MessageId::new(self.message_id).map_err(|_| damage("message id"))?;
-        let id = if self.is_marked { id.marked(&sender) } else { id };
+    fn sender_and_id(&self) -> Result<(DeviceId, MessageId), storage::Error> {
+        let sender = DeviceId::new(self.sender).map_err(|_| corruption("sender"))?;
+        let id = MessageId::new(self.message_id).map_err(|_| corruption("message id"))?;
+        let id = if self.has_suffix { id.with_sender_suffix(&sender) } else { id };
         Ok((sender, id))
     }
 }
@@ -319,26 +330,26 @@ pub(super) fn blob_bytes(blob: &Blob) -> usize {
 /// The skipped ranges of one priority of a mailbox, ascending: (first, last, why).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct GapsRow {
-    pub(super) ranges: Vec<(u64, u64, Removal)>,
+    pub(super) ranges: Vec<(u64, u64, RemovalReason)>,
 }
 
 impl GapsRow {
     /// Adds a number, joined to the ranges it touches; past `max` ranges the oldest goes.
-    pub(super) fn add(&mut self, seq: u64, reason: Removal, max: usize) {
-        let at = self.ranges.partition_point(|(from, ..)| *from < seq);
-        self.ranges.insert(at, (seq, seq, reason));
-        if let Some((from, to, next)) = self.ranges.get(at + 1).copied()
-            && next == reason
+    pub(super) fn add(&mut self, seq: u64, reason: RemovalReason, max: usize) {
+        let index = self.ranges.partition_point(|(from, ..)| *from < seq);
+        self.ranges.insert(index, (seq, seq, reason));
+        if let Some((from, to, next_reason)) = self.ranges.get(index + 1).copied()
+            && next_reason == reason
             && from == seq + 1
         {
-            self.ranges[at].1 = to;
-            self.ranges.remove(at + 1);
+            self.ranges[index].1 = to;
+            self.ranges.remove(index + 1);
         }
-        if at > 0 {
-            let (from, to, before) = self.ranges[at - 1];
-            if before == reason && to + 1 == seq {
-                self.ranges[at].0 = from;
-                self.ranges.remove(at - 1);
+        if index > 0 {
+            let (from, to, previous_reason) = self.ranges[index - 1];
+            if previous_reason == reason && to + 1 == seq {
+                self.ranges[index].0 = from;
+                self.ranges.remove(index - 1);
             }
         }
         if self.ranges.len() > max {
@@ -347,14 +358,15 @@ impl GapsRow {
     }
 
     /// Drops the ranges that end at or before `seq`.
-    pub(super) fn forget(&mut self, seq: u64) {
+    pub(super) fn prune_through(&mut self, seq: u64) {
         self.ranges.retain(|(_, to, _)| *to > seq);
     }
 
     /// The ranges within `from..end`, clipped to it.
     pub(super) fn within(&self, from: u64, end: u64) -> Vec<Gap> {
-        let touching = self.ranges.iter().filter(|(first, last, _)| *first < end && *last >= from);
-        touching
+        let overlapping =
+            self.ranges.iter().filter(|(first, last, _)| *first < end && *last >= from);
+        overlapping
             .map(|&(first, last, reason)| Gap {
                 from: first.max(from),
                 to: last.min(end - 1),
@@ -370,14 +382,14 @@ pub(super) struct ClockRow {
     /// Shard time.
     pub(super) time_ms: u64,
     /// The number of the deduplication table's next part.
-    pub(super) next_part: u64,
+    pub(super) next_dedup_bucket: u64,
 }
 
 /// From where mailboxes are numbered, in a cluster that was restored from a backup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct NumbersRow {
+pub(super) struct SeqFloorRow {
     /// Messages accepted from now on get numbers above this one.
-    pub(super) above: u64,
+    pub(super) floor: u64,
 }
 
 /// A row's value.
@@ -391,17 +403,18 @@ pub(super) fn encode<T: Serialize>(row: &T, bytes_hint: usize) -> Bytes {
 /// Reads a row's value.
 pub(super) fn decode<'a, T: Deserialize<'a>>(value: &'a [u8]) -> Result<T, storage::Error> {
     match value.split_first() {
-        Some((&VERSION, body)) => rmp_serde::from_slice(body).map_err(|_| damage("row")),
-        Some((&version, _)) => {
-            Err(storage::Error::Version { path: PathBuf::from("rows"), version: version.into() })
-        }
-        None => Err(damage("empty row")),
+        Some((&VERSION, body)) => rmp_serde::from_slice(body).map_err(|_| corruption("row")),
+        Some((&version, _)) => Err(storage::Error::UnsupportedVersion {
+            path: PathBuf::from("rows"),
+            version: version.into(),
+        }),
+        None => Err(corruption("empty row")),
     }
 }
 
 /// A row that is not what was written.
-pub(super) fn damage(reason: &'static str) -> storage::Error {
-    storage::Error::Damage { path: PathBuf::from("rows"), offset: 0, reason }
+pub(super) fn corruption(reason: &'static str) -> storage::Error {
+    storage::Error::Corruption { path: PathBuf::from("rows"), offset: 0, reason }
 }
 
 #[cfg(test)]

@@ -1,16 +1,16 @@
 use super::{
-    super::test_support::{Bench, message, register},
+    super::test_support::{TestShard, message, register},
     *,
 };
-use crate::machine::{Command, Enqueue, Limits};
+use crate::machine::{Command, Enqueue, ShardConfig};
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+fn hex(from_hex: &[u8]) -> String {
+    from_hex.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[test]
-fn rows_keep_their_bytes() {
-    let mut bench = Bench::new(Limits::default());
+fn row_encoding_is_stable() {
+    let mut shard = TestShard::new(ShardConfig::default());
     let first = Enqueue {
         fingerprint: 0x0102,
         sender_fingerprint: 3,
@@ -18,19 +18,19 @@ fn rows_keep_their_bytes() {
         ttl_ms: 10,
         ..message(0xab, "s", "m", "content")
     };
-    let due = Enqueue { fingerprint: 0x0506, ttl_ms: 1, ..first.clone() };
+    let expiring = Enqueue { fingerprint: 0x0506, ttl_ms: 1, ..first.clone() };
     let copy = Enqueue { sender_fingerprint: 5, ttl_ms: 10, ..first.clone() };
     let commands = vec![
         Command::Register(register(0xab, 7, 9)),
         Command::Enqueue(first),
         Command::Enqueue(copy),
-        Command::Enqueue(due),
+        Command::Enqueue(expiring),
     ];
-    bench.apply(1_000, commands);
-    bench.apply(1_001, vec![Command::Expire { limit: 9 }]);
-    bench.machine.flush(&mut bench.rows).unwrap();
+    shard.apply(1_000, commands);
+    shard.apply(1_001, vec![Command::Expire { limit: 9 }]);
+    shard.machine.flush(&mut shard.rows).unwrap();
     let rows: Vec<_> =
-        bench.rows.iter().map(|(key, value)| format!("{} {}", hex(key), hex(value))).collect();
+        shard.rows.iter().map(|(key, value)| format!("{} {}", hex(key), hex(value))).collect();
     let (hash, nines) = ("ab".repeat(16), "09".repeat(32));
     let expected = [
         // device: [device, public key, registered, key ids]
@@ -79,11 +79,11 @@ fn rows_keep_their_bytes() {
 }
 
 #[test]
-fn written_rows_are_still_read() {
-    let row: MailboxRow = decode(&bytes("01939493000000930302019300000093000000 5703")).unwrap();
-    let lane = LaneRow { last_seq: 3, count: 2, gaps: 1 };
-    assert_eq!((row.lanes[1], row.bytes, row.accepted), (lane, 0x57, 3));
-    let value = bytes(
+fn released_row_encodings_still_decode() {
+    let row: MailboxRow = decode(&from_hex("01939493000000930302019300000093000000 5703")).unwrap();
+    let queue = QueueRow { last_seq: 3, count: 2, gaps: 1 };
+    assert_eq!((row.queues[1], row.bytes, row.total_accepted), (queue, 0x57, 3));
+    let value = from_hex(
         "0199c4100000000000000000000000000000010201cd03e8cd03f2c391920101a173a16d\
          c407636f6e74656e74",
     );
@@ -93,8 +93,8 @@ fn written_rows_are_still_read() {
         ordinal: 1,
         accepted_ms: 1_000,
         expires_ms: 1_010,
-        is_marked: true,
-        held_for: vec![(Priority::Normal, 1)],
+        has_suffix: true,
+        blocked_by: vec![(Priority::Normal, 1)],
         sender: "s",
         message_id: "m",
         content: b"content",
@@ -103,33 +103,33 @@ fn written_rows_are_still_read() {
     assert_eq!(row, expected);
     let value = Bytes::from(value);
     let row = decode::<MessageRow<'_>>(&value).unwrap();
-    let message = row.message((Priority::Normal, 2), &value).unwrap();
+    let message = row.to_message((Priority::Normal, 2), &value).unwrap();
     let shared = value.slice_ref(&message.content);
     assert_eq!(shared.as_ptr(), message.content.as_ptr(), "the content is not copied");
 }
 
 #[test]
-fn ranges_join_and_are_forgotten() {
+fn gaps_are_merged_clipped_and_pruned() {
     let mut row = GapsRow::default();
     for seq in [5, 3, 9, 4] {
-        row.add(seq, Removal::Expired, 9);
+        row.add(seq, RemovalReason::Expired, 9);
     }
-    row.add(6, Removal::Cancelled, 9);
-    row.add(7, Removal::Cancelled, 9);
-    let (expired, cancelled) = (Removal::Expired, Removal::Cancelled);
+    row.add(6, RemovalReason::Cancelled, 9);
+    row.add(7, RemovalReason::Cancelled, 9);
+    let (expired, cancelled) = (RemovalReason::Expired, RemovalReason::Cancelled);
     assert_eq!(row.ranges, [(3, 5, expired), (6, 7, cancelled), (9, 9, expired)]);
     let clipped = Gap { from: 4, to: 5, reason: expired };
     assert_eq!(row.within(4, 6), [clipped]);
     assert_eq!(row.within(1, 3), []);
     assert_eq!(row.within(8, 9), []);
-    row.forget(5);
+    row.prune_through(5);
     assert_eq!(row.ranges.len(), 2);
-    row.forget(9);
+    row.prune_through(9);
     assert!(row.ranges.is_empty());
 }
 
-fn bytes(text: &str) -> Vec<u8> {
+fn from_hex(text: &str) -> Vec<u8> {
     let text = text.replace(' ', "");
-    let byte = |at: usize| u8::from_str_radix(&text[at..at + 2], 16).unwrap();
+    let byte = |offset: usize| u8::from_str_radix(&text[offset..offset + 2], 16).unwrap();
     (0..text.len()).step_by(2).map(byte).collect()
 }

@@ -1,9 +1,9 @@
 //! The state machine of a shard: devices, API keys, mailboxes.
 //!
-//! The Raft group's apply path owns a [`ShardMachine`]. Everything lives in rows; what nearly every
+//! The Raft group's apply path owns a [`ShardStateMachine`]. Everything lives in rows; what nearly every
 //! message changes (shard time, the deduplication table, mailboxes) is kept in memory too, as the newest
-//! messages are, and written by [`ShardMachine::flush`] before rows are frozen for a checkpoint or a
-//! snapshot. Until then [`ShardMachine::over`] shows readers the rows as they are. Replicas that applied
+//! messages are, and written by [`ShardStateMachine::flush`] before rows are frozen for a checkpoint or a
+//! snapshot. Until then [`ShardStateMachine::merged_rows`] shows readers the rows as they are. Replicas that applied
 //! the same batches and then flushed hold the same rows, bit for bit.
 
 mod arrival;
@@ -15,38 +15,38 @@ use std::collections::BTreeSet;
 
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
-use self::jumps::Jumps;
+use self::jumps::ClockJumpState;
 use super::{
-    Bounds, Command, CommandBatch, CurrentRows, Effect, Enqueue, Limits, Outcome, Released,
-    Removal, Rooms, Shares,
-    blobs::Blobs,
-    dedup::Dedup,
+    Command, CommandBatch, Effect, Enqueue, MergedRows, Outcome, QuotaOverrides, ReleasedBlob,
+    RemovalReason, SenderShares, ShardConfig, ShardQuotas,
+    blobs::BlobTracker,
+    dedup::DedupTable,
     entities::{self, EntityCommand},
     layout,
-    linked::{self, Way},
-    mailboxes::Mailboxes,
-    room::Room,
-    rows::{self, ClockRow, NumbersRow},
+    linked::{self, EnqueuePath},
+    mailboxes::MailboxCache,
+    room::MailboxQuota,
+    rows::{self, ClockRow, SeqFloorRow},
     senders,
-    tallies::{Tallies, Tally},
-    target::Target,
+    tallies::{ShardSenderUsage, UsageTotals},
+    target::ApplyContext,
 };
 use crate::model::MailboxKey;
 
 /// The most messages one `Expire` removes, whatever it asks for: keeps an apply below some 10 ms.
-const EXPIRE_MAX: u32 = 4096;
+const MAX_EXPIRE_BATCH: u32 = 4096;
 
 /// Rows of entities that are due and done with for each of their commands: more than it leaves.
-const RUNG_BY_EACH: usize = 2;
+const DUE_ROWS_PER_COMMAND: usize = 2;
 
 /// How far above their last ones a restored cluster numbers messages: more than any mailbox gets between
 /// a backup and its restore (two years at 57 messages a second), and so little that clients who keep
 /// numbers as doubles see two million restores.
-const NUMBERS_STEP: u64 = 1 << 32;
+const RESTORE_SEQ_STEP: u64 = 1 << 32;
 
 /// What applying a batch did.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Applied {
+pub struct ApplyResult {
     /// One for each command.
     pub outcomes: Vec<Outcome>,
     /// What the leader's actors have to know, in order.
@@ -55,52 +55,56 @@ pub struct Applied {
 
 /// See the module.
 #[derive(Debug)]
-pub struct ShardMachine {
-    limits: Limits,
-    bounds: Bounds,
-    rooms: Rooms,
-    tallies: Tallies,
+pub struct ShardStateMachine {
+    config: ShardConfig,
+    quotas: ShardQuotas,
+    quota_overrides: QuotaOverrides,
+    sender_usage: ShardSenderUsage,
     time_ms: u64,
-    jumps: Jumps,
+    clock_jumps: ClockJumpState,
     /// Numbers up to this one may have been given by the cluster that this one was restored from.
-    numbers_above: u64,
-    dedup: Dedup,
-    mailboxes: Mailboxes,
-    blobs: Blobs,
+    seq_floor: u64,
+    dedup: DedupTable,
+    mailboxes: MailboxCache,
+    blobs: BlobTracker,
     /// Messages of this batch that were refused for good: those behind them have their turn.
-    refused: Vec<(u128, u16)>,
+    rejected_in_batch: Vec<(u128, u16)>,
     /// Mailboxes with retained messages that grew during the current command, with their limits.
-    eviction_queue: Vec<(MailboxKey, Room)>,
+    eviction_queue: Vec<(MailboxKey, MailboxQuota)>,
 }
 
-impl ShardMachine {
-    /// Reads what [`ShardMachine::flush`] wrote: at start, and after a snapshot was installed.
+impl ShardStateMachine {
+    /// Reads what [`ShardStateMachine::flush`] wrote: at start, and after a snapshot was installed.
     ///
     /// # Errors
     /// When rows cannot be read or are damaged.
-    pub fn load(rows: &(impl RowsRead + ?Sized), limits: Limits) -> Result<Self, storage::Error> {
+    pub fn load(
+        rows: &(impl RowsRead + ?Sized),
+        config: ShardConfig,
+    ) -> Result<Self, storage::Error> {
         let clock: ClockRow = match rows.get(&layout::clock())? {
             Some(value) => rows::decode(&value)?,
             None => ClockRow::default(),
         };
-        let dedup = Dedup::load(rows, &limits, clock.next_part)?;
-        let mailboxes = Mailboxes::default();
-        let numbers_above = numbers(rows)?.above;
-        let (blobs, refused) = (Blobs::default(), Vec::new());
-        let (bounds, time_ms) = (Bounds::read(rows, &limits)?, clock.time_ms);
-        let (rooms, tallies) = (Rooms::read(rows)?, Tallies::load(rows)?);
+        let dedup = DedupTable::load(rows, &config, clock.next_dedup_bucket)?;
+        let mailboxes = MailboxCache::default();
+        let seq_floor = read_seq_floor(rows)?.floor;
+        let (blobs, rejected_in_batch) = (BlobTracker::default(), Vec::new());
+        let (quotas, time_ms) = (ShardQuotas::read(rows, &config)?, clock.time_ms);
+        let (quota_overrides, sender_usage) =
+            (QuotaOverrides::read(rows)?, ShardSenderUsage::load(rows)?);
         Ok(Self {
-            limits,
-            bounds,
-            rooms,
-            tallies,
+            config,
+            quotas,
+            quota_overrides,
+            sender_usage,
             time_ms,
-            jumps: Jumps::load(rows)?,
-            numbers_above,
+            clock_jumps: ClockJumpState::load(rows)?,
+            seq_floor,
             dedup,
             mailboxes,
             blobs,
-            refused,
+            rejected_in_batch,
             eviction_queue: Vec::new(),
         })
     }
@@ -112,7 +116,7 @@ impl ShardMachine {
     }
 
     /// The blobs that were let go since this was last called.
-    pub fn take_released(&mut self) -> Vec<Released> {
+    pub fn take_released_blobs(&mut self) -> Vec<ReleasedBlob> {
         std::mem::take(&mut self.blobs.released)
     }
 
@@ -122,11 +126,11 @@ impl ShardMachine {
     ///
     /// # Errors
     /// When rows cannot be read or are damaged.
-    pub fn renumber(rows: &mut (impl RowsWrite + ?Sized)) -> Result<(), storage::Error> {
-        let above = numbers(rows)?.above + NUMBERS_STEP;
-        let row = rows::encode(&NumbersRow { above }, 16);
-        rows.put(&layout::numbers(), row);
-        entities::begin_epoch(rows)
+    pub fn advance_seq_floor(rows: &mut (impl RowsWrite + ?Sized)) -> Result<(), storage::Error> {
+        let floor = read_seq_floor(rows)?.floor + RESTORE_SEQ_STEP;
+        let row = rows::encode(&SeqFloorRow { floor }, 16);
+        rows.put(&layout::seq_floor(), row);
+        entities::start_epoch(rows)
     }
 
     /// Applies a committed batch. Between calls nobody else may change the rows.
@@ -137,25 +141,25 @@ impl ShardMachine {
         &mut self,
         rows: &mut (impl RowsWrite + ?Sized),
         batch: &CommandBatch,
-    ) -> Result<Applied, storage::Error> {
+    ) -> Result<ApplyResult, storage::Error> {
         let effects = Vec::with_capacity(batch.commands.len());
-        let (outcomes, effects) = self.apply_all(rows, batch, Some(effects))?;
-        Ok(Applied { outcomes, effects: effects.unwrap_or_default() })
+        let (outcomes, effects) = self.apply_batch(rows, batch, Some(effects))?;
+        Ok(ApplyResult { outcomes, effects: effects.unwrap_or_default() })
     }
 
     /// The same on a replica whose actors do not act: nobody would hear of the effects.
     ///
     /// # Errors
-    /// As [`ShardMachine::apply`].
-    pub fn follow(
+    /// As [`ShardStateMachine::apply`].
+    pub fn apply_without_effects(
         &mut self,
         rows: &mut (impl RowsWrite + ?Sized),
         batch: &CommandBatch,
     ) -> Result<(), storage::Error> {
-        self.apply_all(rows, batch, None).map(drop)
+        self.apply_batch(rows, batch, None).map(drop)
     }
 
-    fn apply_all(
+    fn apply_batch(
         &mut self,
         rows: &mut (impl RowsWrite + ?Sized),
         batch: &CommandBatch,
@@ -163,24 +167,26 @@ impl ShardMachine {
     ) -> Result<(Vec<Outcome>, Option<Vec<Effect>>), storage::Error> {
         self.time_ms = self.time_ms.max(batch.time_ms);
         self.dedup.expire(self.time_ms, rows);
-        let mut target = Target { rows, mailboxes: std::mem::take(&mut self.mailboxes), effects };
+        let mut ctx =
+            ApplyContext { rows, mailboxes: std::mem::take(&mut self.mailboxes), effects };
         let mut outcomes = Vec::with_capacity(batch.commands.len());
         // So forgetting keeps pace by itself. Once a batch: looking takes a page from the disk.
-        let changes =
+        let entity_commands =
             batch.commands.iter().filter(|command| matches!(command, Command::Entities(_)));
-        let due_max = RUNG_BY_EACH * changes.count();
-        if due_max > 0 && entities::ring(target.rows, self.time_ms, due_max)?.is_posted {
-            target.tell(|| Effect::Posted);
+        let max_due = DUE_ROWS_PER_COMMAND * entity_commands.count();
+        if max_due > 0 && entities::process_due(ctx.rows, self.time_ms, max_due)?.needs_dispatch {
+            ctx.emit(|| Effect::EntityMessagesPending);
         }
         for command in &batch.commands {
-            outcomes.push(self.apply_one(&mut target, command)?);
-            self.evict_retained(&mut target)?;
+            outcomes.push(self.apply_command(&mut ctx, command)?);
+            self.evict_retained(&mut ctx)?;
         }
-        self.refused = Vec::new();
-        let Target { rows, mut mailboxes, effects } = target;
-        mailboxes.settle(rows);
-        self.tallies.grow_newcomers(std::mem::take(&mut self.blobs.newcomers_grown));
-        self.tallies.settle(rows);
+        self.rejected_in_batch = Vec::new();
+        let ApplyContext { rows, mut mailboxes, effects } = ctx;
+        mailboxes.enforce_limits(rows);
+        self.sender_usage
+            .adjust_new_device_bytes(std::mem::take(&mut self.blobs.new_device_bytes_delta));
+        self.sender_usage.enforce_limits(rows);
         self.mailboxes = mailboxes;
         Ok((outcomes, effects))
     }
@@ -193,16 +199,16 @@ impl ShardMachine {
     pub fn flush(&mut self, rows: &mut (impl RowsWrite + ?Sized)) -> Result<(), storage::Error> {
         self.dedup.flush(rows);
         self.mailboxes.flush(rows);
-        self.tallies.flush(rows);
-        let clock = ClockRow { time_ms: self.time_ms, next_part: self.dedup.next_part() };
+        self.sender_usage.flush(rows);
+        let clock = ClockRow { time_ms: self.time_ms, next_dedup_bucket: self.dedup.next_bucket() };
         rows.put(&layout::clock(), rows::encode(&clock, 32));
         Ok(())
     }
 
     /// The rows with what this machine has not written yet: what to read of them, except by those who
     /// have just flushed.
-    pub fn over<'a, R: RowsRead + ?Sized>(&'a self, rows: &'a R) -> CurrentRows<'a, R> {
-        CurrentRows::new(rows, &self.mailboxes)
+    pub fn merged_rows<'a, R: RowsRead + ?Sized>(&'a self, rows: &'a R) -> MergedRows<'a, R> {
+        MergedRows::new(rows, &self.mailboxes)
     }
 
     /// Shard time, milliseconds since the Unix epoch.
@@ -211,41 +217,46 @@ impl ShardMachine {
     }
 
     /// Bytes of messages that are not rows yet.
-    pub fn fresh_bytes(&self) -> usize {
-        self.mailboxes.fresh_bytes()
+    pub fn unflushed_bytes(&self) -> usize {
+        self.mailboxes.unflushed_bytes()
     }
 
     /// What became of a message that a sender (by its fingerprint) sent, if its id is still remembered; `None` for one
     /// that waits as well.
-    pub fn left(&self, fingerprint: u128, sender: u64) -> Option<Removal> {
-        let known = self.dedup.known(fingerprint, self.time_ms);
-        known.iter().find(|one| one.entry.sender == sender)?.entry.status.removal()
+    pub fn removal_reason(&self, fingerprint: u128, sender: u64) -> Option<RemovalReason> {
+        let duplicates = self.dedup.lookup(fingerprint, self.time_ms);
+        duplicates
+            .iter()
+            .find(|duplicate| duplicate.entry.sender == sender)?
+            .entry
+            .status
+            .removal_reason()
     }
 
     /// Those of whom much waits, by the hashes of their ids.
-    pub fn notable_senders(&self) -> Vec<(u64, Tally)> {
-        self.tallies.notable()
+    pub fn heavy_senders(&self) -> Vec<(u64, UsageTotals)> {
+        self.sender_usage.heavy_senders()
     }
 
     /// What waits of these, by the hashes of their ids.
     ///
     /// # Errors
     /// When rows cannot be read or are damaged.
-    pub fn stored_by(
+    pub fn usage_by_sender(
         &self,
         rows: &(impl RowsRead + ?Sized),
         senders: &[u64],
-    ) -> Result<Vec<Tally>, storage::Error> {
-        senders.iter().map(|sender| self.tallies.of(rows, *sender)).collect()
+    ) -> Result<Vec<UsageTotals>, storage::Error> {
+        senders.iter().map(|sender| self.sender_usage.get(rows, *sender)).collect()
     }
 
     /// Bytes that wait of those who had registered within a day when they sent.
-    pub fn newcomers_bytes(&self) -> u64 {
-        self.tallies.newcomers()
+    pub fn new_device_bytes(&self) -> u64 {
+        self.sender_usage.new_device_bytes()
     }
 
     /// How many message ids are remembered, for a metric.
-    pub fn remembered(&self) -> usize {
+    pub fn dedup_len(&self) -> usize {
         self.dedup.len()
     }
 
@@ -257,132 +268,139 @@ impl ShardMachine {
         &self,
         rows: &(impl RowsRead + ?Sized),
     ) -> Result<Option<u64>, storage::Error> {
-        if self.jumps.is_catching_up() {
+        if self.clock_jumps.is_catching_up() {
             return Ok(Some(self.time_ms));
         }
         let found = rows.scan(&layout::expiry_from(0), &layout::expiry_end(), 1)?;
-        let entry = |key: &[u8]| layout::expiry_entry(key).ok_or(rows::damage("expiry key"));
-        let written = found.first().map(|(key, _)| entry(key).map(|(due, ..)| due)).transpose()?;
-        let entities = entities::next_due(rows)?;
-        Ok(written.into_iter().chain(self.mailboxes.next_expiry()).chain(entities).min())
+        let parse_entry =
+            |key: &[u8]| layout::parse_expiry(key).ok_or(rows::corruption("expiry key"));
+        let flushed_expiry = found
+            .first()
+            .map(|(key, _)| parse_entry(key).map(|(expires_ms, ..)| expires_ms))
+            .transpose()?;
+        let next_timer = entities::next_due(rows)?;
+        Ok(flushed_expiry.into_iter().chain(self.mailboxes.next_expiry()).chain(next_timer).min())
     }
 
-    fn apply_one<R: RowsWrite + ?Sized>(
+    fn apply_command<R: RowsWrite + ?Sized>(
         &mut self,
-        target: &mut Target<'_, R>,
+        ctx: &mut ApplyContext<'_, R>,
         command: &Command,
     ) -> Result<Outcome, storage::Error> {
         match command {
             Command::Register(register) => {
-                super::devices::register(target, register, &self.limits, self.time_ms)
+                super::devices::register(ctx, register, &self.config, self.time_ms)
             }
-            Command::RevokeKey { mailbox, key_id } => {
-                super::devices::revoke(target, mailbox, *key_id)
-            }
-            Command::UseKey { mailbox, key_id } => {
-                super::devices::use_key(target, mailbox, *key_id)
-            }
-            Command::Release(release) => {
-                super::devices::release(target, &self.in_shard_time(release), self.time_ms)
+            Command::RevokeKey { mailbox, key_id } => super::devices::revoke(ctx, mailbox, *key_id),
+            Command::UseKey { mailbox, key_id } => super::devices::use_key(ctx, mailbox, *key_id),
+            Command::ReleaseDevice(release) => {
+                super::devices::release(ctx, &self.release_in_shard_time(release), self.time_ms)
             }
             Command::Enqueue(enqueue) => {
-                self.take_turn(target, enqueue, &self.room(&enqueue.mailbox))
+                self.enqueue_in_order(ctx, enqueue, &self.mailbox_quota(&enqueue.mailbox))
             }
-            Command::EnqueueForNobody(enqueue) | Command::EnqueueUnregistered(enqueue) => {
+            Command::EnqueueUnregisteredLegacy(enqueue) | Command::EnqueueUnregistered(enqueue) => {
                 // Somebody may have come since the leader looked, and an elected one knows not all that there is.
-                let is_nobody = super::devices::read(target.rows, &enqueue.mailbox)?.is_none();
+                let is_unregistered = super::devices::read(ctx.rows, &enqueue.mailbox)?.is_none();
                 let has_shares = matches!(command, Command::EnqueueUnregistered(_));
-                let room = match is_nobody {
-                    true => Room::of_nobody(&self.bounds, has_shares),
-                    false => self.room(&enqueue.mailbox),
+                let quota = match is_unregistered {
+                    true => MailboxQuota::for_unregistered(&self.quotas, has_shares),
+                    false => self.mailbox_quota(&enqueue.mailbox),
                 };
-                self.take_turn(target, enqueue, &room)
+                self.enqueue_in_order(ctx, enqueue, &quota)
             }
-            Command::Acknowledge { mailbox, items } => self.acknowledge(target, mailbox, items),
+            Command::Acknowledge { mailbox, items } => self.acknowledge(ctx, mailbox, items),
             Command::Retain { mailbox, items, retention_ms } => {
-                self.retain(target, mailbox, items, *retention_ms)
+                self.retain(ctx, mailbox, items, *retention_ms)
             }
             Command::Expire { limit } => {
-                self.catch_up(target, (*limit).min(EXPIRE_MAX))?;
-                self.expire(target, (*limit).min(EXPIRE_MAX))
+                self.catch_up(ctx, (*limit).min(MAX_EXPIRE_BATCH))?;
+                self.expire(ctx, (*limit).min(MAX_EXPIRE_BATCH))
             }
-            Command::Clock(command) => Ok(self.adjust_clock(target.rows, *command)),
-            Command::Entities(command) => self.entities(target, command),
-            Command::Contacts(contacts) => {
-                senders::change(target.rows, &mut target.mailboxes, contacts)
+            Command::Clock(command) => Ok(self.adjust_clock(ctx.rows, *command)),
+            Command::Entities(command) => self.apply_entity_command(ctx, command),
+            Command::UpdateContacts(contacts) => {
+                senders::change(ctx.rows, &mut ctx.mailboxes, contacts)
             }
-            Command::Rotate(rotate) => super::devices::rotate(target, rotate, &self.limits),
-            Command::Ban(ban) => super::devices::ban(target, ban, self.time_ms),
+            Command::RotateKey(rotate) => super::devices::rotate(ctx, rotate, &self.config),
+            Command::Ban(ban) => super::devices::ban(ctx, ban, self.time_ms),
             Command::Recovery(command) => {
-                super::recovery::apply(target, command, &self.limits, self.time_ms)
+                super::recovery::apply(ctx, command, &self.config, self.time_ms)
             }
-            Command::Link(command) => linked::apply(target, command),
+            Command::Link(command) => linked::apply(ctx, command),
             Command::WriteOffBlobs(blobs) => {
-                super::blobs::write_off(target.rows, blobs).map(Outcome::BlobsWrittenOff)
+                super::blobs::write_off(ctx.rows, blobs).map(Outcome::BlobsWrittenOff)
             }
-            Command::Cancel { mailbox, place } => self.cancel(target, mailbox, *place),
-            Command::Bound(bounds) => {
-                self.bounds = **bounds;
-                Ok(bounds.write(target.rows))
+            Command::Cancel { mailbox, position } => self.cancel(ctx, mailbox, *position),
+            Command::SetQuotas(quotas) => {
+                self.quotas = **quotas;
+                Ok(quotas.write(ctx.rows))
             }
-            Command::Rooms(rooms) => {
-                self.rooms = (**rooms).clone();
-                Ok(rooms.write(target.rows))
+            Command::SetQuotaOverrides(quota_overrides) => {
+                self.quota_overrides = (**quota_overrides).clone();
+                Ok(quota_overrides.write(ctx.rows))
             }
         }
     }
 
-    pub(super) fn room(&self, mailbox: &MailboxKey) -> Room {
-        let room = Room::of_device(&self.bounds, &self.limits);
+    pub(super) fn mailbox_quota(&self, mailbox: &MailboxKey) -> MailboxQuota {
+        let quota = MailboxQuota::for_registered(&self.quotas, &self.config);
         // Most shards have no such mailbox.
-        let own = if self.rooms.0.is_empty() { None } else { self.rooms.0.get(mailbox) };
-        room.or_own(own.copied())
+        let quota_override = if self.quota_overrides.0.is_empty() {
+            None
+        } else {
+            self.quota_overrides.0.get(mailbox)
+        };
+        quota.with_override(quota_override.copied())
     }
 
-    fn entities<R: RowsWrite + ?Sized>(
+    fn apply_entity_command<R: RowsWrite + ?Sized>(
         &mut self,
-        target: &mut Target<'_, R>,
+        ctx: &mut ApplyContext<'_, R>,
         command: &EntityCommand,
     ) -> Result<Outcome, storage::Error> {
-        let applied = entities::apply(target.rows, &mut self.blobs, self.time_ms, command)?;
-        self.stamp_timers(target.rows, command, &applied.outcome)?;
-        self.take_mail(target, &applied.mail)?;
-        self.take_copies(target, &applied.copies)?;
-        if applied.is_posted {
-            target.tell(|| Effect::Posted);
+        let applied = entities::apply(ctx.rows, &mut self.blobs, self.time_ms, command)?;
+        self.stamp_timers(ctx.rows, command, &applied.outcome)?;
+        self.enqueue_internal(ctx, &applied.mailbox_messages)?;
+        self.enqueue_copies(ctx, &applied.copies)?;
+        if applied.needs_dispatch {
+            ctx.emit(|| Effect::EntityMessagesPending);
         }
         if let EntityCommand::Change(change) = command
             && applied.is_changed
         {
-            target.tell(|| Effect::EntityChanged { entity: change.entity.clone() });
+            ctx.emit(|| Effect::EntityChanged { entity: change.entity.clone() });
             if let Some((index, _)) = change.index.as_deref() {
-                target.tell(|| Effect::EntityChanged { entity: index.clone() });
+                ctx.emit(|| Effect::EntityChanged { entity: index.clone() });
             }
         }
         Ok(Outcome::Entities(applied.outcome))
     }
 
     /// Stores what the shard itself sends to its mailboxes.
-    fn take_mail<R: RowsWrite + ?Sized>(
+    fn enqueue_internal<R: RowsWrite + ?Sized>(
         &mut self,
-        target: &mut Target<'_, R>,
-        mail: &[Enqueue],
+        ctx: &mut ApplyContext<'_, R>,
+        messages: &[Enqueue],
     ) -> Result<(), storage::Error> {
         // It is said once: no share of its sender keeps it back.
-        for enqueue in mail {
-            let room = Room { shares: Shares::ALL, ..self.room(&enqueue.mailbox) };
-            let outcome = self.enqueue(target, enqueue, &room, Way::Sent)?;
+        for enqueue in messages {
+            let quota = MailboxQuota {
+                shares: SenderShares::UNLIMITED,
+                ..self.mailbox_quota(&enqueue.mailbox)
+            };
+            let outcome = self.enqueue(ctx, enqueue, &quota, EnqueuePath::Direct)?;
             if !matches!(outcome, Outcome::Enqueued { .. }) {
-                entities::note_refused(target.rows)?;
+                entities::count_rejected(ctx.rows)?;
             }
         }
         Ok(())
     }
 }
 
-fn numbers(rows: &(impl RowsRead + ?Sized)) -> Result<NumbersRow, storage::Error> {
-    let row = rows.get(&layout::numbers())?;
-    row.map_or(Ok(NumbersRow::default()), |value| rows::decode(&value))
+fn read_seq_floor(rows: &(impl RowsRead + ?Sized)) -> Result<SeqFloorRow, storage::Error> {
+    let row = rows.get(&layout::seq_floor())?;
+    row.map_or(Ok(SeqFloorRow::default()), |value| rows::decode(&value))
 }
 
 #[cfg(test)]

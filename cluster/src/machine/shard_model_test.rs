@@ -2,26 +2,26 @@
 
 use std::collections::BTreeMap;
 
-use heliograph_contracts::{Accepts, ContactState};
+use heliograph_contracts::{AcceptPolicy, ContactState};
 use proptest::prelude::*;
 
 use super::{
-    Ban, Command, CommandBatch, Contacts, ContactsChange, Effect, Enqueue, Gap, Limits, Origin,
-    Outcome, Register, Removal, queries,
-    test_support::{Bench, mailbox, message, register},
+    Ban, Command, CommandBatch, ContactsChange, Effect, Enqueue, Gap, MessageOrigin, Outcome,
+    Register, RemovalReason, ShardConfig, UpdateContacts, queries,
+    test_support::{TestShard, mailbox, message, register},
 };
 use crate::model::{MessageId, Priority};
 
 const WINDOW_MS: u64 = 200;
-const MESSAGES_MAX: u32 = 12;
-const TTL_MAX_MS: u64 = 150;
+const MAX_MESSAGES: u32 = 12;
+const MAX_TTL_MS: u64 = 150;
 
-fn limits() -> Limits {
-    Limits {
-        mailbox_messages_max: MESSAGES_MAX,
+fn test_config() -> ShardConfig {
+    ShardConfig {
+        max_mailbox_messages: MAX_MESSAGES,
         dedup_window_ms: WINDOW_MS,
-        ttl_max_ms: TTL_MAX_MS,
-        ..Limits::default()
+        max_ttl_ms: MAX_TTL_MS,
+        ..ShardConfig::default()
     }
 }
 
@@ -44,103 +44,113 @@ fn priority() -> impl Strategy<Value = Priority> {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let place = (priority(), 1..15u64);
+    let position = (priority(), 1..15u64);
     prop_oneof![
         6 => (1..4u8, 0..12u8, 0..9u8, 0..8u8, priority(), 1..300u64).prop_map(
             |(to, sender, id, content, priority, ttl_ms)| Step::Enqueue {
                 to, sender, id, content: content / 7, priority, ttl_ms
             }
         ),
-        3 => (1..4u8, prop::collection::vec(place, 1..8))
+        3 => (1..4u8, prop::collection::vec(position, 1..8))
             .prop_map(|(to, items)| Step::Acknowledge { to, items }),
         1 => (0..6u32).prop_map(|limit| Step::Expire { limit }),
     ]
 }
 
-fn round() -> impl Strategy<Value = Round> {
+fn arb_round() -> impl Strategy<Value = Round> {
     (0..40u64, prop::collection::vec(step(), 0..8), prop::bool::weighted(0.2))
         .prop_map(|(elapsed_ms, steps, reload)| Round { elapsed_ms, steps, reload })
 }
 
 /// A message as the model keeps it, for ever.
 #[derive(Clone, Debug)]
-struct Kept {
+struct ModelMessage {
     sender: u8,
     id: u8,
-    is_marked: bool,
+    has_suffix: bool,
     content: u8,
     accepted_ms: u64,
     expires_ms: u64,
-    gone: Option<Removal>,
+    removal: Option<RemovalReason>,
 }
 
-type Place = (u8, Priority, u64);
+type MessageKey = (u8, Priority, u64);
 
 #[derive(Default)]
 struct Model {
     now_ms: u64,
-    messages: BTreeMap<Place, Kept>,
-    order: Vec<Place>,
+    messages: BTreeMap<MessageKey, ModelMessage>,
+    order: Vec<MessageKey>,
     /// By (mailbox, priority): skipped numbers up to here are known to the recipient.
-    past: BTreeMap<(u8, Priority), u64>,
+    acked_through: BTreeMap<(u8, Priority), u64>,
 }
 
 impl Model {
-    fn given(&self, to: u8, priority: Priority) -> u64 {
+    fn last_seq(&self, to: u8, priority: Priority) -> u64 {
         self.messages.range((to, priority, 0)..=(to, priority, u64::MAX)).count() as u64
     }
 
     fn pending(&self, to: u8) -> Vec<(Priority, u64)> {
-        let pending = self.messages.iter().filter(|(one, kept)| one.0 == to && kept.gone.is_none());
-        let mut places: Vec<_> = pending.map(|(one, _)| (one.1, one.2)).collect();
-        places.sort_by_key(|(priority, seq)| (std::cmp::Reverse(*priority), *seq));
-        places
+        let pending =
+            self.messages.iter().filter(|(key, stored)| key.0 == to && stored.removal.is_none());
+        let mut positions: Vec<_> = pending.map(|(key, _)| (key.1, key.2)).collect();
+        positions.sort_by_key(|(priority, seq)| (std::cmp::Reverse(*priority), *seq));
+        positions
     }
 
     fn enqueue(&mut self, step: &Step) -> Outcome {
         let Step::Enqueue { to, sender, id, content, priority, ttl_ms } = *step else {
             unreachable!()
         };
-        let known: Vec<_> = self
+        let duplicates: Vec<_> = self
             .order
             .iter()
-            .map(|place| (place, &self.messages[place]))
-            .filter(|(place, kept)| {
-                place.0 == to && kept.id == id && self.now_ms < kept.accepted_ms + WINDOW_MS
+            .map(|key| (key, &self.messages[key]))
+            .filter(|(key, stored)| {
+                key.0 == to && stored.id == id && self.now_ms < stored.accepted_ms + WINDOW_MS
             })
             .collect();
-        if let Some((place, own)) = known.iter().find(|(_, kept)| kept.sender == sender) {
-            if own.content != content {
+        if let Some((key, original)) = duplicates.iter().find(|(_, stored)| stored.sender == sender)
+        {
+            if original.content != content {
                 return Outcome::Conflict;
             }
-            let (seq, accepted_ms) = (place.2, own.accepted_ms);
+            let (seq, accepted_ms) = (key.2, original.accepted_ms);
             return Outcome::Enqueued { seq, accepted_ms, duplicate: true };
         }
-        let is_marked = !known.is_empty();
+        let has_suffix = !duplicates.is_empty();
         // Fewer senders than a release that knows no marks would refuse.
-        if self.pending(to).len() >= MESSAGES_MAX as usize {
+        if self.pending(to).len() >= MAX_MESSAGES as usize {
             return Outcome::MailboxFull;
         }
-        let place = (to, priority, self.given(to, priority) + 1);
-        let expires_ms = self.now_ms + ttl_ms.min(TTL_MAX_MS);
+        let key = (to, priority, self.last_seq(to, priority) + 1);
+        let expires_ms = self.now_ms + ttl_ms.min(MAX_TTL_MS);
         let accepted_ms = self.now_ms;
-        let kept = Kept { sender, id, is_marked, content, accepted_ms, expires_ms, gone: None };
-        self.messages.insert(place, kept);
-        self.order.push(place);
-        Outcome::Enqueued { seq: place.2, accepted_ms, duplicate: false }
+        let stored = ModelMessage {
+            sender,
+            id,
+            has_suffix,
+            content,
+            accepted_ms,
+            expires_ms,
+            removal: None,
+        };
+        self.messages.insert(key, stored);
+        self.order.push(key);
+        Outcome::Enqueued { seq: key.2, accepted_ms, duplicate: false }
     }
 
     fn acknowledge(&mut self, to: u8, items: &[(Priority, u64)]) -> Outcome {
         let mut count = 0;
         for &(priority, seq) in items {
-            if seq <= self.given(to, priority) {
-                let past = self.past.entry((to, priority)).or_default();
-                *past = (*past).max(seq);
+            if seq <= self.last_seq(to, priority) {
+                let acked_through = self.acked_through.entry((to, priority)).or_default();
+                *acked_through = (*acked_through).max(seq);
             }
-            if let Some(kept) = self.messages.get_mut(&(to, priority, seq))
-                && kept.gone.is_none()
+            if let Some(stored) = self.messages.get_mut(&(to, priority, seq))
+                && stored.removal.is_none()
             {
-                kept.gone = Some(Removal::Acknowledged);
+                stored.removal = Some(RemovalReason::Acknowledged);
                 count += 1;
             }
         }
@@ -151,26 +161,26 @@ impl Model {
         let due = self
             .messages
             .iter()
-            .filter(|(_, kept)| kept.gone.is_none() && kept.expires_ms <= self.now_ms);
+            .filter(|(_, stored)| stored.removal.is_none() && stored.expires_ms <= self.now_ms);
         let mut due: Vec<_> = due
-            .map(|(place, kept)| (kept.expires_ms, place.0, std::cmp::Reverse(place.1), place.2))
+            .map(|(key, stored)| (stored.expires_ms, key.0, std::cmp::Reverse(key.1), key.2))
             .collect();
         due.sort_unstable();
-        let more = due.len() > limit as usize;
+        let has_more = due.len() > limit as usize;
         due.truncate(limit as usize);
         for (_, to, priority, seq) in &due {
-            let place = (*to, priority.0, *seq);
-            self.messages.get_mut(&place).unwrap().gone = Some(Removal::Expired);
+            let key = (*to, priority.0, *seq);
+            self.messages.get_mut(&key).unwrap().removal = Some(RemovalReason::Expired);
         }
-        Outcome::Expired { count: due.len() as u32, more }
+        Outcome::Expired { count: due.len() as u32, has_more }
     }
 }
 
 fn command(step: &Step) -> Command {
     match step {
         Step::Enqueue { to, sender, id, content, priority, ttl_ms } => {
-            let plain = message(*to, &sender.to_string(), &id.to_string(), &content.to_string());
-            Command::Enqueue(Enqueue { priority: *priority, ttl_ms: *ttl_ms, ..plain })
+            let base = message(*to, &sender.to_string(), &id.to_string(), &content.to_string());
+            Command::Enqueue(Enqueue { priority: *priority, ttl_ms: *ttl_ms, ..base })
         }
         Step::Acknowledge { to, items } => {
             Command::Acknowledge { mailbox: mailbox(*to), items: items.clone() }
@@ -179,35 +189,36 @@ fn command(step: &Step) -> Command {
     }
 }
 
-fn check_mailbox(bench: &Bench, model: &Model, to: u8) {
-    let (rows, mailbox) = (&bench.current(), mailbox(to));
-    let found = queries::mailbox_pending(rows, &mailbox, None, 999, usize::MAX, 0).unwrap();
-    let places: Vec<_> = found.iter().map(|one| one.place()).collect();
-    assert_eq!(places, model.pending(to));
-    for one in &found {
-        let (priority, seq) = one.place();
-        let kept = &model.messages[&(to, priority, seq)];
-        assert_eq!(one.sender.as_str(), kept.sender.to_string());
-        let id = MessageId::new(&kept.id.to_string()).unwrap();
-        let shown = if kept.is_marked { id.marked(&one.sender) } else { id.clone() };
-        assert_eq!(one.message_id, shown);
-        assert_eq!(one.content.as_ref(), kept.content.to_string().as_bytes());
-        let found_by = message(to, "x", id.as_str(), "").fingerprint;
-        let copies = queries::find_by_id(rows, &mailbox, found_by).unwrap();
-        assert!(copies.iter().any(|copy| (copy.priority, copy.seq) == one.place()));
-        let times = (one.accepted_ms, one.expires_ms);
-        assert_eq!(times, (kept.accepted_ms, kept.expires_ms));
+fn check_mailbox(shard: &TestShard, model: &Model, to: u8) {
+    let (rows, mailbox) = (&shard.merged_rows(), mailbox(to));
+    let found = queries::pending_messages(rows, &mailbox, None, 999, usize::MAX, 0).unwrap();
+    let positions: Vec<_> = found.iter().map(|item| item.position()).collect();
+    assert_eq!(positions, model.pending(to));
+    for item in &found {
+        let (priority, seq) = item.position();
+        let stored = &model.messages[&(to, priority, seq)];
+        assert_eq!(item.sender.as_str(), stored.sender.to_string());
+        let id = MessageId::new(&stored.id.to_string()).unwrap();
+        let visible_id =
+            if stored.has_suffix { id.with_sender_suffix(&item.sender) } else { id.clone() };
+        assert_eq!(item.message_id, visible_id);
+        assert_eq!(item.content.as_ref(), stored.content.to_string().as_bytes());
+        let fingerprint = message(to, "x", id.as_str(), "").fingerprint;
+        let copies = queries::find_by_id(rows, &mailbox, fingerprint).unwrap();
+        assert!(copies.iter().any(|copy| (copy.priority, copy.seq) == item.position()));
+        let times = (item.accepted_ms, item.expires_ms);
+        assert_eq!(times, (stored.accepted_ms, stored.expires_ms));
     }
     let counts = queries::mailbox_counts(rows, &mailbox).unwrap();
     assert_eq!(counts.bytes == 0, found.is_empty());
     for priority in Priority::ALL {
-        let given = model.given(to, priority);
-        let lane = counts.lanes[usize::from(priority.level())];
-        assert_eq!(lane.next_seq, given + 1);
-        let read = queries::read_lane(rows, &mailbox, priority, 1, 999, usize::MAX).unwrap();
-        assert_eq!((read.items.len(), read.end), (lane.count as usize, given + 1));
-        let first = read.items.first().map(|one| one.seq);
-        assert_eq!(queries::first_pending(rows, &mailbox, priority).unwrap(), first);
+        let last_seq = model.last_seq(to, priority);
+        let queue = counts.queues[usize::from(priority.level())];
+        assert_eq!(queue.next_seq, last_seq + 1);
+        let read = queries::read_queue(rows, &mailbox, priority, 1, 999, usize::MAX).unwrap();
+        assert_eq!((read.items.len(), read.end), (queue.count as usize, last_seq + 1));
+        let first = read.items.first().map(|item| item.seq);
+        assert_eq!(queries::first_pending_seq(rows, &mailbox, priority).unwrap(), first);
         check_gaps(&read.gaps, model, (to, priority));
     }
 }
@@ -215,13 +226,16 @@ fn check_mailbox(bench: &Bench, model: &Model, to: u8) {
 /// Every expired number that the recipient is not past is in a range, and nothing else but the
 /// rest of a range that the recipient is in the middle of.
 fn check_gaps(gaps: &[Gap], model: &Model, (to, priority): (u8, Priority)) {
-    let past = model.past.get(&(to, priority)).copied().unwrap_or(0);
-    let told = |seq| gaps.iter().any(|gap| gap.from <= seq && seq <= gap.to);
-    for seq in 1..=model.given(to, priority) {
-        let expired = model.messages[&(to, priority, seq)].gone == Some(Removal::Expired);
-        assert!(!told(seq) || expired, "{seq} did not expire");
+    let acked_through = model.acked_through.get(&(to, priority)).copied().unwrap_or(0);
+    let is_reported = |seq| gaps.iter().any(|gap| gap.from <= seq && seq <= gap.to);
+    for seq in 1..=model.last_seq(to, priority) {
+        let expired = model.messages[&(to, priority, seq)].removal == Some(RemovalReason::Expired);
+        assert!(!is_reported(seq) || expired, "{seq} did not expire");
         // What expires after the recipient came past it is told of until it acknowledges again.
-        assert!(told(seq) || !expired || seq <= past, "{seq} expired and is not told");
+        assert!(
+            is_reported(seq) || !expired || seq <= acked_through,
+            "{seq} expired and is not told"
+        );
     }
 }
 
@@ -229,9 +243,9 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn replicas_do_what_the_model_does(rounds in prop::collection::vec(round(), 1..40)) {
-        let mut steady = Bench::new(limits());
-        let mut restless = Bench::new(limits());
+    fn replicas_match_reference_model(rounds in prop::collection::vec(arb_round(), 1..40)) {
+        let mut leader = TestShard::new(test_config());
+        let mut follower = TestShard::new(test_config());
         let mut model = Model::default();
         for Round { elapsed_ms, steps, reload } in rounds {
             model.now_ms += elapsed_ms;
@@ -240,9 +254,9 @@ proptest! {
                 commands: steps.iter().map(command).collect(),
             };
             let batch = CommandBatch::decode(&batch.encode()).unwrap();
-            let applied = steady.machine.apply(&mut steady.rows, &batch).unwrap();
+            let applied = leader.machine.apply(&mut leader.rows, &batch).unwrap();
             // The rows tell, below, whether it did the same.
-            restless.machine.follow(&mut restless.rows, &batch).unwrap();
+            follower.machine.apply_without_effects(&mut follower.rows, &batch).unwrap();
             for (step, outcome) in steps.iter().zip(&applied.outcomes) {
                 let expected = match step {
                     Step::Enqueue { .. } => model.enqueue(step),
@@ -253,44 +267,44 @@ proptest! {
             }
             check_effects(&applied.outcomes, &applied.effects);
             for to in 1..4 {
-                check_mailbox(&steady, &model, to);
+                check_mailbox(&leader, &model, to);
             }
-            let pending = model.messages.values().filter(|kept| kept.gone.is_none());
-            let next = pending.map(|kept| kept.expires_ms).min();
-            prop_assert_eq!(steady.machine.next_expiry(&steady.rows).unwrap(), next);
+            let pending = model.messages.values().filter(|stored| stored.removal.is_none());
+            let next = pending.map(|stored| stored.expires_ms).min();
+            prop_assert_eq!(leader.machine.next_expiry(&leader.rows).unwrap(), next);
             if reload {
-                restless.reload();
+                follower.reload();
             }
         }
-        steady.machine.flush(&mut steady.rows).unwrap();
-        restless.reload();
-        restless.machine.flush(&mut restless.rows).unwrap();
-        prop_assert_eq!(&steady.rows, &restless.rows);
+        leader.machine.flush(&mut leader.rows).unwrap();
+        follower.reload();
+        follower.machine.flush(&mut follower.rows).unwrap();
+        prop_assert_eq!(&leader.rows, &follower.rows);
     }
 }
 
 /// Accepted, acknowledged and expired messages each have their effect.
 fn check_effects(outcomes: &[Outcome], effects: &[Effect]) {
-    let (mut arrived, mut removed) = (0, 0);
+    let (mut enqueued, mut removed) = (0, 0);
     for outcome in outcomes {
         match outcome {
-            Outcome::Enqueued { duplicate: false, .. } => arrived += 1,
+            Outcome::Enqueued { duplicate: false, .. } => enqueued += 1,
             Outcome::Acknowledged { count } | Outcome::Expired { count, .. } => removed += count,
             _ => {}
         }
     }
     for effect in effects {
         match effect {
-            Effect::Arrived { .. } => arrived -= 1,
+            Effect::Enqueued { .. } => enqueued -= 1,
             Effect::Removed { items, .. } => removed -= items.len() as u32,
             _ => panic!("there are messages alone"),
         }
     }
-    assert_eq!((arrived, removed), (0, 0));
+    assert_eq!((enqueued, removed), (0, 0));
 }
 
 /// Everything that concerns who writes to a mailbox.
-fn of_senders() -> impl Strategy<Value = Command> {
+fn arb_sender_command() -> impl Strategy<Value = Command> {
     let mailbox = (1..4u8).prop_map(mailbox);
     let state = prop_oneof![
         Just(None),
@@ -300,17 +314,24 @@ fn of_senders() -> impl Strategy<Value = Command> {
     let sender =
         (0..4u8).prop_map(|sender| message(1, &sender.to_string(), "x", "").sender_fingerprint);
     let change = prop_oneof![
-        (any::<bool>(), sender.clone()).prop_map(|(is_open, own)| {
-            ContactsChange::Accept(if is_open { Accepts::Everybody } else { Accepts::Known }, own)
+        (any::<bool>(), sender.clone()).prop_map(|(is_open, original)| {
+            ContactsChange::SetPolicy(
+                if is_open { AcceptPolicy::Everyone } else { AcceptPolicy::Contacted },
+                original,
+            )
         }),
         (sender.clone(), state).prop_map(|(sender, state)| ContactsChange::Set(sender, state)),
-        sender.prop_map(ContactsChange::Note),
-        any::<bool>().prop_map(ContactsChange::Wake),
+        sender.prop_map(ContactsChange::AutoApprove),
+        any::<bool>().prop_map(ContactsChange::SetPushEnabled),
     ];
-    let origin = prop_oneof![Just(Origin::Untold), Just(Origin::Settled), Just(Origin::Newcomer)];
-    let sent = (1..4u8, 0..4u8, 0..99u8, origin).prop_map(|(to, sender, id, origin)| {
-        let plain = message(to, &sender.to_string(), &id.to_string(), "content");
-        Command::Enqueue(Enqueue { origin, ..plain })
+    let origin = prop_oneof![
+        Just(MessageOrigin::Unspecified),
+        Just(MessageOrigin::EstablishedDevice),
+        Just(MessageOrigin::NewDevice)
+    ];
+    let enqueue = (1..4u8, 0..4u8, 0..99u8, origin).prop_map(|(to, sender, id, origin)| {
+        let base = message(to, &sender.to_string(), &id.to_string(), "content");
+        Command::Enqueue(Enqueue { origin, ..base })
     });
     let items = prop::collection::vec((Just(Priority::Normal), 1..40u64), 1..8);
     let ban = (1..4u8, any::<bool>()).prop_map(|(number, is_banned)| {
@@ -319,8 +340,8 @@ fn of_senders() -> impl Strategy<Value = Command> {
     });
     prop_oneof![
         3 => (mailbox.clone(), change)
-            .prop_map(|(mailbox, change)| Command::Contacts(Contacts { mailbox, change, key_id: None }.into())),
-        6 => sent,
+            .prop_map(|(mailbox, change)| Command::UpdateContacts(UpdateContacts { mailbox, change, key_id: None }.into())),
+        6 => enqueue,
         2 => (mailbox, items).prop_map(|(mailbox, items)| Command::Acknowledge { mailbox, items }),
         1 => ban,
         1 => (1..4u8, 0..3u64).prop_map(|(number, key_id)| Command::Register(register(number, 1, key_id))),
@@ -332,18 +353,18 @@ proptest! {
 
     /// Whenever they write their rows, replicas answer the same and come to the same rows.
     #[test]
-    fn who_may_write_does_not_depend_on_when_rows_are_written(
-        steps in prop::collection::vec((of_senders(), any::<bool>()), 1..60)
+    fn sender_access_is_independent_of_flush_timing(
+        steps in prop::collection::vec((arb_sender_command(), any::<bool>()), 1..60)
     ) {
-        let mut benches = [Bench::new(limits()), Bench::new(limits())];
+        let mut shards = [TestShard::new(test_config()), TestShard::new(test_config())];
         for (command, reload) in steps {
-            let [steady, restless] = benches.each_mut().map(|bench| bench.one(command.clone()));
-            prop_assert_eq!(steady, restless, "{:?}", command);
+            let [leader, follower] = shards.each_mut().map(|shard| shard.apply_one(command.clone()));
+            prop_assert_eq!(leader, follower, "{:?}", command);
             if reload {
-                benches[1].reload();
+                shards[1].reload();
             }
         }
-        benches.iter_mut().for_each(Bench::reload);
-        prop_assert_eq!(&benches[0].rows, &benches[1].rows);
+        shards.iter_mut().for_each(TestShard::reload);
+        prop_assert_eq!(&shards[0].rows, &shards[1].rows);
     }
 }

@@ -8,34 +8,34 @@ use std::collections::{BTreeMap, btree_map::Entry};
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 use serde::{Deserialize, Serialize};
 
-use super::{layout, rows, senders::Share};
+use super::{layout, rows, senders::SenderCharge};
 
 /// From so much on leaders tell of a sender: with 16 shards a tenth of what one may have remains untold.
-const NOTABLE: Tally = Tally { messages: 32, bytes: 256 * 1024 };
+const HEAVY_THRESHOLD: UsageTotals = UsageTotals { messages: 32, bytes: 256 * 1024 };
 /// Senders remembered between checkpoints, beside the notable ones: some 2 MB. Past it they are written.
-const REMEMBERED_MAX: usize = 16_384;
+const MAX_CACHED_SENDERS: usize = 16_384;
 /// Rows read at once.
-const PAGE: usize = 1_024;
+const PAGE_ROWS: usize = 1_024;
 /// Bytes of a row.
 const ROW_BYTES: usize = 16;
 
 /// What waits of a sender.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tally {
+pub struct UsageTotals {
     /// Messages.
     pub messages: u32,
     /// Bytes of their rows and blobs.
     pub bytes: u64,
 }
 
-impl Tally {
-    fn is_notable(self) -> bool {
-        self.messages >= NOTABLE.messages || self.bytes >= NOTABLE.bytes
+impl UsageTotals {
+    fn is_heavy(self) -> bool {
+        self.messages >= HEAVY_THRESHOLD.messages || self.bytes >= HEAVY_THRESHOLD.bytes
     }
 
     /// Both together.
     #[must_use]
-    pub fn and(self, other: Self) -> Self {
+    pub fn saturating_add(self, other: Self) -> Self {
         Self {
             messages: self.messages.saturating_add(other.messages),
             bytes: self.bytes.saturating_add(other.bytes),
@@ -44,69 +44,71 @@ impl Tally {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Known {
-    now: Tally,
+struct CachedUsage {
+    current: UsageTotals,
     /// What its row says.
-    written: Tally,
+    flushed: UsageTotals,
 }
 
 /// See the module; by [`super::senders::hash`].
 #[derive(Debug, Default)]
-pub(super) struct Tallies {
-    known: BTreeMap<u64, Known>,
+pub(super) struct ShardSenderUsage {
+    cached: BTreeMap<u64, CachedUsage>,
     /// How many were read since all were written.
-    touched: usize,
+    loaded_since_flush: usize,
     /// Bytes of all newcomers together, and what their row says.
-    newcomers: [u64; 2],
+    new_device_bytes: [u64; 2],
 }
 
-impl Tallies {
+impl ShardSenderUsage {
     /// Reads the notable ones; others are read when they are touched.
     pub(super) fn load(source: &(impl RowsRead + ?Sized)) -> Result<Self, storage::Error> {
-        let (mut from, end) = layout::notable_senders();
-        let newcomers = source.get(&layout::newcomers())?;
-        let newcomers = [newcomers.map_or(Ok(0), |value| rows::decode(&value))?; 2];
-        let mut known = BTreeMap::new();
+        let (mut from, end) = layout::heavy_sender_range();
+        let new_device_bytes = source.get(&layout::new_device_usage())?;
+        let new_device_bytes = [new_device_bytes.map_or(Ok(0), |value| rows::decode(&value))?; 2];
+        let mut cached = BTreeMap::new();
         loop {
-            let page = source.scan(&from, &end, PAGE)?;
+            let page = source.scan(&from, &end, PAGE_ROWS)?;
             for (key, value) in &page {
-                let sender = layout::tally_sender(key).ok_or(rows::damage("tally key"))?;
-                let now: Tally = rows::decode(value)?;
-                known.insert(sender, Known { now, written: now });
+                let sender =
+                    layout::parse_usage_sender(key).ok_or(rows::corruption("tally key"))?;
+                let current: UsageTotals = rows::decode(value)?;
+                cached.insert(sender, CachedUsage { current, flushed: current });
             }
             match page.last() {
-                Some((key, _)) if page.len() == PAGE => from = [key, &[0][..]].concat(),
-                _ => return Ok(Self { known, touched: 0, newcomers }),
+                Some((key, _)) if page.len() == PAGE_ROWS => from = [key, &[0][..]].concat(),
+                _ => return Ok(Self { cached, loaded_since_flush: 0, new_device_bytes }),
             }
         }
     }
 
-    fn get(
+    fn get_mut(
         &mut self,
         source: &(impl RowsRead + ?Sized),
         sender: u64,
-    ) -> Result<&mut Tally, storage::Error> {
-        let known = match self.known.entry(sender) {
+    ) -> Result<&mut UsageTotals, storage::Error> {
+        let cached = match self.cached.entry(sender) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
-                let value = source.get(&layout::tally(sender, false))?;
-                let now = value.map_or(Ok(Tally::default()), |value| rows::decode(&value))?;
-                self.touched += 1;
-                entry.insert(Known { now, written: now })
+                let value = source.get(&layout::sender_usage(sender, false))?;
+                let current =
+                    value.map_or(Ok(UsageTotals::default()), |value| rows::decode(&value))?;
+                self.loaded_since_flush += 1;
+                entry.insert(CachedUsage { current, flushed: current })
             }
         };
-        Ok(&mut known.now)
+        Ok(&mut cached.current)
     }
 
     /// A message of so many bytes came.
     pub(super) fn add(
         &mut self,
         source: &(impl RowsRead + ?Sized),
-        Share { sender, bytes, is_newcomer }: Share,
+        SenderCharge { sender, bytes, is_new_device }: SenderCharge,
     ) -> Result<(), storage::Error> {
-        self.newcomers[0] += if is_newcomer { bytes } else { 0 };
-        let tally = self.get(source, sender)?;
-        *tally = tally.and(Tally { messages: 1, bytes });
+        self.new_device_bytes[0] += if is_new_device { bytes } else { 0 };
+        let usage = self.get_mut(source, sender)?;
+        *usage = usage.saturating_add(UsageTotals { messages: 1, bytes });
         Ok(())
     }
 
@@ -114,81 +116,81 @@ impl Tallies {
     pub(super) fn remove(
         &mut self,
         source: &(impl RowsRead + ?Sized),
-        Share { sender, bytes, is_newcomer }: Share,
+        SenderCharge { sender, bytes, is_new_device }: SenderCharge,
     ) -> Result<(), storage::Error> {
-        let of_newcomer = if is_newcomer { bytes } else { 0 };
-        self.newcomers[0] = self.newcomers[0].saturating_sub(of_newcomer);
-        let tally = self.get(source, sender)?;
-        tally.messages = tally.messages.saturating_sub(1);
-        tally.bytes = if tally.messages == 0 { 0 } else { tally.bytes.saturating_sub(bytes) };
+        let new_device_bytes = if is_new_device { bytes } else { 0 };
+        self.new_device_bytes[0] = self.new_device_bytes[0].saturating_sub(new_device_bytes);
+        let usage = self.get_mut(source, sender)?;
+        usage.messages = usage.messages.saturating_sub(1);
+        usage.bytes = if usage.messages == 0 { 0 } else { usage.bytes.saturating_sub(bytes) };
         Ok(())
     }
 
     /// What is kept of newcomers beside mailboxes has grown by so much.
-    pub(super) fn grow_newcomers(&mut self, bytes: i64) {
-        self.newcomers[0] = self.newcomers[0].saturating_add_signed(bytes);
+    pub(super) fn adjust_new_device_bytes(&mut self, delta: i64) {
+        self.new_device_bytes[0] = self.new_device_bytes[0].saturating_add_signed(delta);
     }
 
     /// What waits of one.
-    pub(super) fn of(
+    pub(super) fn get(
         &self,
         source: &(impl RowsRead + ?Sized),
         sender: u64,
-    ) -> Result<Tally, storage::Error> {
-        match self.known.get(&sender) {
-            Some(known) => Ok(known.now),
+    ) -> Result<UsageTotals, storage::Error> {
+        match self.cached.get(&sender) {
+            Some(cached) => Ok(cached.current),
             // All notable ones are known.
             None => {
-                let row = source.get(&layout::tally(sender, false))?;
-                row.map_or(Ok(Tally::default()), |value| rows::decode(&value))
+                let row = source.get(&layout::sender_usage(sender, false))?;
+                row.map_or(Ok(UsageTotals::default()), |value| rows::decode(&value))
             }
         }
     }
 
     /// Those who have much.
-    pub(super) fn notable(&self) -> Vec<(u64, Tally)> {
-        let notable = self.known.iter().filter(|(_, known)| known.now.is_notable());
-        notable.map(|(sender, known)| (*sender, known.now)).collect()
+    pub(super) fn heavy_senders(&self) -> Vec<(u64, UsageTotals)> {
+        let heavy_senders = self.cached.iter().filter(|(_, cached)| cached.current.is_heavy());
+        heavy_senders.map(|(sender, cached)| (*sender, cached.current)).collect()
     }
 
     /// Bytes of all newcomers together.
-    pub(super) fn newcomers(&self) -> u64 {
-        self.newcomers[0]
+    pub(super) fn new_device_bytes(&self) -> u64 {
+        self.new_device_bytes[0]
     }
 
     /// Keeps to its bound, after a batch.
-    pub(super) fn settle(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
-        if self.touched > REMEMBERED_MAX {
+    pub(super) fn enforce_limits(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
+        if self.loaded_since_flush > MAX_CACHED_SENDERS {
             self.flush(target);
         }
     }
 
     /// Writes what has changed, and keeps only the notable ones.
     pub(super) fn flush(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
-        for (sender, known) in &mut self.known {
-            let (now, before) = (known.now, known.written);
-            if now == before {
+        for (sender, cached) in &mut self.cached {
+            let (current, flushed) = (cached.current, cached.flushed);
+            if current == flushed {
                 continue;
             }
-            let is_left = now.messages == 0 || now.is_notable() != before.is_notable();
-            if is_left && before.messages > 0 {
-                target.delete(&layout::tally(*sender, before.is_notable()));
+            let is_row_obsolete = current.messages == 0 || current.is_heavy() != flushed.is_heavy();
+            if is_row_obsolete && flushed.messages > 0 {
+                target.delete(&layout::sender_usage(*sender, flushed.is_heavy()));
             }
-            if now.messages > 0 {
-                let row = rows::encode(&now, ROW_BYTES);
-                target.put(&layout::tally(*sender, now.is_notable()), row);
+            if current.messages > 0 {
+                let row = rows::encode(&current, ROW_BYTES);
+                target.put(&layout::sender_usage(*sender, current.is_heavy()), row);
             }
-            known.written = now;
+            cached.flushed = current;
         }
-        self.known.retain(|_, known| known.now.is_notable());
-        self.touched = 0;
-        let [now, written] = self.newcomers;
-        match now {
-            _ if now == written => {}
-            0 => target.delete(&layout::newcomers()),
-            _ => target.put(&layout::newcomers(), rows::encode(&now, ROW_BYTES)),
+        self.cached.retain(|_, cached| cached.current.is_heavy());
+        self.loaded_since_flush = 0;
+        let [current, flushed] = self.new_device_bytes;
+        match current {
+            _ if current == flushed => {}
+            0 => target.delete(&layout::new_device_usage()),
+            _ => target.put(&layout::new_device_usage(), rows::encode(&current, ROW_BYTES)),
         }
-        self.newcomers = [now; 2];
+        self.new_device_bytes = [current; 2];
     }
 }
 
@@ -198,51 +200,51 @@ mod tests {
 
     use super::*;
 
-    fn share(sender: u64, bytes: u64) -> Share {
-        Share { sender, bytes, is_newcomer: sender == 8 }
+    fn charge(sender: u64, bytes: u64) -> SenderCharge {
+        SenderCharge { sender, bytes, is_new_device: sender == 8 }
     }
 
     #[test]
-    fn what_waits_is_counted_over_restarts() {
-        let (mut rows, mut tallies) = (MemoryRows::default(), Tallies::default());
-        for _ in 0..NOTABLE.messages {
-            tallies.add(&rows, share(7, 100)).unwrap();
+    fn sender_usage_survives_reload() {
+        let (mut rows, mut table) = (MemoryRows::default(), ShardSenderUsage::default());
+        for _ in 0..HEAVY_THRESHOLD.messages {
+            table.add(&rows, charge(7, 100)).unwrap();
         }
-        tallies.add(&rows, share(8, 10)).unwrap();
-        tallies.add(&rows, share(9, 10)).unwrap();
-        tallies.remove(&rows, share(9, 10)).unwrap();
-        let many = Tally { messages: 32, bytes: 3_200 };
-        assert_eq!(tallies.notable(), [(7, many)]);
-        tallies.flush(&mut rows);
-        let one = Tally { messages: 1, bytes: 10 };
-        for (sender, tally) in [(7, many), (8, one), (9, Tally::default())] {
-            assert_eq!(tallies.of(&rows, sender).unwrap(), tally);
+        table.add(&rows, charge(8, 10)).unwrap();
+        table.add(&rows, charge(9, 10)).unwrap();
+        table.remove(&rows, charge(9, 10)).unwrap();
+        let heavy = UsageTotals { messages: 32, bytes: 3_200 };
+        assert_eq!(table.heavy_senders(), [(7, heavy)]);
+        table.flush(&mut rows);
+        let light = UsageTotals { messages: 1, bytes: 10 };
+        for (sender, usage) in [(7, heavy), (8, light), (9, UsageTotals::default())] {
+            assert_eq!(table.get(&rows, sender).unwrap(), usage);
         }
-        assert_eq!(tallies.newcomers(), 10);
-        assert_eq!((rows.len(), tallies.known.len()), (3, 1), "who has nothing has no row");
-        let mut tallies = Tallies::load(&rows).unwrap();
-        assert_eq!(tallies.newcomers(), 10);
-        assert_eq!(tallies.notable(), [(7, many)]);
+        assert_eq!(table.new_device_bytes(), 10);
+        assert_eq!((rows.len(), table.cached.len()), (3, 1), "who has nothing has no row");
+        let mut table = ShardSenderUsage::load(&rows).unwrap();
+        assert_eq!(table.new_device_bytes(), 10);
+        assert_eq!(table.heavy_senders(), [(7, heavy)]);
         // It becomes one of many, and goes.
-        tallies.remove(&rows, share(7, 100)).unwrap();
-        tallies.remove(&rows, share(8, 10)).unwrap();
-        tallies.flush(&mut rows);
-        assert_eq!((rows.len(), tallies.notable()), (1, vec![]));
+        table.remove(&rows, charge(7, 100)).unwrap();
+        table.remove(&rows, charge(8, 10)).unwrap();
+        table.flush(&mut rows);
+        assert_eq!((rows.len(), table.heavy_senders()), (1, vec![]));
         for _ in 0..40 {
-            tallies.remove(&rows, share(7, 100)).unwrap();
+            table.remove(&rows, charge(7, 100)).unwrap();
         }
-        tallies.flush(&mut rows);
+        table.flush(&mut rows);
         assert!(rows.is_empty());
     }
 
     #[test]
-    fn all_notable_ones_are_read() {
-        let (mut rows, mut tallies) = (MemoryRows::default(), Tallies::default());
-        for sender in 0..PAGE as u64 * 2 + 1 {
-            tallies.add(&rows, share(sender, NOTABLE.bytes)).unwrap();
+    fn load_reads_all_heavy_senders_across_pages() {
+        let (mut rows, mut table) = (MemoryRows::default(), ShardSenderUsage::default());
+        for sender in 0..PAGE_ROWS as u64 * 2 + 1 {
+            table.add(&rows, charge(sender, HEAVY_THRESHOLD.bytes)).unwrap();
         }
-        tallies.flush(&mut rows);
-        let read = Tallies::load(&rows).unwrap();
-        assert_eq!(read.notable().len(), PAGE * 2 + 1);
+        table.flush(&mut rows);
+        let reloaded = ShardSenderUsage::load(&rows).unwrap();
+        assert_eq!(reloaded.heavy_senders().len(), PAGE_ROWS * 2 + 1);
     }
 }

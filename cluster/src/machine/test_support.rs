@@ -4,48 +4,48 @@ use bytes::Bytes;
 use heliograph_storage::MemoryRows;
 
 use super::{
-    Applied, Command, CommandBatch, CurrentRows, Enqueue, Limits, Origin, Outcome, Register, Rules,
-    ShardMachine, Turn,
+    ApplyResult, Command, CommandBatch, Enqueue, MergedRows, MessageOrigin, Outcome, Register,
+    RegistrationRules, SendOrder, ShardConfig, ShardStateMachine,
 };
-use crate::model::{Blob, DeviceId, MailboxKey, MessageId, Priority, Uploaded};
+use crate::model::{Blob, DeviceId, MailboxKey, MessageId, Priority, UploadedBlob};
 
 /// A machine with its rows.
-pub(crate) struct Bench {
+pub(crate) struct TestShard {
     pub(super) rows: MemoryRows,
-    pub(super) machine: ShardMachine,
-    pub(super) limits: Limits,
+    pub(super) machine: ShardStateMachine,
+    pub(super) config: ShardConfig,
 }
 
-impl Bench {
-    pub(crate) fn new(limits: Limits) -> Self {
+impl TestShard {
+    pub(crate) fn new(config: ShardConfig) -> Self {
         let rows = MemoryRows::default();
-        let machine = ShardMachine::load(&rows, limits).unwrap();
-        Self { rows, machine, limits }
+        let machine = ShardStateMachine::load(&rows, config).unwrap();
+        Self { rows, machine, config }
     }
 
-    pub(super) fn apply(&mut self, time_ms: u64, commands: Vec<Command>) -> Applied {
+    pub(super) fn apply(&mut self, time_ms: u64, commands: Vec<Command>) -> ApplyResult {
         self.machine.apply(&mut self.rows, &CommandBatch { time_ms, commands }).unwrap()
     }
 
     /// The outcome of one command at the present shard time.
-    pub(crate) fn one(&mut self, command: Command) -> Outcome {
+    pub(crate) fn apply_one(&mut self, command: Command) -> Outcome {
         let mut applied = self.apply(0, vec![command]);
         assert_eq!(applied.outcomes.len(), 1);
         applied.outcomes.remove(0)
     }
 
-    pub(super) fn at(&mut self, time_ms: u64) {
+    pub(super) fn advance_to(&mut self, time_ms: u64) {
         self.apply(time_ms, Vec::new());
     }
 
     /// The rows as they are.
-    pub(crate) fn current(&self) -> CurrentRows<'_, MemoryRows> {
-        self.machine.over(&self.rows)
+    pub(crate) fn merged_rows(&self) -> MergedRows<'_, MemoryRows> {
+        self.machine.merged_rows(&self.rows)
     }
 
     pub(super) fn reload(&mut self) {
         self.machine.flush(&mut self.rows).unwrap();
-        self.machine = ShardMachine::load(&self.rows, self.limits).unwrap();
+        self.machine = ShardStateMachine::load(&self.rows, self.config).unwrap();
     }
 }
 
@@ -69,19 +69,20 @@ pub(crate) fn message(to: u8, sender: &str, id: &str, content: &str) -> Enqueue 
         sender_fingerprint: hash(sender.to_owned()) as u64,
         content_fingerprint: hash(content.to_owned()) as u64,
         content: Bytes::copy_from_slice(content.as_bytes()),
-        turn: Turn::default(),
+        order: SendOrder::default(),
         blob: None,
-        origin: Origin::Untold,
+        origin: MessageOrigin::Unspecified,
         receipt: None,
     }
 }
 
 /// The same with its content in a blob of so many bytes, which replicas 1 and 2 have and which may be held
 /// until then.
-pub(super) fn large(message: Enqueue, until_ms: u64, bytes: u64) -> Enqueue {
-    let id = super::blobs::blob_id(until_ms, message.fingerprint as u64).0;
+pub(super) fn with_blob(message: Enqueue, deadline_ms: u64, bytes: u64) -> Enqueue {
+    let id = super::blobs::blob_id(deadline_ms, message.fingerprint as u64).0;
     let blob = Blob { id, key: [7; 32], bytes };
-    let uploaded = Uploaded { blob, root: [8; 32], on: vec![1, 2], of_newcomer: false };
+    let uploaded =
+        UploadedBlob { blob, root: [8; 32], replicas: vec![1, 2], from_new_device: false };
     Enqueue { content: Bytes::new(), blob: Some(uploaded.into()), ..message }
 }
 
@@ -93,7 +94,7 @@ pub(super) fn register(number: u8, public_key: u8, key_id: u64) -> Register {
         signed: true,
         key_id,
         key_hash: [9; 32],
-        rules: Rules::Former,
-        clears: false,
+        policy: RegistrationRules::Legacy,
+        clears_contacts: false,
     }
 }

@@ -14,7 +14,7 @@ const VERSION: u8 = 2;
 
 /// A change to the meta group. New variants go at the end.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) enum MetaCommand {
+pub(crate) enum MetadataCommand {
     /// Forms the cluster. Does nothing in a formed one.
     Bootstrap(Box<Topology>),
     /// Names a node that may join. Naming one again that has not come yet replaces its token.
@@ -27,7 +27,7 @@ pub(crate) enum MetaCommand {
         zone: String,
         /// BLAKE3 of the token it must bring; none where the cluster's CA vouches for it.
         #[serde(with = "serde_bytes")]
-        token: Option<[u8; 32]>,
+        token_hash: Option<[u8; 32]>,
     },
     /// The node has taken its place: from now on it must bring its disk. Repeating it changes
     /// nothing.
@@ -38,10 +38,10 @@ pub(crate) enum MetaCommand {
         incarnation: u32,
         /// The mark of its disk.
         #[serde(with = "serde_bytes")]
-        disk: Option<[u8; 16]>,
+        storage_id: Option<[u8; 16]>,
         /// BLAKE3 of the token it brought.
         #[serde(with = "serde_bytes")]
-        token: Option<[u8; 32]>,
+        token_hash: Option<[u8; 32]>,
     },
     /// Sets where a group's replicas should be; the registry numbers the new ones.
     SetTarget {
@@ -50,14 +50,14 @@ pub(crate) enum MetaCommand {
         /// The nodes, the preferred leader first.
         target: Vec<NodeId>,
         /// The placement's count of changes when this was decided.
-        expected_changes: u64,
+        expected_version: u64,
     },
     /// The group's membership is the target of this count of changes.
     Settled {
         /// The group.
         group: GroupId,
         /// The placement's count of changes.
-        changes: u64,
+        version: u64,
     },
     /// A replica is damaged and begins anew, with a vote once it has caught up.
     Reseed {
@@ -74,13 +74,13 @@ pub(crate) enum MetaCommand {
         node: NodeId,
         /// BLAKE3 of the token it must bring.
         #[serde(with = "serde_bytes")]
-        token: Option<[u8; 32]>,
+        token_hash: Option<[u8; 32]>,
     },
     /// Changes where an admitted node stands in its life.
     SetState {
         /// The node.
         node: NodeId,
-        /// Any but `Invited`.
+        /// Any but `InviteResponse`.
         state: MemberState,
     },
     /// Forgets a node that holds nothing any more.
@@ -121,7 +121,7 @@ pub(crate) enum MetaCommand {
         /// The node.
         node: NodeId,
         /// The process that was drained.
-        boot: u64,
+        boot_id: u64,
     },
     /// An operator changes what clients may do.
     Set {
@@ -129,7 +129,8 @@ pub(crate) enum MetaCommand {
         setting: Setting,
     },
     /// An operator grants a single device something else than all have.
-    Grant {
+    #[serde(rename = "Grant")]
+    SetQuota {
         /// The device's mailbox.
         mailbox: MailboxKey,
         /// What it has from now on.
@@ -137,9 +138,9 @@ pub(crate) enum MetaCommand {
     },
 }
 
-/// What applying a [`MetaCommand`] answers. New variants go at the end.
+/// What applying a [`MetadataCommand`] answers. New variants go at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum MetaOutcome {
+pub(crate) enum MetadataOutcome {
     /// Done, or was so already.
     Done,
     /// The cluster was formed before.
@@ -159,13 +160,17 @@ pub(crate) enum MetaOutcome {
     /// The node must bring a token and brought none.
     TokenMissing,
     /// The token is not the one the registry waits for.
-    TokenWrong,
+    #[serde(rename = "TokenWrong")]
+    TokenMismatch,
     /// The node was admitted with another disk: its token is used, or its disk is lost.
-    OtherDisk,
+    #[serde(rename = "OtherDisk")]
+    StorageIdMismatch,
     /// The registry waits for this incarnation of the node.
-    Incarnation(u32),
+    #[serde(rename = "Incarnation")]
+    IncarnationMismatch(u32),
     /// The placement changed since this was decided; it has this count of changes now.
-    Changed(u64),
+    #[serde(rename = "Changed")]
+    VersionConflict(u64),
     /// A target must name one to seven nodes, each once.
     BadTarget,
     /// No new replica may be placed on this node.
@@ -175,14 +180,15 @@ pub(crate) enum MetaOutcome {
     /// Too few sound replicas of this group would be left.
     WouldLoseMajority(GroupId),
     /// The node still holds, or is to hold, a replica of this group.
-    StillHolds(GroupId),
+    #[serde(rename = "StillHolds")]
+    StillHostsReplica(GroupId),
     /// The node cannot have that state.
     BadState,
     /// The setting cannot have that value.
     BadSetting,
 }
 
-impl MetaCommand {
+impl MetadataCommand {
     /// The command as a log entry's bytes.
     pub(crate) fn encode(&self) -> Bytes {
         let mut bytes = BytesMut::new().writer();
@@ -194,7 +200,7 @@ impl MetaCommand {
     /// Reads a log entry's bytes; `None` for bytes this build does not know.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         match bytes.split_first()? {
-            (1, body) => version_one::command(body),
+            (1, body) => version_one::decode_command(body),
             (&VERSION, body) => rmp_serde::from_slice(body).ok(),
             _ => None,
         }

@@ -1,15 +1,15 @@
 //! The meta group's state machine. The topology is one row; that of hundreds of nodes goes on in further ones.
 
 use bytes::Bytes;
-use heliograph_storage::{Error, GroupId, RowsRead, RowsWrite, VALUE_BYTES_MAX};
+use heliograph_storage::{Error, GroupId, MAX_VALUE_BYTES, RowsRead, RowsWrite};
 use heliograph_transport::NodeId;
 
-use super::{MetaCommand, MetaOutcome, version_one};
+use super::{MetadataCommand, MetadataOutcome, version_one};
 use crate::{
-    groups::{META, shard_of},
+    groups::{METADATA_GROUP, shard_of},
     member::{Member, MemberState},
-    replica::{Placement, RenewError, Replica},
-    shape::{self, QUOTAS_MAX},
+    replica::{Placement, Replica, ReseedError},
+    shape::{self, MAX_DEVICE_QUOTAS},
     topology::Topology,
 };
 
@@ -17,21 +17,21 @@ use crate::{
 pub(super) const TOPOLOGY_KEY: &[u8] = b"\xFF\xFFtopology";
 const TOPOLOGY_VERSION: u8 = 2;
 /// The most replicas of a group. Seven survive three failures; more only make each write slower.
-const REPLICAS_MAX: usize = 7;
+const MAX_REPLICAS: usize = 7;
 
 /// The meta group's state machine; holds the topology decoded.
 #[derive(Debug, Default)]
-pub(crate) struct MetaMachine {
+pub(crate) struct MetadataStateMachine {
     topology: Option<Topology>,
 }
 
-impl MetaMachine {
+impl MetadataStateMachine {
     /// Rebuilds it from rows.
     pub(crate) fn load(rows: &impl RowsRead) -> Result<Self, Error> {
         let parts = rows.scan(TOPOLOGY_KEY, &[TOPOLOGY_KEY, &[u8::MAX]].concat(), usize::MAX)?;
         let bytes: Vec<u8> = parts.iter().flat_map(|(_, part)| part.iter().copied()).collect();
         let topology = match bytes.split_first() {
-            Some((1, body)) => version_one::topology(body),
+            Some((1, body)) => version_one::decode_topology(body),
             Some((&TOPOLOGY_VERSION, body)) => rmp_serde::from_slice(body).ok(),
             _ => None,
         };
@@ -44,16 +44,20 @@ impl MetaMachine {
     }
 
     /// Writes the registry of a restored cluster in place of the one of the backup.
-    pub(crate) fn reform(rows: &mut impl RowsWrite, topology: &Topology) {
-        write(rows, topology);
+    pub(crate) fn overwrite(rows: &mut impl RowsWrite, topology: &Topology) {
+        write_topology(rows, topology);
     }
 
     /// Applies one command.
-    pub(crate) fn apply(&mut self, rows: &mut impl RowsWrite, command: MetaCommand) -> MetaOutcome {
+    pub(crate) fn apply(
+        &mut self,
+        rows: &mut impl RowsWrite,
+        command: MetadataCommand,
+    ) -> MetadataOutcome {
         let before = self.topology.clone();
-        let changed = self.change(command);
-        let outcome = changed.as_ref().err().cloned().unwrap_or(MetaOutcome::Done);
-        if outcome != MetaOutcome::Done {
+        let result = self.execute(command);
+        let outcome = result.as_ref().err().cloned().unwrap_or(MetadataOutcome::Done);
+        if outcome != MetadataOutcome::Done {
             self.topology = before;
             return outcome;
         }
@@ -61,38 +65,38 @@ impl MetaMachine {
             && before.as_ref() != Some(topology)
         {
             topology.version += u64::from(before.is_some());
-            write(rows, topology);
+            write_topology(rows, topology);
         }
         outcome
     }
 
-    fn change(&mut self, command: MetaCommand) -> Result<(), MetaOutcome> {
-        use MetaCommand as C;
+    fn execute(&mut self, command: MetadataCommand) -> Result<(), MetadataOutcome> {
+        use MetadataCommand as C;
         let Some(topology) = &mut self.topology else {
-            let C::Bootstrap(topology) = command else { return Err(MetaOutcome::NotFormed) };
+            let C::Bootstrap(topology) = command else { return Err(MetadataOutcome::NotFormed) };
             self.topology = Some(*topology);
             return Ok(());
         };
         match command {
-            C::Bootstrap(_) => Err(MetaOutcome::AlreadyFormed),
-            C::Invite { node, address, zone, token } => {
-                topology.invite(Member::invited(node, address, zone, token))
+            C::Bootstrap(_) => Err(MetadataOutcome::AlreadyFormed),
+            C::Invite { node, address, zone, token_hash } => {
+                topology.invite(Member::invited(node, address, zone, token_hash))
             }
-            C::Admit { node, incarnation, disk, token } => {
-                topology.admit(node, incarnation, disk, token)
+            C::Admit { node, incarnation, storage_id, token_hash } => {
+                topology.admit(node, incarnation, storage_id, token_hash)
             }
-            C::SetTarget { group, target, expected_changes } => {
-                topology.set_target(group, &target, expected_changes)
+            C::SetTarget { group, target, expected_version } => {
+                topology.set_target(group, &target, expected_version)
             }
-            C::Settled { group, changes } => topology.settled(group, changes),
+            C::Settled { group, version } => topology.mark_settled(group, version),
             C::Reseed { node, group, incarnation } => topology.reseed(node, group, incarnation),
-            C::Replace { node, token } => topology.replace(node, token),
+            C::Replace { node, token_hash } => topology.replace(node, token_hash),
             C::SetState { node, state } => topology.set_state(node, state),
             C::Remove { node } => topology.remove(node),
             C::Recover { removed, groups } => topology.recover(&removed, groups),
             C::SetAddress { node, address } => topology.set_address(node, address),
             C::SetZone { node, zone } => {
-                topology.known(node)?.zone = zone;
+                topology.member_mut(node)?.zone = zone;
                 Ok(())
             }
             C::ActivateFeatures { features } => {
@@ -101,21 +105,22 @@ impl MetaMachine {
             }
             C::Set { setting } => {
                 topology.settings.set(setting);
-                topology.settings.check().map_err(|_| MetaOutcome::BadSetting)
+                topology.settings.validate().map_err(|_| MetadataOutcome::BadSetting)
             }
-            C::Grant { mailbox, quota } => {
-                let quotas = &mut topology.settings.shape.quotas;
-                if quota.is_none() {
+            C::SetQuota { mailbox, quota } => {
+                let quotas = &mut topology.settings.runtime.quotas;
+                if quota.is_empty() {
                     quotas.remove(&mailbox);
                 } else {
                     quotas.insert(mailbox, quota);
                 }
-                let is_well = quotas.len() <= QUOTAS_MAX && shape::check(&quota).is_ok();
-                if is_well { Ok(()) } else { Err(MetaOutcome::BadSetting) }
+                let is_valid =
+                    quotas.len() <= MAX_DEVICE_QUOTAS && shape::validate_quota(&quota).is_ok();
+                if is_valid { Ok(()) } else { Err(MetadataOutcome::BadSetting) }
             }
-            C::Restarted { node, boot } => {
-                let member = topology.known(node)?;
-                if member.state == (MemberState::Restarting { boot }) {
+            C::Restarted { node, boot_id } => {
+                let member = topology.member_mut(node)?;
+                if member.state == (MemberState::Restarting { boot_id }) {
                     member.state = MemberState::Active;
                 }
                 Ok(())
@@ -124,20 +129,20 @@ impl MetaMachine {
     }
 }
 
-fn write(rows: &mut impl RowsWrite, topology: &Topology) {
+fn write_topology(rows: &mut impl RowsWrite, topology: &Topology) {
     let bytes = encode(topology);
     let key = |part: u8| {
         [TOPOLOGY_KEY, if part == 0 { &[] } else { std::slice::from_ref(&part) }].concat()
     };
-    let parts = bytes.len().div_ceil(VALUE_BYTES_MAX);
+    let parts = bytes.len().div_ceil(MAX_VALUE_BYTES);
     for part in 0..parts {
-        let end = bytes.len().min((part + 1) * VALUE_BYTES_MAX);
+        let end = bytes.len().min((part + 1) * MAX_VALUE_BYTES);
         let number = u8::try_from(part).expect("a registry has less than 16 MB");
-        rows.put(&key(number), bytes.slice(part * VALUE_BYTES_MAX..end));
+        rows.put(&key(number), bytes.slice(part * MAX_VALUE_BYTES..end));
     }
     // It may have been larger.
-    let mut left = (parts..).map_while(|part| u8::try_from(part).ok()).map(key);
-    while let Some(key) = left.next()
+    let mut stale_keys = (parts..).map_while(|part| u8::try_from(part).ok()).map(key);
+    while let Some(key) = stale_keys.next()
         && matches!(rows.get(&key), Ok(Some(_)))
     {
         rows.delete(&key);
@@ -152,23 +157,25 @@ fn encode(topology: &Topology) -> Bytes {
 
 /// How commands change the registry. An error leaves it in pieces: the machine puts it back.
 impl Topology {
-    fn known(&mut self, node: NodeId) -> Result<&mut Member, MetaOutcome> {
+    fn member_mut(&mut self, node: NodeId) -> Result<&mut Member, MetadataOutcome> {
         let member = self.members.iter_mut().find(|member| member.id == node);
-        member.ok_or(MetaOutcome::UnknownNode(node))
+        member.ok_or(MetadataOutcome::UnknownNode(node))
     }
 
-    fn address_is_free(&self, node: NodeId, address: &str) -> Result<(), MetaOutcome> {
+    fn check_address_unused(&self, node: NodeId, address: &str) -> Result<(), MetadataOutcome> {
         let mut others = self.members.iter().filter(|member| member.id != node);
         match others.find(|member| member.address == address) {
-            Some(other) => Err(MetaOutcome::AddressTaken(other.id)),
+            Some(other) => Err(MetadataOutcome::AddressTaken(other.id)),
             None => Ok(()),
         }
     }
 
-    fn invite(&mut self, invited: Member) -> Result<(), MetaOutcome> {
-        self.address_is_free(invited.id, &invited.address)?;
+    fn invite(&mut self, invited: Member) -> Result<(), MetadataOutcome> {
+        self.check_address_unused(invited.id, &invited.address)?;
         match self.members.iter_mut().find(|member| member.id == invited.id) {
-            Some(member) if member.state != MemberState::Invited => Err(MetaOutcome::AlreadyMember),
+            Some(member) if member.state != MemberState::Invited => {
+                Err(MetadataOutcome::AlreadyMember)
+            }
             Some(member) => {
                 *member = invited;
                 Ok(())
@@ -184,83 +191,83 @@ impl Topology {
         &mut self,
         node: NodeId,
         incarnation: u32,
-        disk: Option<[u8; 16]>,
-        token: Option<[u8; 32]>,
-    ) -> Result<(), MetaOutcome> {
-        let member = self.known(node)?;
+        storage_id: Option<[u8; 16]>,
+        token_hash: Option<[u8; 32]>,
+    ) -> Result<(), MetadataOutcome> {
+        let member = self.member_mut(node)?;
         if member.incarnation != incarnation {
-            return Err(MetaOutcome::Incarnation(member.incarnation));
+            return Err(MetadataOutcome::IncarnationMismatch(member.incarnation));
         }
         if member.admitted {
             // Whoever was admitted brings its disk: an empty one is none.
-            if disk != member.disk {
-                return Err(MetaOutcome::OtherDisk);
+            if storage_id != member.storage_id {
+                return Err(MetadataOutcome::StorageIdMismatch);
             }
         } else {
-            match (member.token, token) {
-                (Some(_), None) => return Err(MetaOutcome::TokenMissing),
-                (Some(wanted), Some(brought)) if wanted != brought => {
-                    return Err(MetaOutcome::TokenWrong);
+            match (member.token_hash, token_hash) {
+                (Some(_), None) => return Err(MetadataOutcome::TokenMissing),
+                (Some(expected), Some(presented)) if expected != presented => {
+                    return Err(MetadataOutcome::TokenMismatch);
                 }
                 _ => {}
             }
         }
-        member.disk = disk;
-        member.token = None;
+        member.storage_id = storage_id;
+        member.token_hash = None;
         member.admitted = true;
         if member.state == MemberState::Invited {
             member.state = MemberState::Active;
         }
         // Whoever has no vote in the meta group learns from it.
-        self.meta.add_learner(node);
+        self.metadata.add_learner(node);
         Ok(())
     }
 
-    fn placement_mut(&mut self, group: GroupId) -> Result<&mut Placement, MetaOutcome> {
-        if group == META {
-            return Ok(&mut self.meta);
+    fn placement_mut(&mut self, group: GroupId) -> Result<&mut Placement, MetadataOutcome> {
+        if group == METADATA_GROUP {
+            return Ok(&mut self.metadata);
         }
         let shard = shard_of(group);
         let placement = shard.and_then(|shard| self.shards.get_mut(usize::from(shard.0)));
-        placement.ok_or(MetaOutcome::UnknownGroup(group))
+        placement.ok_or(MetadataOutcome::UnknownGroup(group))
     }
 
     fn set_target(
         &mut self,
         group: GroupId,
         target: &[NodeId],
-        expected_changes: u64,
-    ) -> Result<(), MetaOutcome> {
+        expected_version: u64,
+    ) -> Result<(), MetadataOutcome> {
         let placement = self.placement_mut(group)?.clone();
-        if placement.changes != expected_changes {
-            return Err(MetaOutcome::Changed(placement.changes));
+        if placement.version != expected_version {
+            return Err(MetadataOutcome::VersionConflict(placement.version));
         }
-        let is_twice = |(at, node): (usize, &NodeId)| target[..at].contains(node);
+        let is_duplicate = |(index, node): (usize, &NodeId)| target[..index].contains(node);
         // A cluster may have been formed with more voters of meta; their number may sink.
-        let most = REPLICAS_MAX.max(placement.target.len());
-        if !(1..=most).contains(&target.len()) || target.iter().enumerate().any(is_twice) {
-            return Err(MetaOutcome::BadTarget);
+        let max = MAX_REPLICAS.max(placement.target.len());
+        if !(1..=max).contains(&target.len()) || target.iter().enumerate().any(is_duplicate) {
+            return Err(MetadataOutcome::BadTarget);
         }
         for node in target {
-            let member = self.known(*node)?;
-            if !placement.is_on(*node) && !member.may_hold() {
-                return Err(MetaOutcome::NotPlaceable(*node));
+            let member = self.member_mut(*node)?;
+            if !placement.involves(*node) && !member.can_host_replicas() {
+                return Err(MetadataOutcome::NotPlaceable(*node));
             }
         }
         if placement.target_nodes() == target {
             return Ok(());
         }
         match group {
-            META => self.meta.retarget_voters(target),
+            METADATA_GROUP => self.metadata.retarget_voters(target),
             _ => self.placement_mut(group)?.retarget(target),
         }
         Ok(())
     }
 
-    fn settled(&mut self, group: GroupId, changes: u64) -> Result<(), MetaOutcome> {
+    fn mark_settled(&mut self, group: GroupId, version: u64) -> Result<(), MetadataOutcome> {
         let placement = self.placement_mut(group)?;
-        if placement.changes != changes {
-            return Err(MetaOutcome::Changed(placement.changes));
+        if placement.version != version {
+            return Err(MetadataOutcome::VersionConflict(placement.version));
         }
         placement.settle();
         Ok(())
@@ -271,51 +278,55 @@ impl Topology {
         node: NodeId,
         group: GroupId,
         incarnation: u32,
-    ) -> Result<(), MetaOutcome> {
+    ) -> Result<(), MetadataOutcome> {
         let placement = self.placement_mut(group)?;
         match placement.replica_of(node) {
             // A later one was made since: this is a repetition.
             Some(replica) if replica.incarnation > incarnation => return Ok(()),
             Some(replica) if replica.incarnation == incarnation => {}
-            _ => return Err(MetaOutcome::NotTargeted),
+            _ => return Err(MetadataOutcome::NotTargeted),
         }
-        renew(placement, group, node)
+        reseed_replica(placement, group, node)
     }
 
-    fn replace(&mut self, node: NodeId, token: Option<[u8; 32]>) -> Result<(), MetaOutcome> {
-        let member = self.known(node)?;
-        member.token = token;
+    fn replace(
+        &mut self,
+        node: NodeId,
+        token_hash: Option<[u8; 32]>,
+    ) -> Result<(), MetadataOutcome> {
+        let member = self.member_mut(node)?;
+        member.token_hash = token_hash;
         if !member.admitted {
             // It has not come in this life: a new token for the same one.
             return Ok(());
         }
         member.incarnation += 1;
         member.admitted = false;
-        member.disk = None;
+        member.storage_id = None;
         for (group, placement) in self.placements_mut() {
-            match renew(placement, group, node) {
-                Ok(()) | Err(MetaOutcome::NotTargeted) => {}
+            match reseed_replica(placement, group, node) {
+                Ok(()) | Err(MetadataOutcome::NotTargeted) => {}
                 Err(error) => return Err(error),
             }
         }
         Ok(())
     }
 
-    fn set_state(&mut self, node: NodeId, state: MemberState) -> Result<(), MetaOutcome> {
-        let member = self.known(node)?;
+    fn set_state(&mut self, node: NodeId, state: MemberState) -> Result<(), MetadataOutcome> {
+        let member = self.member_mut(node)?;
         if state == MemberState::Invited || member.state == MemberState::Invited {
-            return Err(MetaOutcome::BadState);
+            return Err(MetadataOutcome::BadState);
         }
         member.state = state;
         Ok(())
     }
 
-    fn remove(&mut self, node: NodeId) -> Result<(), MetaOutcome> {
-        self.known(node)?;
-        if let Some((group, _)) = self.placements_mut().find(|(_, group)| group.is_on(node)) {
-            return Err(MetaOutcome::StillHolds(group));
+    fn remove(&mut self, node: NodeId) -> Result<(), MetadataOutcome> {
+        self.member_mut(node)?;
+        if let Some((group, _)) = self.placements_mut().find(|(_, group)| group.involves(node)) {
+            return Err(MetadataOutcome::StillHostsReplica(group));
         }
-        self.meta.remove_learner(node);
+        self.metadata.remove_learner(node);
         self.members.retain(|member| member.id != node);
         Ok(())
     }
@@ -326,44 +337,48 @@ impl Topology {
         &mut self,
         removed: &[NodeId],
         groups: Vec<(GroupId, Vec<Replica>)>,
-    ) -> Result<(), MetaOutcome> {
+    ) -> Result<(), MetadataOutcome> {
         for (group, voters) in groups {
-            self.placement_mut(group)?.force(voters);
+            self.placement_mut(group)?.force_voters(voters);
         }
         for node in removed {
             match self.remove(*node) {
-                Ok(()) | Err(MetaOutcome::UnknownNode(_)) => {}
+                Ok(()) | Err(MetadataOutcome::UnknownNode(_)) => {}
                 Err(_) => {
-                    let member = self.known(*node)?;
+                    let member = self.member_mut(*node)?;
                     member.state = MemberState::Leaving;
                     member.incarnation += 1;
                     member.admitted = false;
-                    member.disk = None;
+                    member.storage_id = None;
                     // No token has this hash: nobody is admitted under it.
-                    member.token = Some([0; 32]);
+                    member.token_hash = Some([0; 32]);
                 }
             }
         }
         Ok(())
     }
 
-    fn set_address(&mut self, node: NodeId, address: String) -> Result<(), MetaOutcome> {
-        self.address_is_free(node, &address)?;
-        self.known(node)?.address = address;
+    fn set_address(&mut self, node: NodeId, address: String) -> Result<(), MetadataOutcome> {
+        self.check_address_unused(node, &address)?;
+        self.member_mut(node)?.address = address;
         Ok(())
     }
 
     fn placements_mut(&mut self) -> impl Iterator<Item = (GroupId, &mut Placement)> {
         let shards = self.shards.iter_mut().zip(1_u32..);
         let shards = shards.map(|(placement, group)| (GroupId(group), placement));
-        std::iter::once((META, &mut self.meta)).chain(shards)
+        std::iter::once((METADATA_GROUP, &mut self.metadata)).chain(shards)
     }
 }
 
-fn renew(placement: &mut Placement, group: GroupId, node: NodeId) -> Result<(), MetaOutcome> {
-    match placement.renew(node) {
+fn reseed_replica(
+    placement: &mut Placement,
+    group: GroupId,
+    node: NodeId,
+) -> Result<(), MetadataOutcome> {
+    match placement.reseed(node) {
         Ok(_) => Ok(()),
-        Err(RenewError::WouldLoseMajority) => Err(MetaOutcome::WouldLoseMajority(group)),
-        Err(RenewError::NotTargeted) => Err(MetaOutcome::NotTargeted),
+        Err(ReseedError::WouldLoseMajority) => Err(MetadataOutcome::WouldLoseMajority(group)),
+        Err(ReseedError::NotTargeted) => Err(MetadataOutcome::NotTargeted),
     }
 }

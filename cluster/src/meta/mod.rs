@@ -6,5 +6,5 @@ mod machine;
 mod machine_test;
 mod version_one;
 
-pub(crate) use command::{MetaCommand, MetaOutcome};
-pub(crate) use machine::MetaMachine;
+pub(crate) use command::{MetadataCommand, MetadataOutcome};
+pub(crate) use machine::MetadataStateMachine;

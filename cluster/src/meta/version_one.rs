@@ -4,15 +4,15 @@
 use heliograph_transport::NodeId;
 use serde::Deserialize;
 
-use super::MetaCommand;
+use super::MetadataCommand;
 use crate::{
     member::Member,
     replica::Placement,
-    topology::{Settings, Topology},
+    topology::{ClusterSettings, Topology},
 };
 
 #[derive(Deserialize)]
-struct MemberOne {
+struct MemberV1 {
     id: NodeId,
     address: String,
     incarnation: u32,
@@ -20,51 +20,51 @@ struct MemberOne {
 }
 
 #[derive(Deserialize)]
-struct TopologyOne {
+struct TopologyV1 {
     version: u64,
-    members: Vec<MemberOne>,
+    members: Vec<MemberV1>,
     shards: Vec<Vec<NodeId>>,
-    settings: Settings,
+    settings: ClusterSettings,
 }
 
 #[derive(Deserialize)]
-enum CommandOne {
-    Bootstrap(Box<TopologyOne>),
+enum CommandV1 {
+    Bootstrap(Box<TopologyV1>),
     Admit { node: NodeId, incarnation: u32 },
-    Join(MemberOne),
+    Join(MemberV1),
 }
 
 /// Reads a topology row behind its version byte.
-pub(super) fn topology(bytes: &[u8]) -> Option<Topology> {
-    rmp_serde::from_slice::<TopologyOne>(bytes).ok().map(upgrade)
+pub(super) fn decode_topology(bytes: &[u8]) -> Option<Topology> {
+    rmp_serde::from_slice::<TopologyV1>(bytes).ok().map(upgrade)
 }
 
 /// Reads a command behind its version byte.
-pub(super) fn command(bytes: &[u8]) -> Option<MetaCommand> {
+pub(super) fn decode_command(bytes: &[u8]) -> Option<MetadataCommand> {
     Some(match rmp_serde::from_slice(bytes).ok()? {
-        CommandOne::Bootstrap(topology) => MetaCommand::Bootstrap(Box::new(upgrade(*topology))),
-        CommandOne::Admit { node, incarnation } => {
-            MetaCommand::Admit { node, incarnation, disk: None, token: None }
+        CommandV1::Bootstrap(topology) => MetadataCommand::Bootstrap(Box::new(upgrade(*topology))),
+        CommandV1::Admit { node, incarnation } => {
+            MetadataCommand::Admit { node, incarnation, storage_id: None, token_hash: None }
         }
-        CommandOne::Join(MemberOne { id, address, .. }) => {
-            MetaCommand::Invite { node: id, address, zone: String::new(), token: None }
+        CommandV1::Join(MemberV1 { id, address, .. }) => {
+            MetadataCommand::Invite { node: id, address, zone: String::new(), token_hash: None }
         }
     })
 }
 
-fn upgrade(old: TopologyOne) -> Topology {
+fn upgrade(old: TopologyV1) -> Topology {
     let nodes: Vec<_> = old.members.iter().map(|member| member.id).collect();
-    let member = |old: MemberOne| Member {
+    let member = |old: MemberV1| Member {
         incarnation: old.incarnation,
         admitted: old.admitted,
-        ..Member::first(old.id, old.address, String::new())
+        ..Member::initial(old.id, old.address, String::new())
     };
     Topology {
         version: old.version,
         members: old.members.into_iter().map(member).collect(),
         // The first members were its voters, and nobody ever joined.
-        meta: Placement::formed(&nodes),
-        shards: old.shards.iter().map(|nodes| Placement::formed(nodes)).collect(),
+        metadata: Placement::initial(&nodes),
+        shards: old.shards.iter().map(|nodes| Placement::initial(nodes)).collect(),
         settings: old.settings,
         features: 0,
     }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::{DeviceId, EntityKey};
 
 /// The number of slots; fixed for ever, so that shards can be split along slots.
-pub const SLOTS: u16 = 4096;
+pub const SLOT_COUNT: u16 = 4096;
 
 /// A slot: the unit in which mailboxes are placed on shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -75,17 +75,17 @@ impl Hasher for MailboxKeyHasher {
 /// Hashes device ids with the cluster's key, so that rows do not name devices and nobody can aim
 /// at one slot.
 #[derive(Clone)]
-pub struct KeyHasher {
+pub struct RoutingHasher {
     key: [u8; 32],
 }
 
-impl fmt::Debug for KeyHasher {
+impl fmt::Debug for RoutingHasher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("KeyHasher")
     }
 }
 
-impl KeyHasher {
+impl RoutingHasher {
     /// A hasher under the cluster's routing key.
     pub fn new(key: [u8; 32]) -> Self {
         Self { key }
@@ -114,8 +114,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_belongs_to_a_device_lives_beside_its_mailbox() {
-        let hasher = KeyHasher::new([3; 32]);
+    fn device_entities_share_slot_with_mailbox() {
+        let hasher = RoutingHasher::new([3; 32]);
         let device = DeviceId::new("phone").unwrap();
         assert_eq!(hasher.slot(&EntityKey::from(&device)), hasher.mailbox(&device).slot());
         assert_eq!(hasher.slot(&EntityKey::new("phone").unwrap()), hasher.mailbox(&device).slot());

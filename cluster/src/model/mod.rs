@@ -4,4 +4,4 @@ mod key;
 
 pub use heliograph_contracts::model::*;
 
-pub use key::{KeyHasher, MailboxKey, MailboxKeyHasher, MailboxMap, SLOTS, ShardId, Slot};
+pub use key::{MailboxKey, MailboxKeyHasher, MailboxMap, RoutingHasher, SLOT_COUNT, ShardId, Slot};

@@ -6,8 +6,8 @@
 //! are a sum of matroid bases, whose best points have no improving exchange).
 
 use super::{
-    board::{Board, GroupIndex, NodeIndex},
-    view::Reason,
+    board::{GroupIndex, NodeIndex, PlannerState},
+    view::MoveReason,
 };
 
 /// A replica of a group that goes from one node to another.
@@ -18,12 +18,12 @@ struct Hop {
     to: NodeIndex,
 }
 
-impl Board<'_> {
+impl PlannerState<'_> {
     /// Plans what evens out the replicas, as far as the limits allow.
-    pub(super) fn balance(&mut self) {
+    pub(super) fn balance_replicas(&mut self) {
         let mut hosted = vec![Vec::new(); self.nodes.len()];
         for (index, group) in self.groups.iter().enumerate() {
-            if group.weight > 0 && self.is_at_rest(group) {
+            if group.weight > 0 && self.is_stable(group) {
                 for node in &group.target {
                     hosted[*node].push(index);
                 }
@@ -31,14 +31,14 @@ impl Board<'_> {
         }
         // Nodes from which no less loaded one can be reached, and whatever they reach: their loads
         // differ too little, and steps planned meanwhile open no new way out.
-        let mut is_closed = vec![false; self.nodes.len()];
-        while self.may_balance() {
-            let open = (0..self.nodes.len())
-                .filter(|node| self.nodes[*node].is_ready() && !is_closed[*node]);
-            let Some(source) = open.max_by_key(|node| self.nodes[*node].load) else { return };
-            let path = self.path_down(source, &hosted, &mut is_closed);
+        let mut is_exhausted = vec![false; self.nodes.len()];
+        while self.can_balance() {
+            let candidates = (0..self.nodes.len())
+                .filter(|node| self.nodes[*node].is_ready() && !is_exhausted[*node]);
+            let Some(source) = candidates.max_by_key(|node| self.nodes[*node].load) else { return };
+            let path = self.find_augmenting_path(source, &hosted, &mut is_exhausted);
             for hop in path {
-                if !self.may_balance() {
+                if !self.can_balance() {
                     return;
                 }
                 let group = &self.groups[hop.group];
@@ -46,36 +46,36 @@ impl Board<'_> {
                     continue; // two replicas of one group: the second follows once it has settled
                 }
                 // One or two voters get another one first; the old one goes once that is there.
-                let leaving = (group.held.len() > 2).then_some(hop.from);
-                let target = self.exchanged(&group.target, leaving, Some(hop.to));
+                let leaving = (group.voters.len() > 2).then_some(hop.from);
+                let target = self.swap_replica(&group.target, leaving, Some(hop.to));
                 if !self.is_safe(group, &target) {
-                    is_closed[source] = true;
+                    is_exhausted[source] = true;
                     continue;
                 }
                 if leaving.is_none() {
                     self.nodes[hop.from].load -= group.weight;
                 }
-                self.change(hop.group, target, Reason::Balance);
+                self.set_target(hop.group, target, MoveReason::BalanceReplicas);
             }
         }
     }
 
-    fn may_balance(&self) -> bool {
-        self.may_move() && self.moving < self.limits.balancing
+    fn can_balance(&self) -> bool {
+        self.can_move() && self.moving < self.limits.max_balancing
     }
 
     /// The shortest way from `source` to a node with at least two replicas less; closes what it
     /// has searched when there is none.
-    fn path_down(
+    fn find_augmenting_path(
         &self,
         source: NodeIndex,
         hosted: &[Vec<GroupIndex>],
-        is_closed: &mut [bool],
+        is_exhausted: &mut [bool],
     ) -> Vec<Hop> {
         let load = self.nodes[source].load;
         let mut unvisited = vec![Vec::new(); self.zones];
         for node in 0..self.nodes.len() {
-            if node != source && !is_closed[node] && self.may_arrive(node) {
+            if node != source && !is_exhausted[node] && self.can_receive(node) {
                 unvisited[self.nodes[node].zone].push(node);
             }
         }
@@ -91,13 +91,14 @@ impl Board<'_> {
                     queue.push(hop.to);
                 });
             }
-            let lower = queue[seen..].iter().filter(|node| self.nodes[**node].load + 2 <= load);
-            if let Some(&end) = lower.min_by_key(|node| self.nodes[**node].load) {
-                return trace(end, &reached_by);
+            let less_loaded =
+                queue[seen..].iter().filter(|node| self.nodes[**node].load + 2 <= load);
+            if let Some(&end) = less_loaded.min_by_key(|node| self.nodes[**node].load) {
+                return reconstruct_path(end, &reached_by);
             }
         }
         for node in queue {
-            is_closed[node] = true;
+            is_exhausted[node] = true;
         }
         Vec::new()
     }
@@ -108,39 +109,39 @@ impl Board<'_> {
         index: GroupIndex,
         from: NodeIndex,
         unvisited: &mut [Vec<NodeIndex>],
-        visited: &mut impl FnMut(Hop),
+        on_visit: &mut impl FnMut(Hop),
     ) {
         let group = &self.groups[index];
         if group.is_changed {
             return;
         }
-        let home = self.nodes[from].zone;
+        let source_zone = self.nodes[from].zone;
         let in_zone = |zone: usize| {
             group.target.iter().filter(|node| self.nodes[**node].zone == zone).count()
         };
-        let at_home = in_zone(home);
+        let in_source_zone = in_zone(source_zone);
         for (zone, nodes) in unvisited.iter_mut().enumerate() {
             // No zone may come to hold more of the group than the one it leaves.
-            if nodes.is_empty() || (zone != home && in_zone(zone) + 1 > at_home) {
+            if nodes.is_empty() || (zone != source_zone && in_zone(zone) + 1 > in_source_zone) {
                 continue;
             }
             nodes.retain(|node| {
-                let stays = group.target.contains(node);
-                if !stays {
-                    visited(Hop { group: index, from, to: *node });
+                let is_member = group.target.contains(node);
+                if !is_member {
+                    on_visit(Hop { group: index, from, to: *node });
                 }
-                stays
+                is_member
             });
         }
     }
 }
 
-fn trace(end: NodeIndex, reached_by: &[Option<Hop>]) -> Vec<Hop> {
+fn reconstruct_path(end: NodeIndex, reached_by: &[Option<Hop>]) -> Vec<Hop> {
     let mut path = Vec::new();
-    let mut at = end;
-    while let Some(hop) = reached_by[at] {
+    let mut current = end;
+    while let Some(hop) = reached_by[current] {
         path.push(hop);
-        at = hop.from;
+        current = hop.from;
     }
     path.reverse();
     path

@@ -5,65 +5,65 @@ use std::collections::BTreeMap;
 
 use heliograph_transport::NodeId;
 
-use super::view::{Limits, Reason, Standing, Step, View};
+use super::view::{ClusterView, MoveReason, PlacementStatus, PlacementStep, PlannerLimits};
 
 /// A node's index on the board.
 pub(super) type NodeIndex = usize;
 /// A group's index on the board.
 pub(super) type GroupIndex = usize;
 
-pub(super) struct BoardNode {
+pub(super) struct PlannerNode {
     pub(super) id: NodeId,
     pub(super) zone: usize,
-    pub(super) standing: Standing,
+    pub(super) status: PlacementStatus,
     pub(super) is_live: bool,
     /// Replicas it should hold.
     pub(super) load: usize,
     /// Groups it should lead.
-    pub(super) leads: usize,
+    pub(super) leader_count: usize,
     /// Replicas on their way to it.
     pub(super) incoming: usize,
 }
 
-impl BoardNode {
+impl PlannerNode {
     /// Whether it keeps what it has.
     pub(super) fn is_usable(&self) -> bool {
-        self.standing.is_usable()
+        self.status.is_usable()
     }
 
     /// Whether it takes part in evening out.
     pub(super) fn is_ready(&self) -> bool {
-        self.standing == Standing::Open && self.is_live
+        self.status == PlacementStatus::Available && self.is_live
     }
 }
 
-pub(super) struct BoardGroup {
-    pub(super) wanted: usize,
+pub(super) struct PlannerGroup {
+    pub(super) desired_replicas: usize,
     pub(super) weight: usize,
     pub(super) target: Vec<NodeIndex>,
-    pub(super) held: Vec<NodeIndex>,
-    pub(super) arriving: Vec<NodeIndex>,
+    pub(super) voters: Vec<NodeIndex>,
+    pub(super) joining: Vec<NodeIndex>,
     pub(super) is_settled: bool,
     /// Whether this plan has changed its target.
     pub(super) is_changed: bool,
 }
 
 /// See the module.
-pub(super) struct Board<'a> {
-    view: &'a View,
-    pub(super) limits: Limits,
-    pub(super) nodes: Vec<BoardNode>,
-    pub(super) groups: Vec<BoardGroup>,
+pub(super) struct PlannerState<'a> {
+    view: &'a ClusterView,
+    pub(super) limits: PlannerLimits,
+    pub(super) nodes: Vec<PlannerNode>,
+    pub(super) groups: Vec<PlannerGroup>,
     pub(super) zones: usize,
     /// Nodes that may hold replicas, those included that take none now.
     pub(super) usable: usize,
     /// Groups that move.
     pub(super) moving: usize,
-    pub(super) steps: Vec<Step>,
+    pub(super) steps: Vec<PlacementStep>,
 }
 
-impl<'a> Board<'a> {
-    pub(super) fn new(view: &'a View, limits: Limits) -> Self {
+impl<'a> PlannerState<'a> {
+    pub(super) fn new(view: &'a ClusterView, limits: PlannerLimits) -> Self {
         let mut zones: BTreeMap<&str, usize> = BTreeMap::new();
         let mut nodes = Vec::with_capacity(view.nodes.len());
         let mut index: BTreeMap<NodeId, NodeIndex> = BTreeMap::new();
@@ -71,27 +71,27 @@ impl<'a> Board<'a> {
             let zone_count = zones.len();
             let zone = *zones.entry(node.zone.as_str()).or_insert(zone_count);
             index.insert(node.id, nodes.len());
-            nodes.push(BoardNode {
+            nodes.push(PlannerNode {
                 id: node.id,
                 zone,
-                standing: node.standing,
+                status: node.status,
                 is_live: node.is_live,
                 load: 0,
-                leads: 0,
+                leader_count: 0,
                 incoming: 0,
             });
         }
         // A replica on a node nobody knows is lost; it gets a zone of its own.
-        let strangers = zones.len();
-        let mut find = |nodes: &mut Vec<BoardNode>, id: &NodeId| {
+        let unknown_zone = zones.len();
+        let mut find = |nodes: &mut Vec<PlannerNode>, id: &NodeId| {
             *index.entry(*id).or_insert_with(|| {
-                nodes.push(BoardNode {
+                nodes.push(PlannerNode {
                     id: *id,
-                    zone: strangers,
-                    standing: Standing::Gone,
+                    zone: unknown_zone,
+                    status: PlacementStatus::Lost,
                     is_live: false,
                     load: 0,
-                    leads: 0,
+                    leader_count: 0,
                     incoming: 0,
                 });
                 nodes.len() - 1
@@ -102,47 +102,47 @@ impl<'a> Board<'a> {
             let mut indices = |ids: &[NodeId]| -> Vec<NodeIndex> {
                 ids.iter().map(|id| find(&mut nodes, id)).collect()
             };
-            groups.push(BoardGroup {
-                wanted: group.wanted,
+            groups.push(PlannerGroup {
+                desired_replicas: group.desired_replicas,
                 weight: group.weight,
                 target: indices(&group.target),
-                held: indices(&group.held),
-                arriving: indices(&group.arriving),
+                voters: indices(&group.voters),
+                joining: indices(&group.joining),
                 is_settled: group.is_settled,
                 is_changed: false,
             });
         }
         let usable = nodes.iter().filter(|node| node.is_usable()).count();
         let zones = zones.len() + 1;
-        let mut board =
+        let mut planner =
             Self { view, limits, nodes, groups, zones, usable, moving: 0, steps: Vec::new() };
-        board.count();
-        board
+        planner.compute_loads();
+        planner
     }
 
-    fn count(&mut self) {
+    fn compute_loads(&mut self) {
         for group in &self.groups {
             for node in &group.target {
                 self.nodes[*node].load += group.weight;
             }
-            for node in &group.arriving {
+            for node in &group.joining {
                 self.nodes[*node].incoming += 1;
             }
             if let Some(first) = group.target.first() {
-                self.nodes[*first].leads += group.weight;
+                self.nodes[*first].leader_count += group.weight;
             }
             self.moving += usize::from(!group.is_settled);
         }
     }
 
     /// Whether one more group may move.
-    pub(super) fn may_move(&self) -> bool {
-        self.moving < self.limits.moving
+    pub(super) fn can_move(&self) -> bool {
+        self.moving < self.limits.max_moving
     }
 
     /// Whether one more replica may be on its way to `node`.
-    pub(super) fn may_arrive(&self, node: NodeIndex) -> bool {
-        self.nodes[node].is_ready() && self.nodes[node].incoming < self.limits.incoming
+    pub(super) fn can_receive(&self, node: NodeIndex) -> bool {
+        self.nodes[node].is_ready() && self.nodes[node].incoming < self.limits.max_incoming
     }
 
     /// How many of `replicas` each zone has.
@@ -155,71 +155,77 @@ impl<'a> Board<'a> {
     }
 
     /// How many of `replicas` are live.
-    pub(super) fn live(&self, replicas: &[NodeIndex]) -> usize {
+    pub(super) fn count_live(&self, replicas: &[NodeIndex]) -> usize {
         replicas.iter().filter(|node| self.nodes[**node].is_live).count()
     }
 
     /// Whether the group is whole and at rest: all its replicas live and on nodes that keep them,
     /// nothing of it under way or planned. Only such groups move merely for the sake of balance.
-    pub(super) fn is_at_rest(&self, group: &BoardGroup) -> bool {
-        let keeps = |node: &NodeIndex| {
+    pub(super) fn is_stable(&self, group: &PlannerGroup) -> bool {
+        let is_healthy = |node: &NodeIndex| {
             let node = &self.nodes[*node];
             node.is_live && node.is_usable()
         };
         group.is_settled
             && !group.is_changed
-            && group.target.len() == group.wanted.min(self.usable)
-            && group.target.iter().all(keeps)
+            && group.target.len() == group.desired_replicas.min(self.usable)
+            && group.target.iter().all(is_healthy)
     }
 
     /// `target` without `leaving` and with `coming` as its last. When the preferred leader leaves,
     /// the ready one with the fewest others takes its place.
-    pub(super) fn exchanged(
+    pub(super) fn swap_replica(
         &self,
         target: &[NodeIndex],
-        leaving: Option<NodeIndex>,
-        coming: Option<NodeIndex>,
+        removed: Option<NodeIndex>,
+        added: Option<NodeIndex>,
     ) -> Vec<NodeIndex> {
-        let stays = |node: &NodeIndex| Some(*node) != leaving;
-        let mut changed: Vec<NodeIndex> = target.iter().copied().filter(stays).collect();
-        if leaving.is_some() && target.first().copied() == leaving {
-            let ready = (0..changed.len()).filter(|place| self.nodes[changed[*place]].is_ready());
-            if let Some(place) = ready.min_by_key(|place| self.nodes[changed[*place]].leads) {
-                changed[..=place].rotate_right(1);
+        let is_retained = |node: &NodeIndex| Some(*node) != removed;
+        let mut changed: Vec<NodeIndex> = target.iter().copied().filter(is_retained).collect();
+        if removed.is_some() && target.first().copied() == removed {
+            let ready = (0..changed.len()).filter(|index| self.nodes[changed[*index]].is_ready());
+            if let Some(index) = ready.min_by_key(|index| self.nodes[changed[*index]].leader_count)
+            {
+                changed[..=index].rotate_right(1);
             }
         }
-        changed.extend(coming);
+        changed.extend(added);
         changed
     }
 
     /// Gives a group a new target.
-    pub(super) fn change(&mut self, group: GroupIndex, target: Vec<NodeIndex>, reason: Reason) {
-        let changing = &mut self.groups[group];
-        for node in &changing.target {
-            self.nodes[*node].load -= changing.weight;
+    pub(super) fn set_target(
+        &mut self,
+        group: GroupIndex,
+        target: Vec<NodeIndex>,
+        reason: MoveReason,
+    ) {
+        let entry = &mut self.groups[group];
+        for node in &entry.target {
+            self.nodes[*node].load -= entry.weight;
         }
-        if let Some(first) = changing.target.first() {
-            self.nodes[*first].leads -= changing.weight;
+        if let Some(first) = entry.target.first() {
+            self.nodes[*first].leader_count -= entry.weight;
         }
         for node in &target {
-            self.nodes[*node].load += changing.weight;
+            self.nodes[*node].load += entry.weight;
         }
         if let Some(first) = target.first() {
-            self.nodes[*first].leads += changing.weight;
+            self.nodes[*first].leader_count += entry.weight;
         }
-        for node in target.iter().filter(|node| !changing.held.contains(node)) {
-            if !changing.arriving.contains(node) {
+        for node in target.iter().filter(|node| !entry.voters.contains(node)) {
+            if !entry.joining.contains(node) {
                 self.nodes[*node].incoming += 1;
             }
         }
         // A group that waited for something gone moves already.
-        self.moving += usize::from(reason.moves_replicas() && changing.is_settled);
-        self.steps.push(Step {
+        self.moving += usize::from(reason.moves_replicas() && entry.is_settled);
+        self.steps.push(PlacementStep {
             group: self.view.groups[group].group,
             target: target.iter().map(|node| self.nodes[*node].id).collect(),
             reason,
         });
-        changing.target = target;
-        changing.is_changed = true;
+        entry.target = target;
+        entry.is_changed = true;
     }
 }

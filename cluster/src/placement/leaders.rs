@@ -1,11 +1,11 @@
 //! Evening out how many groups the nodes lead: only the order within targets changes.
 
 use super::{
-    board::{Board, GroupIndex, NodeIndex},
-    view::Reason,
+    board::{GroupIndex, NodeIndex, PlannerState},
+    view::MoveReason,
 };
 
-impl Board<'_> {
+impl PlannerState<'_> {
     /// Plans what evens out the preferred leaders, along shortest paths as for replicas.
     pub(super) fn balance_leaders(&mut self) {
         let mut led = vec![Vec::new(); self.nodes.len()];
@@ -19,17 +19,19 @@ impl Board<'_> {
                 led[first].push(index);
             }
         }
-        let mut is_closed = vec![false; self.nodes.len()];
+        let mut is_exhausted = vec![false; self.nodes.len()];
         let mut planned = 0;
-        while planned < self.limits.leaders {
-            let open = (0..self.nodes.len())
-                .filter(|node| self.nodes[*node].is_ready() && !is_closed[*node]);
-            let Some(source) = open.max_by_key(|node| self.nodes[*node].leads) else { return };
-            for (group, heir) in self.lead_path(source, &led, &mut is_closed) {
+        while planned < self.limits.max_leader_changes {
+            let candidates = (0..self.nodes.len())
+                .filter(|node| self.nodes[*node].is_ready() && !is_exhausted[*node]);
+            let Some(source) = candidates.max_by_key(|node| self.nodes[*node].leader_count) else {
+                return;
+            };
+            for (group, transferee) in self.find_transfer_path(source, &led, &mut is_exhausted) {
                 let mut target = self.groups[group].target.clone();
-                if let Some(place) = target.iter().position(|node| *node == heir) {
-                    target.swap(0, place);
-                    self.change(group, target, Reason::Leaders);
+                if let Some(position) = target.iter().position(|node| *node == transferee) {
+                    target.swap(0, position);
+                    self.set_target(group, target, MoveReason::BalanceLeaders);
                     planned += 1;
                 }
             }
@@ -38,13 +40,13 @@ impl Board<'_> {
 
     /// The groups to hand on, and to whom, so that one leadership less is at `source` and one more
     /// at a node with at least two less; closes what it has searched when there is none.
-    fn lead_path(
+    fn find_transfer_path(
         &self,
         source: NodeIndex,
         led: &[Vec<GroupIndex>],
-        is_closed: &mut [bool],
+        is_exhausted: &mut [bool],
     ) -> Vec<(GroupIndex, NodeIndex)> {
-        let leads = self.nodes[source].leads;
+        let leader_count = self.nodes[source].leader_count;
         let mut reached_by: Vec<Option<(NodeIndex, GroupIndex)>> = vec![None; self.nodes.len()];
         let mut queue = vec![source];
         let mut next = 0;
@@ -55,35 +57,37 @@ impl Board<'_> {
                 if group.is_changed {
                     continue;
                 }
-                for &heir in &group.target[1..] {
-                    let is_new = heir != source && reached_by[heir].is_none() && !is_closed[heir];
-                    if !is_new || !self.nodes[heir].is_ready() {
+                for &transferee in &group.target[1..] {
+                    let is_new = transferee != source
+                        && reached_by[transferee].is_none()
+                        && !is_exhausted[transferee];
+                    if !is_new || !self.nodes[transferee].is_ready() {
                         continue;
                     }
-                    reached_by[heir] = Some((from, index));
-                    queue.push(heir);
-                    if self.nodes[heir].leads + 2 <= leads {
-                        return trace(heir, &reached_by);
+                    reached_by[transferee] = Some((from, index));
+                    queue.push(transferee);
+                    if self.nodes[transferee].leader_count + 2 <= leader_count {
+                        return reconstruct_path(transferee, &reached_by);
                     }
                 }
             }
         }
         for node in queue {
-            is_closed[node] = true;
+            is_exhausted[node] = true;
         }
         Vec::new()
     }
 }
 
-fn trace(
+fn reconstruct_path(
     end: NodeIndex,
     reached_by: &[Option<(NodeIndex, GroupIndex)>],
 ) -> Vec<(GroupIndex, NodeIndex)> {
     let mut path = Vec::new();
-    let mut at = end;
-    while let Some((from, group)) = reached_by[at] {
-        path.push((group, at));
-        at = from;
+    let mut current = end;
+    while let Some((from, group)) = reached_by[current] {
+        path.push((group, current));
+        current = from;
     }
     path
 }

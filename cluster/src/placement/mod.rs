@@ -1,6 +1,6 @@
 //! Which node holds which replica, and what is to move next. Pure: functions of (nodes with their
 //! zones and standings, groups, bounds) → new targets. Owned by the controller on the meta leader
-//! (`actors/controller.rs`), which fills the [`View`] and writes the [`Step`]s.
+//! (`actors/controller.rs`), which fills the [`ClusterView`] and writes the [`PlacementStep`]s.
 //!
 //! What it promises of each step, and its tests hold it to:
 //! - replicas of a group are on distinct nodes, and spread over zones as evenly as nodes allow;
@@ -18,12 +18,12 @@ mod planner;
 mod repair;
 mod view;
 
-pub(crate) use initial::initial;
-pub(crate) use observe::{Heard, observe};
-pub(crate) use planner::{plan, steps_to_do};
+pub(crate) use initial::initial_placement;
+pub(crate) use observe::{NodeLiveness, observe};
+pub(crate) use planner::{count_remaining_moves, plan};
+pub(crate) use view::{ClusterView, PlacementStatus, PlacementStep, PlannerLimits};
 #[cfg(test)]
 pub(crate) use view::{GroupView, NodeView};
-pub(crate) use view::{Limits, Standing, Step, View};
 
 #[cfg(test)]
 mod planner_test;

@@ -1,87 +1,89 @@
 //! What changes next.
 
 use super::{
-    board::{Board, GroupIndex},
-    view::{Limits, Step, View},
+    board::{GroupIndex, PlannerState},
+    view::{ClusterView, PlacementStep, PlannerLimits},
 };
 
 /// Rounds after which counting what is to do ends. Each brings every group one step further, and no
 /// group needs more than a few; this only bounds the time.
-const ROUNDS_MAX: usize = 64;
+const MAX_ROUNDS: usize = 64;
 
 /// The next steps, the most urgent first.
-pub(crate) fn plan(view: &View, limits: Limits) -> Vec<Step> {
-    let mut board = Board::new(view, limits);
-    repair(&mut board);
-    spread_over_zones(&mut board);
-    board.balance();
-    board.balance_leaders();
-    board.steps
+pub(crate) fn plan(view: &ClusterView, limits: PlannerLimits) -> Vec<PlacementStep> {
+    let mut planner = PlannerState::new(view, limits);
+    plan_repairs(&mut planner);
+    plan_zone_spread(&mut planner);
+    planner.balance_replicas();
+    planner.balance_leaders();
+    planner.steps
 }
 
 /// How many groups still have to move until there is nothing left to plan, beside those that move
 /// now, if nothing else happens.
-pub(crate) fn steps_to_do(view: &View) -> usize {
+pub(crate) fn count_remaining_moves(view: &ClusterView) -> usize {
     let mut view = view.clone();
-    settle(&mut view);
-    finish(&mut view)
+    settle_all(&mut view);
+    run_to_completion(&mut view)
 }
 
 /// Plans and settles until nothing is left to plan; answers how many moves that took.
-pub(super) fn finish(view: &mut View) -> usize {
+pub(super) fn run_to_completion(view: &mut ClusterView) -> usize {
     let mut moves = 0;
-    for _ in 0..ROUNDS_MAX {
-        let steps = plan(view, Limits::NONE);
+    for _ in 0..MAX_ROUNDS {
+        let steps = plan(view, PlannerLimits::UNLIMITED);
         if steps.is_empty() {
             break;
         }
         moves += steps.iter().filter(|step| step.reason.moves_replicas()).count();
         let groups = &mut view.groups;
         // Both are in the groups' order only by chance.
-        let places: std::collections::BTreeMap<_, _> =
-            groups.iter().enumerate().map(|(place, group)| (group.group, place)).collect();
+        let positions: std::collections::BTreeMap<_, _> =
+            groups.iter().enumerate().map(|(position, group)| (group.group, position)).collect();
         for step in steps {
-            groups[places[&step.group]].target = step.target;
+            groups[positions[&step.group]].target = step.target;
         }
-        settle(view);
+        settle_all(view);
     }
     moves
 }
 
 /// All groups hold what they should.
-fn settle(view: &mut View) {
+fn settle_all(view: &mut ClusterView) {
     for group in &mut view.groups {
-        group.held.clone_from(&group.target);
-        group.arriving.clear();
+        group.voters.clone_from(&group.target);
+        group.joining.clear();
         group.is_settled = true;
     }
 }
 
-fn repair(board: &mut Board<'_>) {
-    let needs = |index: GroupIndex| {
-        let (_, reason) = board.repair(index)?;
-        Some((reason, board.spare(index), index))
+fn plan_repairs(planner: &mut PlannerState<'_>) {
+    let repair_priority = |index: GroupIndex| {
+        let (_, reason) = planner.plan_repair(index)?;
+        Some((reason, planner.fault_tolerance(index), index))
     };
-    let mut needed: Vec<_> = (0..board.groups.len()).filter_map(needs).collect();
-    needed.sort_unstable_by_key(|(reason, spare, index)| (*spare, *reason, *index));
+    let mut needed: Vec<_> = (0..planner.groups.len()).filter_map(repair_priority).collect();
+    needed.sort_unstable_by_key(|(reason, fault_tolerance, index)| {
+        (*fault_tolerance, *reason, *index)
+    });
     for (_, _, index) in needed {
         // Loads have changed since: the place is chosen anew.
-        let is_moving = !board.groups[index].is_settled;
-        if (is_moving || board.may_move())
-            && let Some((target, reason)) = board.repair(index)
+        let is_moving = !planner.groups[index].is_settled;
+        if (is_moving || planner.can_move())
+            && let Some((target, reason)) = planner.plan_repair(index)
         {
-            board.change(index, target, reason);
+            planner.set_target(index, target, reason);
         }
     }
 }
 
-fn spread_over_zones(board: &mut Board<'_>) {
-    for index in 0..board.groups.len() {
-        if !board.may_move() || board.moving >= board.limits.balancing {
+fn plan_zone_spread(planner: &mut PlannerState<'_>) {
+    for index in 0..planner.groups.len() {
+        if !planner.can_move() || planner.moving >= planner.limits.max_balancing {
             return;
         }
-        if let Some((target, reason)) = board.zone_change(index) {
-            board.change(index, target, reason);
+        if let Some((target, reason)) = planner.plan_zone_change(index) {
+            planner.set_target(index, target, reason);
         }
     }
 }

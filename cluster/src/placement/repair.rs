@@ -2,83 +2,93 @@
 //! the right number, the best spread over zones.
 
 use super::{
-    board::{Board, BoardGroup, GroupIndex, NodeIndex},
-    view::{Reason, Standing},
+    board::{GroupIndex, NodeIndex, PlannerGroup, PlannerState},
+    view::{MoveReason, PlacementStatus},
 };
 
 /// A group's next target.
-pub(super) type Change = (Vec<NodeIndex>, Reason);
+pub(super) type Change = (Vec<NodeIndex>, MoveReason);
 
-impl Board<'_> {
+impl PlannerState<'_> {
     /// The next change that gives a group the right replicas on usable nodes, if it needs one.
-    pub(super) fn repair(&self, index: GroupIndex) -> Option<Change> {
+    pub(super) fn plan_repair(&self, index: GroupIndex) -> Option<Change> {
         let group = &self.groups[index];
         // What is on its way to a node that is gone, or is to go, may never arrive.
-        let is_stuck = || group.arriving.iter().any(|node| !self.nodes[*node].is_usable());
-        if group.is_changed || group.target.is_empty() || !(group.is_settled || is_stuck()) {
+        let is_blocked = || group.joining.iter().any(|node| !self.nodes[*node].is_usable());
+        if group.is_changed || group.target.is_empty() || !(group.is_settled || is_blocked()) {
             return None;
         }
-        let change = self.wanted_change(group)?;
+        let change = self.needed_change(group)?;
         self.is_safe(group, &change.0).then_some(change)
     }
 
-    fn wanted_change(&self, group: &BoardGroup) -> Option<Change> {
-        let on = |standing| {
-            let mut there =
-                group.target.iter().filter(move |node| self.nodes[**node].standing == standing);
-            there.next().copied()
+    fn needed_change(&self, group: &PlannerGroup) -> Option<Change> {
+        let find_with = |status| {
+            let mut matching =
+                group.target.iter().filter(move |node| self.nodes[**node].status == status);
+            matching.next().copied()
         };
-        if let Some(gone) = on(Standing::Gone) {
-            return self.replaced(group, gone, Reason::Replace);
+        if let Some(lost) = find_with(PlacementStatus::Lost) {
+            return self.plan_replacement(group, lost, MoveReason::Replace);
         }
-        if let Some(leaving) = on(Standing::Leaving) {
-            return self.replaced(group, leaving, Reason::Evacuate);
+        if let Some(leaving) = find_with(PlacementStatus::Leaving) {
+            return self.plan_replacement(group, leaving, MoveReason::Evacuate);
         }
         let count = group.target.len();
-        if count < group.wanted.min(self.usable) {
-            let node = self.place(group, &group.target)?;
-            return Some((self.exchanged(&group.target, None, Some(node)), Reason::Grow));
+        if count < group.desired_replicas.min(self.usable) {
+            let node = self.choose_node(group, &group.target)?;
+            return Some((self.swap_replica(&group.target, None, Some(node)), MoveReason::Grow));
         }
-        if count > group.wanted {
-            let surplus = self.surplus(group)?;
-            return Some((self.exchanged(&group.target, Some(surplus), None), Reason::Shrink));
+        if count > group.desired_replicas {
+            let surplus = self.choose_surplus(group)?;
+            return Some((
+                self.swap_replica(&group.target, Some(surplus), None),
+                MoveReason::Shrink,
+            ));
         }
         None
     }
 
     /// Something else in place of the replica at `old`.
-    fn replaced(&self, group: &BoardGroup, old: NodeIndex, reason: Reason) -> Option<Change> {
-        let rest = self.exchanged(&group.target, Some(old), None);
+    fn plan_replacement(
+        &self,
+        group: &PlannerGroup,
+        old: NodeIndex,
+        reason: MoveReason,
+    ) -> Option<Change> {
+        let remaining = self.swap_replica(&group.target, Some(old), None);
         let is_usable = |node: &&NodeIndex| self.nodes[**node].is_usable();
-        if rest.iter().filter(is_usable).count() >= group.wanted {
+        if remaining.iter().filter(is_usable).count() >= group.desired_replicas {
             // There are enough without it.
-            return Some((rest, reason));
+            return Some((remaining, reason));
         }
-        let mut given_up = group.held.iter().filter(|node| !group.target.contains(node));
-        if let Some(former) = given_up.find(|node| is_usable(node) && self.nodes[**node].is_live) {
+        let mut outgoing = group.voters.iter().filter(|node| !group.target.contains(node));
+        if let Some(previous) = outgoing.find(|node| is_usable(node) && self.nodes[**node].is_live)
+        {
             // The move is called off: that one has the data.
-            return Some((self.exchanged(&group.target, Some(old), Some(*former)), reason));
+            return Some((self.swap_replica(&group.target, Some(old), Some(*previous)), reason));
         }
         // Without another node it keeps its seat: no group gets fewer replicas than it should have.
-        let new = self.place(group, &rest)?;
+        let new = self.choose_node(group, &remaining)?;
         // One of two or one is no minority: the new one first, then the old one goes.
-        let old = (group.held.len() > 2 || group.arriving.contains(&old)).then_some(old);
-        Some((self.exchanged(&group.target, old, Some(new)), reason))
+        let old = (group.voters.len() > 2 || group.joining.contains(&old)).then_some(old);
+        Some((self.swap_replica(&group.target, old, Some(new)), reason))
     }
 
     /// The best node for one more replica beside `rest`: of the zone with the fewest of them, and
     /// there the one with the least load. None where there is none, or those take no more at the moment.
-    fn place(&self, group: &BoardGroup, rest: &[NodeIndex]) -> Option<NodeIndex> {
-        let counts = self.zone_counts(rest);
+    fn choose_node(&self, group: &PlannerGroup, remaining: &[NodeIndex]) -> Option<NodeIndex> {
+        let counts = self.zone_counts(remaining);
         let is_candidate = |node: &NodeIndex| {
             self.nodes[*node].is_ready()
                 && !group.target.contains(node)
-                && !group.held.contains(node)
+                && !group.voters.contains(node)
         };
         let candidates = || (0..self.nodes.len()).filter(is_candidate);
         let in_zone = |node: &NodeIndex| counts[self.nodes[*node].zone];
         let best_zone = candidates().map(|node| in_zone(&node)).min()?;
-        let free = candidates().filter(|node| in_zone(node) == best_zone && self.may_arrive(*node));
+        let free =
+            candidates().filter(|node| in_zone(node) == best_zone && self.can_receive(*node));
         free.min_by_key(|node| {
             let node = &self.nodes[*node];
             (node.load, node.incoming, node.id)
@@ -86,7 +96,7 @@ impl Board<'_> {
     }
 
     /// Which replica a group with too many can best do without.
-    fn surplus(&self, group: &BoardGroup) -> Option<NodeIndex> {
+    fn choose_surplus(&self, group: &PlannerGroup) -> Option<NodeIndex> {
         let counts = self.zone_counts(&group.target);
         group.target.iter().copied().max_by_key(|index| {
             let node = &self.nodes[*index];
@@ -95,9 +105,9 @@ impl Board<'_> {
     }
 
     /// The next exchange that spreads a group better over the zones, if there is one.
-    pub(super) fn zone_change(&self, index: GroupIndex) -> Option<Change> {
+    pub(super) fn plan_zone_change(&self, index: GroupIndex) -> Option<Change> {
         let group = &self.groups[index];
-        if group.target.len() < 2 || !self.is_at_rest(group) {
+        if group.target.len() < 2 || !self.is_stable(group) {
             return None;
         }
         let counts = self.zone_counts(&group.target);
@@ -110,34 +120,37 @@ impl Board<'_> {
             // No zone has fewer than none: nothing to look through all nodes for.
             return None;
         }
-        let rest = self.exchanged(&group.target, Some(old), None);
-        let new = self.place(group, &rest)?;
+        let remaining = self.swap_replica(&group.target, Some(old), None);
+        let new = self.choose_node(group, &remaining)?;
         if counts[self.nodes[new].zone] + 1 >= counts[self.nodes[old].zone] {
             return None;
         }
-        let change = (self.exchanged(&group.target, Some(old), Some(new)), Reason::Zones);
+        let change =
+            (self.swap_replica(&group.target, Some(old), Some(new)), MoveReason::SpreadZones);
         self.is_safe(group, &change.0).then_some(change)
     }
 
     /// Whether the group can make this change, and is no worse off with it: its live voters are a
     /// majority before and after, and new voters come in place of a minority at most.
-    pub(super) fn is_safe(&self, group: &BoardGroup, target: &[NodeIndex]) -> bool {
-        let dropped = group.held.iter().filter(|node| !target.contains(node)).count();
-        let brings_new = target.iter().any(|node| !group.held.contains(node));
-        let stays_live = target.iter().any(|node| {
-            group.held.contains(node) && !group.arriving.contains(node) && self.nodes[*node].is_live
+    pub(super) fn is_safe(&self, group: &PlannerGroup, target: &[NodeIndex]) -> bool {
+        let dropped = group.voters.iter().filter(|node| !target.contains(node)).count();
+        let adds_voter = target.iter().any(|node| !group.voters.contains(node));
+        let keeps_live_copy = target.iter().any(|node| {
+            group.voters.contains(node)
+                && !group.joining.contains(node)
+                && self.nodes[*node].is_live
         });
-        let voting = group.held.iter().copied().filter(|node| !group.arriving.contains(node));
+        let voting = group.voters.iter().copied().filter(|node| !group.joining.contains(node));
         let voting: Vec<NodeIndex> = voting.collect();
-        stays_live
-            && self.live(&voting) * 2 > group.held.len()
-            && self.live(target) * 2 > target.len()
-            && (!brings_new || dropped * 2 < group.held.len())
+        keeps_live_copy
+            && self.count_live(&voting) * 2 > group.voters.len()
+            && self.count_live(target) * 2 > target.len()
+            && (!adds_voter || dropped * 2 < group.voters.len())
     }
 
     /// How urgent a repair is: the fewer voters the group can still lose, the more.
-    pub(super) fn spare(&self, index: GroupIndex) -> usize {
-        let held = &self.groups[index].held;
-        self.live(held).saturating_sub(held.len() / 2 + 1)
+    pub(super) fn fault_tolerance(&self, index: GroupIndex) -> usize {
+        let voters = &self.groups[index].voters;
+        self.count_live(voters).saturating_sub(voters.len() / 2 + 1)
     }
 }

@@ -7,9 +7,9 @@ use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 
 use super::{
-    initial::initial,
+    initial::initial_placement,
     planner::plan,
-    view::{GroupView, Limits, NodeView, Standing, View},
+    view::{ClusterView, GroupView, NodeView, PlacementStatus, PlannerLimits},
 };
 
 const NODES: u16 = 100;
@@ -20,53 +20,53 @@ fn nodes(ids: std::ops::RangeInclusive<u16>) -> Vec<(NodeId, String)> {
     ids.map(|id| (NodeId(id), format!("zone-{}", id % ZONES))).collect()
 }
 
-fn open((id, zone): (NodeId, String)) -> NodeView {
-    NodeView { id, zone, standing: Standing::Open, is_live: true }
+fn available_node((id, zone): (NodeId, String)) -> NodeView {
+    NodeView { id, zone, status: PlacementStatus::Available, is_live: true }
 }
 
-fn large_cluster() -> View {
+fn large_cluster() -> ClusterView {
     let nodes = nodes(1..=NODES);
-    let groups = (0..).zip(initial(&nodes, GROUPS, 3)).map(|(index, target)| GroupView {
+    let groups = (0..).zip(initial_placement(&nodes, GROUPS, 3)).map(|(index, target)| GroupView {
         group: GroupId(index),
-        wanted: 3,
+        desired_replicas: 3,
         weight: 1,
-        held: target.clone(),
+        voters: target.clone(),
         target,
-        arriving: Vec::new(),
+        joining: Vec::new(),
         is_settled: true,
     });
-    View { groups: groups.collect(), nodes: nodes.into_iter().map(open).collect() }
+    ClusterView { groups: groups.collect(), nodes: nodes.into_iter().map(available_node).collect() }
 }
 
-fn take(view: &mut View, limits: Limits) -> usize {
+fn plan_and_apply(view: &mut ClusterView, limits: PlannerLimits) -> usize {
     let steps = plan(view, limits);
     for step in &steps {
         // Groups stand in the order of their ids.
         let group = &mut view.groups[step.group.0 as usize];
         group.target.clone_from(&step.target);
-        let is_new = |id: &&NodeId| !group.held.contains(id);
-        group.arriving = step.target.iter().filter(is_new).copied().collect();
+        let is_new = |id: &&NodeId| !group.voters.contains(id);
+        group.joining = step.target.iter().filter(is_new).copied().collect();
         group.is_settled = !step.reason.moves_replicas();
     }
     steps.len()
 }
 
 /// Settles groups whose new replica lives; others wait.
-fn settle(view: &mut View) {
+fn settle(view: &mut ClusterView) {
     let live: Vec<_> = view.nodes.iter().filter(|node| node.is_live).map(|node| node.id).collect();
     for group in &mut view.groups {
-        if !group.is_settled && group.arriving.iter().all(|id| live.contains(id)) {
-            group.held.clone_from(&group.target);
-            group.arriving.clear();
+        if !group.is_settled && group.joining.iter().all(|id| live.contains(id)) {
+            group.voters.clone_from(&group.target);
+            group.joining.clear();
             group.is_settled = true;
         }
     }
 }
 
 /// Plans and settles until there is nothing to do; answers after how many rounds.
-fn rest(view: &mut View, limits: Limits) -> usize {
+fn converge(view: &mut ClusterView, limits: PlannerLimits) -> usize {
     for round in 0..4000 {
-        if take(view, limits) == 0 && view.groups.iter().all(|group| group.is_settled) {
+        if plan_and_apply(view, limits) == 0 && view.groups.iter().all(|group| group.is_settled) {
             return round;
         }
         settle(view);
@@ -74,61 +74,61 @@ fn rest(view: &mut View, limits: Limits) -> usize {
     panic!("planning does not end");
 }
 
-fn spread(view: &View, count: impl Fn(&GroupView) -> &[NodeId]) -> (usize, usize) {
+fn spread(view: &ClusterView, select: impl Fn(&GroupView) -> &[NodeId]) -> (usize, usize) {
     let mut counts: BTreeMap<NodeId, usize> = BTreeMap::new();
-    for node in view.nodes.iter().filter(|node| node.standing == Standing::Open) {
+    for node in view.nodes.iter().filter(|node| node.status == PlacementStatus::Available) {
         counts.insert(node.id, 0);
     }
-    for id in view.groups.iter().flat_map(count) {
+    for id in view.groups.iter().flat_map(select) {
         *counts.entry(*id).or_default() += 1;
     }
     (*counts.values().min().unwrap(), *counts.values().max().unwrap())
 }
 
-fn assert_even(view: &View) {
-    for what in [spread(view, |group| &group.held), spread(view, |group| &group.target[..1])] {
-        assert!(what.1 - what.0 <= 1, "{what:?}");
+fn assert_even(view: &ClusterView) {
+    for range in [spread(view, |group| &group.voters), spread(view, |group| &group.target[..1])] {
+        assert!(range.1 - range.0 <= 1, "{range:?}");
     }
     for group in &view.groups {
         let zone = |id: &NodeId| id.0 % ZONES;
-        let mut zones: Vec<_> = group.held.iter().map(zone).collect();
+        let mut zones: Vec<_> = group.voters.iter().map(zone).collect();
         zones.sort_unstable();
         zones.dedup();
         assert_eq!(zones.len(), 3, "{group:?}");
     }
 }
 
-fn lose(view: &mut View, ids: impl Iterator<Item = u16>) {
+fn mark_lost(view: &mut ClusterView, ids: impl Iterator<Item = u16>) {
     for id in ids {
         let node = &mut view.nodes[usize::from(id - 1)];
         node.is_live = false;
-        node.standing = Standing::Gone;
+        node.status = PlacementStatus::Lost;
     }
 }
 
 #[test]
-fn a_hundred_nodes_and_4096_groups_survive_a_storm() {
+fn large_cluster_repairs_and_rebalances_after_multiple_failures() {
     let mut view = large_cluster();
     assert_even(&view);
-    assert_eq!(take(&mut view, Limits::NONE), 0, "a new cluster is at rest");
+    assert_eq!(plan_and_apply(&mut view, PlannerLimits::UNLIMITED), 0, "a new cluster is at rest");
 
     // Four nodes of different zones die while one more comes; then a fifth, in the middle of it.
-    lose(&mut view, [7, 23, 49, 86].into_iter());
-    view.nodes.extend(nodes(101..=101).into_iter().map(open));
+    mark_lost(&mut view, [7, 23, 49, 86].into_iter());
+    view.nodes.extend(nodes(101..=101).into_iter().map(available_node));
     let quorate: Vec<bool> = view
         .groups
         .iter()
-        .map(|group| group.held.iter().filter(|id| [7, 23, 49, 86].contains(&id.0)).count() < 2)
+        .map(|group| group.voters.iter().filter(|id| [7, 23, 49, 86].contains(&id.0)).count() < 2)
         .collect();
     for _ in 0..3 {
-        take(&mut view, Limits::PROMPT);
+        plan_and_apply(&mut view, PlannerLimits::REBALANCE);
     }
-    let second = view.groups.iter().find_map(|group| group.arriving.first()).unwrap().0;
-    lose(&mut view, [second].into_iter());
-    rest(&mut view, Limits::PROMPT);
+    let fifth_lost = view.groups.iter().find_map(|group| group.joining.first()).unwrap().0;
+    mark_lost(&mut view, [fifth_lost].into_iter());
+    converge(&mut view, PlannerLimits::REBALANCE);
     for (group, was_quorate) in view.groups.iter().zip(&quorate) {
-        let lost = group.held.iter().filter(|id| [7, 23, 49, 86].contains(&id.0)).count();
-        if *was_quorate && !group.held.contains(&NodeId(second)) {
+        let lost = group.voters.iter().filter(|id| [7, 23, 49, 86].contains(&id.0)).count();
+        if *was_quorate && !group.voters.contains(&NodeId(fifth_lost)) {
             assert_eq!(lost, 0, "{group:?}");
         }
     }
@@ -136,9 +136,9 @@ fn a_hundred_nodes_and_4096_groups_survive_a_storm() {
     // All come back: what could not be repaired is well again, and everything becomes even.
     for node in &mut view.nodes {
         node.is_live = true;
-        node.standing = Standing::Open;
+        node.status = PlacementStatus::Available;
     }
-    rest(&mut view, Limits::PROMPT);
+    converge(&mut view, PlannerLimits::REBALANCE);
     assert_even(&view);
 }
 
@@ -146,29 +146,29 @@ fn a_hundred_nodes_and_4096_groups_survive_a_storm() {
 /// `cargo test --release -p heliograph-cluster --lib -- --ignored --nocapture planning_at_size`.
 #[test]
 #[ignore = "measures; asserts nothing that a load on the machine could not break"]
-fn planning_at_size() {
-    let measure = |what: &str, view: &View, limits: Limits| {
+fn measure_planning_time_at_scale() {
+    let measure = |label: &str, view: &ClusterView, limits: PlannerLimits| {
         let mut times: Vec<_> = (0..21)
             .map(|_| {
-                let begun = tokio::time::Instant::now();
+                let started = tokio::time::Instant::now();
                 let steps = plan(view, limits).len();
-                (begun.elapsed(), steps)
+                (started.elapsed(), steps)
             })
             .collect();
         times.sort_unstable();
         let (median, steps) = times[10];
-        println!("{what}: {steps} steps, median {median:?}, longest {:?}", times[20].0);
+        println!("{label}: {steps} steps, median {median:?}, longest {:?}", times[20].0);
     };
-    let begun = tokio::time::Instant::now();
+    let started = tokio::time::Instant::now();
     let mut view = large_cluster();
-    println!("placing a new cluster: {:?}", begun.elapsed());
-    measure("nothing to do", &view, Limits::PACED);
-    view.nodes.extend(nodes(101..=101).into_iter().map(open));
-    measure("a node has joined", &view, Limits::PACED);
-    measure("a node has joined, everything at once", &view, Limits::NONE);
-    lose(&mut view, [7].into_iter());
-    measure("a node is gone", &view, Limits::PACED);
-    lose(&mut view, 1..=20);
-    measure("20 nodes are gone", &view, Limits::PACED);
-    measure("20 nodes are gone, everything at once", &view, Limits::NONE);
+    println!("placing a new cluster: {:?}", started.elapsed());
+    measure("nothing to do", &view, PlannerLimits::BACKGROUND);
+    view.nodes.extend(nodes(101..=101).into_iter().map(available_node));
+    measure("a node has joined", &view, PlannerLimits::BACKGROUND);
+    measure("a node has joined, everything at once", &view, PlannerLimits::UNLIMITED);
+    mark_lost(&mut view, [7].into_iter());
+    measure("a node is gone", &view, PlannerLimits::BACKGROUND);
+    mark_lost(&mut view, 1..=20);
+    measure("20 nodes are gone", &view, PlannerLimits::BACKGROUND);
+    measure("20 nodes are gone, everything at once", &view, PlannerLimits::UNLIMITED);
 }

@@ -16,7 +16,7 @@ fn log_id(index: u64) -> LogId {
 }
 
 /// The call that takes a batch to a follower.
-pub(crate) fn append(group: GroupId, batch: Bytes) -> Bytes {
+pub(crate) fn encode_append(group: GroupId, batch: Bytes) -> Bytes {
     let size_hint = batch.len() + 64;
     let request = AppendRequest {
         vote: Vote::new(3, 1),
@@ -24,13 +24,13 @@ pub(crate) fn append(group: GroupId, batch: Bytes) -> Bytes {
         entries: vec![Entry::new(log_id(7), EntryPayload::Normal(EntryData(batch)))],
         leader_commit: Some(log_id(6)),
     };
-    encode_request(RpcKind::Append, Asked { group, incarnation: 1 }, &request, size_hint)
+    encode_request(RpcKind::Append, RpcTarget { group, incarnation: 1 }, &request, size_hint)
 }
 
 /// The batches that a follower reads from such a call.
-pub(crate) fn read(request: Bytes) -> Vec<Bytes> {
-    let (_, body) = envelope::open(request).unwrap();
-    let (_, _, body) = decode_head(body).unwrap();
+pub(crate) fn decode_append(request: Bytes) -> Vec<Bytes> {
+    let (_, body) = envelope::split(request).unwrap();
+    let (_, _, body) = decode_header(body).unwrap();
     let request: AppendRequest = decode(&body).unwrap();
     let batch = |entry: Entry| match entry.payload {
         EntryPayload::Normal(EntryData(bytes)) => bytes,
@@ -40,7 +40,7 @@ pub(crate) fn read(request: Bytes) -> Vec<Bytes> {
 }
 
 /// A batch becomes what the log holds, and is read from it.
-pub(crate) fn through_the_log(batch: &Bytes) {
+pub(crate) fn round_trip_log_payload(batch: &Bytes) {
     let payload = encode_payload(EntryPayload::Normal(EntryData(batch.clone()))).unwrap();
     assert!(matches!(decode_payload(payload), Ok(EntryPayload::Normal(EntryData(_)))));
 }

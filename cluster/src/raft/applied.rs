@@ -10,12 +10,12 @@ use super::types::{LogId, SnapshotMeta, StoredMembership};
 
 /// How far the log is applied, as it is saved with the rows.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Applied {
+pub(crate) struct AppliedState {
     pub(crate) log_id: Option<LogId>,
     pub(crate) membership: StoredMembership,
 }
 
-impl Applied {
+impl AppliedState {
     pub(crate) fn encode(&self) -> Bytes {
         rmp_serde::to_vec(self).expect("plain data encodes into memory").into()
     }
@@ -25,7 +25,7 @@ impl Applied {
     }
 
     /// What a restored group has applied: its membership was agreed on at the very position.
-    pub(crate) fn formed(log_id: LogId, membership: Membership<u64, EmptyNode>) -> Self {
+    pub(crate) fn with_membership(log_id: LogId, membership: Membership<u64, EmptyNode>) -> Self {
         let membership = StoredMembership::new(Some(log_id), membership);
         Self { log_id: Some(log_id), membership }
     }

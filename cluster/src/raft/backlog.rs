@@ -10,34 +10,34 @@ use std::{
 };
 
 /// Nobody waits below this. Changes take some three times as much memory while they are written.
-pub(super) const FREE_BYTES: usize = 128 * 1024 * 1024;
-/// From here on each entry waits for [`PAUSE_MAX`].
-const FULL_BYTES: usize = 256 * 1024 * 1024;
+pub(super) const SOFT_LIMIT_BYTES: usize = 128 * 1024 * 1024;
+/// From here on each entry waits for [`MAX_DELAY`].
+const HARD_LIMIT_BYTES: usize = 256 * 1024 * 1024;
 /// A shard that applies one entry in this time takes a MiB or two a second, which is less than
 /// checkpoints write; and senders, who wait for seconds, still get their answers.
-const PAUSE_MAX: Duration = Duration::from_millis(500);
+const MAX_DELAY: Duration = Duration::from_millis(500);
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct Backlog(AtomicUsize);
+pub(crate) struct WriteStall(AtomicUsize);
 
-impl Backlog {
+impl WriteStall {
     /// A group's part of it changed.
-    pub(super) fn change(&self, from: usize, to: usize) {
+    pub(super) fn update(&self, old_bytes: usize, new_bytes: usize) {
         // Wraps where it shrinks, and comes out right.
-        self.0.fetch_add(to.wrapping_sub(from), Ordering::Relaxed);
+        self.0.fetch_add(new_bytes.wrapping_sub(old_bytes), Ordering::Relaxed);
     }
 
     /// How long the next entry waits; nearly always not at all.
-    pub(super) fn pause(&self) -> Option<Duration> {
-        pause_at(self.0.load(Ordering::Relaxed))
+    pub(super) fn delay(&self) -> Option<Duration> {
+        delay_for(self.0.load(Ordering::Relaxed))
     }
 }
 
-fn pause_at(bytes: usize) -> Option<Duration> {
-    let above = bytes.checked_sub(FREE_BYTES).filter(|above| *above > 0)?;
-    let part = above as f64 / (FULL_BYTES - FREE_BYTES) as f64;
-    Some(PAUSE_MAX.mul_f64(part.min(1.0)))
+fn delay_for(bytes: usize) -> Option<Duration> {
+    let excess = bytes.checked_sub(SOFT_LIMIT_BYTES).filter(|excess| *excess > 0)?;
+    let fraction = excess as f64 / (HARD_LIMIT_BYTES - SOFT_LIMIT_BYTES) as f64;
+    Some(MAX_DELAY.mul_f64(fraction.min(1.0)))
 }
 
 #[cfg(test)]
@@ -45,24 +45,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_applies_waits_the_longer_the_more_is_unwritten() {
-        let half = FREE_BYTES + (FULL_BYTES - FREE_BYTES) / 2;
-        assert_eq!([0, FREE_BYTES].map(pause_at), [None; 2]);
-        assert_eq!(pause_at(half), Some(PAUSE_MAX / 2));
-        assert_eq!([FULL_BYTES, usize::MAX].map(pause_at), [Some(PAUSE_MAX); 2]);
+    fn delay_grows_with_unflushed_bytes() {
+        let midpoint = SOFT_LIMIT_BYTES + (HARD_LIMIT_BYTES - SOFT_LIMIT_BYTES) / 2;
+        assert_eq!([0, SOFT_LIMIT_BYTES].map(delay_for), [None; 2]);
+        assert_eq!(delay_for(midpoint), Some(MAX_DELAY / 2));
+        assert_eq!([HARD_LIMIT_BYTES, usize::MAX].map(delay_for), [Some(MAX_DELAY); 2]);
     }
 
     #[test]
-    fn parts_of_all_groups_count() {
-        let backlog = Backlog::default();
-        backlog.change(0, FULL_BYTES / 4);
-        backlog.change(0, FULL_BYTES);
-        backlog.change(FULL_BYTES, 3);
+    fn unflushed_bytes_of_all_groups_are_summed() {
+        let stall = WriteStall::default();
+        stall.update(0, HARD_LIMIT_BYTES / 4);
+        stall.update(0, HARD_LIMIT_BYTES);
+        stall.update(HARD_LIMIT_BYTES, 3);
         assert_eq!(
-            (backlog.pause(), backlog.0.load(Ordering::Relaxed)),
-            (None, FULL_BYTES / 4 + 3)
+            (stall.delay(), stall.0.load(Ordering::Relaxed)),
+            (None, HARD_LIMIT_BYTES / 4 + 3)
         );
-        backlog.change(3, FULL_BYTES);
-        assert_eq!(backlog.pause(), Some(PAUSE_MAX));
+        stall.update(3, HARD_LIMIT_BYTES);
+        assert_eq!(stall.delay(), Some(MAX_DELAY));
     }
 }

@@ -15,28 +15,28 @@ const LINGER: Duration = Duration::from_millis(60);
 
 /// What a stream of requests has sent.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Sent {
-    Nothing,
-    Something,
+enum StreamState {
+    Initial,
+    Streaming,
 }
 
 /// Leaves out of `input` what the next request, if it comes within [`LINGER`], says as well. An answer
 /// to a later request answers the earlier ones: openraft matches answers to requests by log position.
-pub(super) fn without_bare_commits(
+pub(super) fn piggyback_commits(
     input: impl Stream<Item = AppendRequest> + Send + Unpin + 'static,
 ) -> impl Stream<Item = AppendRequest> + Send + Unpin + 'static {
-    let start = (input.fuse(), Sent::Nothing);
-    let merged = stream::unfold(start, |(mut input, sent)| async move {
+    let start = (input.fuse(), StreamState::Initial);
+    let merged = stream::unfold(start, |(mut input, state)| async move {
         let mut request = input.next().await?;
         // The first request of a stream may be a probe, for whose answer openraft waits.
-        while sent == Sent::Something && request.entries.is_empty() {
+        while state == StreamState::Streaming && request.entries.is_empty() {
             match tokio::time::timeout(LINGER, input.next()).await {
                 Ok(Some(next)) => request = next,
                 // The stream's end comes again with the next look.
                 Ok(None) | Err(_) => break,
             }
         }
-        Some((request, (input, Sent::Something)))
+        Some((request, (input, StreamState::Streaming)))
     });
     Box::pin(merged)
 }
@@ -66,7 +66,7 @@ mod tests {
         }
     }
 
-    fn said(request: &AppendRequest) -> (usize, u64) {
+    fn summarize(request: &AppendRequest) -> (usize, u64) {
         (request.entries.len(), request.leader_commit.map_or(0, |log_id| log_id.index))
     }
 
@@ -74,50 +74,50 @@ mod tests {
     fn pipe() -> (mpsc::UnboundedSender<AppendRequest>, impl Stream<Item = AppendRequest> + Unpin) {
         let (input, mut output) = mpsc::unbounded_channel();
         let output = stream::poll_fn(move |cx| output.poll_recv(cx));
-        (input, without_bare_commits(output))
+        (input, piggyback_commits(output))
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_commit_rides_with_the_next_entries() {
+    async fn commit_is_piggybacked_on_next_entries() {
         let (input, mut output) = pipe();
-        let began = Instant::now();
+        let start = Instant::now();
         input.send(request(1..2, 0)).unwrap();
-        assert_eq!(said(&output.next().await.unwrap()), (1, 0));
+        assert_eq!(summarize(&output.next().await.unwrap()), (1, 0));
         input.send(request(2..2, 1)).unwrap();
         assert!(output.next().now_or_never().is_none(), "held back");
         input.send(request(2..4, 1)).unwrap();
-        assert_eq!(said(&output.next().await.unwrap()), (2, 1));
-        assert_eq!(Instant::now(), began);
+        assert_eq!(summarize(&output.next().await.unwrap()), (2, 1));
+        assert_eq!(Instant::now(), start);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_commit_without_company_goes_by_itself() {
+    async fn commit_without_entries_is_sent_after_linger() {
         let (input, mut output) = pipe();
         input.send(request(1..2, 0)).unwrap();
         output.next().await.unwrap();
-        let began = Instant::now();
+        let start = Instant::now();
         input.send(request(2..2, 1)).unwrap();
-        assert_eq!(said(&output.next().await.unwrap()), (0, 1));
-        assert_eq!(began.elapsed(), LINGER);
+        assert_eq!(summarize(&output.next().await.unwrap()), (0, 1));
+        assert_eq!(start.elapsed(), LINGER);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_probe_waits_for_nothing() {
+    async fn initial_probe_is_sent_immediately() {
         let (input, mut output) = pipe();
-        let began = Instant::now();
+        let start = Instant::now();
         input.send(request(1..1, 0)).unwrap();
-        assert_eq!(said(&output.next().await.unwrap()), (0, 0));
-        assert_eq!(Instant::now(), began);
+        assert_eq!(summarize(&output.next().await.unwrap()), (0, 0));
+        assert_eq!(Instant::now(), start);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_held_back_comes_before_the_end() {
+    async fn pending_commit_is_flushed_before_stream_ends() {
         let (input, mut output) = pipe();
         input.send(request(1..2, 0)).unwrap();
         output.next().await.unwrap();
         input.send(request(2..2, 1)).unwrap();
         drop(input);
-        assert_eq!(said(&output.next().await.unwrap()), (0, 1));
+        assert_eq!(summarize(&output.next().await.unwrap()), (0, 1));
         assert!(output.next().await.is_none());
     }
 }

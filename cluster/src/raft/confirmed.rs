@@ -8,35 +8,40 @@ use heliograph_storage::GroupId;
 use parking_lot::Mutex;
 
 use super::{
-    acquaintance::last_of,
-    rpc::{AppendAnswer, AppendRequest},
+    acquaintance::last_log_id,
+    rpc::{AppendRequest, AppendResponse},
     types::{LogId, Vote},
 };
 
 /// Up to where each follower of a group, by Raft id, has confirmed the log of which leader.
 #[derive(Debug, Default)]
-pub(crate) struct Confirmed(Mutex<BTreeMap<u64, (Vote, LogId)>>);
+pub(crate) struct FollowerAcks(Mutex<BTreeMap<u64, (Vote, LogId)>>);
 
-impl Confirmed {
+impl FollowerAcks {
     /// Takes the answer of `follower`.
-    pub(super) fn note(&self, follower: u64, request: &AppendRequest, answer: &AppendAnswer) {
-        let confirmed = match answer {
-            AppendAnswer::Success => last_of(request),
-            AppendAnswer::PartialSuccess(last) => *last,
-            AppendAnswer::Conflict | AppendAnswer::HigherVote(_) => None,
+    pub(super) fn on_response(
+        &self,
+        follower: u64,
+        request: &AppendRequest,
+        response: &AppendResponse,
+    ) {
+        let acked = match response {
+            AppendResponse::Success => last_log_id(request),
+            AppendResponse::PartialSuccess(last) => *last,
+            AppendResponse::Conflict | AppendResponse::HigherVote(_) => None,
         };
-        let Some(confirmed) = confirmed else { return };
-        let mut all = self.0.lock();
-        let known = all.entry(follower).or_insert((request.vote, confirmed));
-        if known.0 != request.vote || known.1 < confirmed {
-            *known = (request.vote, confirmed);
+        let Some(acked) = acked else { return };
+        let mut acks = self.0.lock();
+        let entry = acks.entry(follower).or_insert((request.vote, acked));
+        if entry.0 != request.vote || entry.1 < acked {
+            *entry = (request.vote, acked);
         }
     }
 
     /// Whether `follower` has confirmed to this leader what `request` follows on.
-    pub(super) fn has(&self, follower: u64, request: &AppendRequest) -> bool {
-        let known = self.0.lock().get(&follower).copied();
-        known.is_some_and(|(vote, last)| {
+    pub(super) fn has_acked(&self, follower: u64, request: &AppendRequest) -> bool {
+        let entry = self.0.lock().get(&follower).copied();
+        entry.is_some_and(|(vote, last)| {
             vote == request.vote && request.prev_log_id.is_some_and(|previous| previous <= last)
         })
     }
@@ -44,10 +49,10 @@ impl Confirmed {
 
 /// Replicas, by group and Raft id, that lack what they had confirmed: they are to begin anew.
 #[derive(Debug, Default)]
-pub(crate) struct Reverted(Mutex<BTreeSet<(GroupId, u64)>>);
+pub(crate) struct RevertedReplicas(Mutex<BTreeSet<(GroupId, u64)>>);
 
-impl Reverted {
-    pub(super) fn add(&self, group: GroupId, replica: u64) {
+impl RevertedReplicas {
+    pub(super) fn insert(&self, group: GroupId, replica: u64) {
         self.0.lock().insert((group, replica));
     }
 

@@ -12,25 +12,28 @@ use std::{
 
 use bytes::Bytes;
 use heliograph_storage::{
-    Error, Frozen, GroupId, GroupState, RowsRead, SnapshotInfo, SnapshotStore,
+    Error, GroupId, GroupState, PendingCheckpoint, RowsRead, SnapshotInfo, SnapshotStore,
 };
 use openraft::{EntryPayload, entry::RaftPayload};
 use parking_lot::Mutex;
 use tokio::sync::{RwLock, RwLockReadGuard, oneshot};
 
 use super::{
-    applied::Applied,
-    backlog::Backlog,
+    applied::AppliedState,
+    backlog::WriteStall,
     log_adapter::GroupLog,
-    offload::offload,
-    soundness::{Soundness, judge},
-    types::{Entry, EntryAnswer, SnapshotMeta, StoredMembership},
+    offload::spawn_blocking,
+    soundness::{ReplicaIntegrity, check_integrity},
+    types::{Entry, EntryResponse, SnapshotMeta, StoredMembership},
 };
 use crate::{
-    machine::{self, CommandBatch, Effect, Limits, Released, Removal, ShardMachine, Tally},
-    meta::{MetaCommand, MetaMachine},
+    machine::{
+        self, CommandBatch, Effect, ReleasedBlob, RemovalReason, ShardConfig, ShardStateMachine,
+        UsageTotals,
+    },
+    meta::{MetadataCommand, MetadataStateMachine},
     model::ShardId,
-    shard_handle::{ShardObserver, Stored},
+    shard_handle::{ShardObserver, ShardUsage},
     topology::Topology,
     watch,
 };
@@ -44,7 +47,7 @@ pub(crate) enum GroupKind {
         /// Which shard.
         shard: ShardId,
         /// Limits its machine keeps.
-        limits: Limits,
+        limits: ShardConfig,
         /// Who hears of its effects.
         observer: Arc<dyn ShardObserver>,
     },
@@ -54,27 +57,27 @@ pub(crate) enum GroupKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Proposer {
     /// This replica, which leads: its actors hear of the effects.
-    Here,
+    Local,
     /// Another one, or this one in an earlier term. A leader acts only once what came before its term
     /// is applied, so nobody listens here.
-    Elsewhere,
+    Remote,
 }
 
 enum Machine {
-    Meta(MetaMachine),
-    Shard(ShardMachine),
+    Meta(MetadataStateMachine),
+    Shard(ShardStateMachine),
 }
 
 struct Inner {
     machine: Machine,
-    applied: Applied,
+    applied: AppliedState,
 }
 
 /// One group's applied state. Entries are applied one at a time, and reads are done between two.
-pub(crate) struct GroupCore {
+pub(crate) struct ReplicaState {
     group: GroupId,
     kind: GroupKind,
-    state: GroupState,
+    store: GroupState,
     snapshots: Arc<dyn SnapshotStore>,
     log: GroupLog,
     inner: Mutex<Inner>,
@@ -82,33 +85,33 @@ pub(crate) struct GroupCore {
     time_ms: AtomicU64,
     /// A copy of the state machine's calendar that can be read while an entry is applied.
     calendar: Mutex<Arc<machine::Calendar>>,
-    soundness: Soundness,
-    backlog: Arc<Backlog>,
+    integrity: ReplicaIntegrity,
+    write_stall: Arc<WriteStall>,
     /// This group's part of it, as last told.
-    unwritten: AtomicUsize,
+    unflushed_bytes: AtomicUsize,
     /// Held by whatever writes the group's files; false once the replica is retired.
-    working: tokio::sync::Mutex<bool>,
+    write_lock: tokio::sync::Mutex<bool>,
     /// The same of pieces of blobs, of which many are written at a time.
-    pieces: RwLock<bool>,
+    blob_lock: RwLock<bool>,
     /// Blobs that nobody holds any more: their pieces are to be removed.
-    released: Mutex<Vec<Released>>,
+    released_blobs: Mutex<Vec<ReleasedBlob>>,
     /// How often a snapshot replaced the rows.
-    installs: AtomicU64,
+    snapshot_installs: AtomicU64,
     /// The applied index and the digest of the latest checkpoints, oldest first.
     digests: Mutex<VecDeque<(u64, u128)>>,
 }
 
-impl std::fmt::Debug for GroupCore {
+impl std::fmt::Debug for ReplicaState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("GroupCore").field(&self.group).finish()
     }
 }
 
 /// Blobs whose pieces wait to be removed; those past it are found by the sweep.
-const RELEASED_MAX: usize = 65_536;
+const MAX_RELEASED_BLOBS: usize = 65_536;
 /// Maximum number of checkpoint digests to keep. At most two checkpoints are written per second,
 /// and digests are compared every 30 s by default.
-const DIGESTS_MAX: usize = 64;
+const MAX_DIGESTS: usize = 64;
 /// Shard time between two checkpoints that all replicas write at the same index. This adds one
 /// checkpoint to every ten regular ones.
 const DIGEST_PERIOD_MS: u64 = 5 * 60 * 1000;
@@ -118,11 +121,11 @@ const DIGEST_STAGGER_MS: u64 = 1100;
 fn load_machine(
     kind: &GroupKind,
     rows: &impl RowsRead,
-    applied: &Applied,
+    applied: &AppliedState,
 ) -> Result<Machine, Error> {
     let mut machine = match kind {
-        GroupKind::Meta(_) => Machine::Meta(MetaMachine::load(rows)?),
-        GroupKind::Shard { limits, .. } => Machine::Shard(ShardMachine::load(rows, *limits)?),
+        GroupKind::Meta(_) => Machine::Meta(MetadataStateMachine::load(rows)?),
+        GroupKind::Shard { limits, .. } => Machine::Shard(ShardStateMachine::load(rows, *limits)?),
     };
     machine.set_voters(applied);
     Ok(machine)
@@ -130,121 +133,123 @@ fn load_machine(
 
 impl Machine {
     /// Tells a shard who votes.
-    fn set_voters(&mut self, applied: &Applied) {
+    fn set_voters(&mut self, applied: &AppliedState) {
         if let Self::Shard(machine) = self {
             machine.set_voters(applied.membership.membership().get_joint_config().clone());
         }
     }
 }
 
-impl GroupCore {
+impl ReplicaState {
     /// Opens the group's state. Where rows are older than the snapshot file (they were lost and rebuilt,
     /// or it had arrived when the node stopped) the snapshot is installed first.
     pub(crate) async fn open(
         kind: GroupKind,
-        state: GroupState,
+        store: GroupState,
         group: GroupId,
         snapshots: Arc<dyn SnapshotStore>,
         log: GroupLog,
-        backlog: Arc<Backlog>,
+        write_stall: Arc<WriteStall>,
     ) -> Result<Self, io::Error> {
-        let durable = state.durable_applied().map(|bytes| Applied::decode(&bytes)).transpose()?;
+        let durable =
+            store.durable_applied().map(|bytes| AppliedState::decode(&bytes)).transpose()?;
         let mut applied = durable.unwrap_or_default();
         let snapshot = snapshots.current(group);
-        let held = snapshot.as_ref().map(|info| Applied::decode(&info.applied)).transpose()?;
-        let held = held.unwrap_or_default();
-        let soundness = judge(&log.holds(), applied.index(), held.index());
-        if let Some(info) = snapshot.filter(|_| held.log_id > applied.log_id) {
+        let snapshot_applied =
+            snapshot.as_ref().map(|info| AppliedState::decode(&info.applied)).transpose()?;
+        let snapshot_applied = snapshot_applied.unwrap_or_default();
+        let integrity = check_integrity(&log.state(), applied.index(), snapshot_applied.index());
+        if let Some(info) = snapshot.filter(|_| snapshot_applied.log_id > applied.log_id) {
             // First, as when it is installed while the node runs: whenever this is interrupted, rows are never
             // past the end of the log.
-            log.reach(held.log_id, applied.log_id).await?;
-            let (state, snapshots) = (state.clone(), Arc::clone(&snapshots));
-            let installed = offload(move || snapshots.install(&state, &info)).await;
+            log.align_with_snapshot(snapshot_applied.log_id, applied.log_id).await?;
+            let (store, snapshots) = (store.clone(), Arc::clone(&snapshots));
+            let installed = spawn_blocking(move || snapshots.install(&store, &info)).await;
             installed.map_err(io::Error::other)?;
-            applied = held;
+            applied = snapshot_applied;
         }
         if let Some(log_id) = &applied.log_id {
             log.record_applied(log_id, None);
         }
-        let (rows, known) = (state.clone(), applied.clone());
-        let loading =
-            move || load_machine(&kind, &rows.read(), &known).map(|machine| (kind, machine));
-        let (kind, machine) = offload(loading).await.map_err(io::Error::other)?;
-        let core = Self {
+        let (rows, loaded) = (store.clone(), applied.clone());
+        let load =
+            move || load_machine(&kind, &rows.read(), &loaded).map(|machine| (kind, machine));
+        let (kind, machine) = spawn_blocking(load).await.map_err(io::Error::other)?;
+        let this = Self {
             group,
             kind,
-            state,
+            store,
             snapshots,
             log,
             inner: Mutex::new(Inner { machine, applied }),
             applied_term: watch::Sender::new(0),
             time_ms: AtomicU64::new(0),
             calendar: Mutex::default(),
-            soundness,
-            backlog,
-            unwritten: AtomicUsize::new(0),
-            working: tokio::sync::Mutex::new(true),
-            pieces: RwLock::new(true),
-            released: Mutex::default(),
-            installs: AtomicU64::new(0),
+            integrity,
+            write_stall,
+            unflushed_bytes: AtomicUsize::new(0),
+            write_lock: tokio::sync::Mutex::new(true),
+            blob_lock: RwLock::new(true),
+            released_blobs: Mutex::default(),
+            snapshot_installs: AtomicU64::new(0),
             digests: Mutex::default(),
         };
-        core.publish(&core.inner.lock());
-        core.record_digest(core.state.durable_digest());
-        Ok(core)
+        this.publish(&this.inner.lock());
+        this.record_digest(this.store.durable_digest());
+        Ok(this)
     }
 
     /// Whether log, rows and snapshot fitted together when they were opened. Asked before Raft starts.
-    pub(crate) fn soundness(&self) -> Soundness {
-        self.soundness
+    pub(crate) fn integrity(&self) -> ReplicaIntegrity {
+        self.integrity
     }
 
     /// Reads the rows as they are. Nothing is applied meanwhile.
     pub(crate) fn read(&self, reader: &mut dyn FnMut(&dyn RowsRead)) {
         let inner = self.inner.lock();
-        let rows = self.state.read();
+        let rows = self.store.read();
         match &inner.machine {
-            Machine::Shard(machine) => reader(&machine.over(&rows)),
+            Machine::Shard(machine) => reader(&machine.merged_rows(&rows)),
             Machine::Meta(_) => reader(&rows),
         }
     }
 
-    /// See [`crate::ShardHandle::left`].
-    pub(crate) fn left(&self, fingerprint: u128, sender: u64) -> Option<Removal> {
+    /// See [`crate::ShardHandle::removal_reason`].
+    pub(crate) fn recent_removal(&self, fingerprint: u128, sender: u64) -> Option<RemovalReason> {
         match &self.inner.lock().machine {
-            Machine::Shard(machine) => machine.left(fingerprint, sender),
+            Machine::Shard(machine) => machine.removal_reason(fingerprint, sender),
             Machine::Meta(_) => None,
         }
     }
 
-    /// See [`crate::ShardHandle::stored`].
-    pub(crate) fn stored(&self) -> Stored {
+    /// See [`crate::ShardHandle::usage`].
+    pub(crate) fn usage(&self) -> ShardUsage {
         match &self.inner.lock().machine {
-            Machine::Shard(machine) => Stored {
-                senders: machine.notable_senders(),
-                newcomers_bytes: machine.newcomers_bytes(),
+            Machine::Shard(machine) => ShardUsage {
+                senders: machine.heavy_senders(),
+                new_device_bytes: machine.new_device_bytes(),
             },
-            Machine::Meta(_) => Stored::default(),
+            Machine::Meta(_) => ShardUsage::default(),
         }
     }
 
-    /// See [`crate::ShardHandle::stored_by`].
-    pub(crate) fn stored_by(&self, senders: &[u64]) -> Result<Vec<Tally>, Error> {
+    /// See [`crate::ShardHandle::usage_by_sender`].
+    pub(crate) fn sender_usage(&self, senders: &[u64]) -> Result<Vec<UsageTotals>, Error> {
         let inner = self.inner.lock();
         match &inner.machine {
-            Machine::Shard(machine) => machine.stored_by(&self.state.read(), senders),
-            Machine::Meta(_) => Ok(vec![Tally::default(); senders.len()]),
+            Machine::Shard(machine) => machine.usage_by_sender(&self.store.read(), senders),
+            Machine::Meta(_) => Ok(vec![UsageTotals::default(); senders.len()]),
         }
     }
 
     /// The group's rows as they are written: without what the machine keeps in memory until it is
     /// flushed.
-    pub(crate) fn state(&self) -> &GroupState {
-        &self.state
+    pub(crate) fn store(&self) -> &GroupState {
+        &self.store
     }
 
     /// How far the log is applied.
-    pub(crate) fn applied(&self) -> Applied {
+    pub(crate) fn applied(&self) -> AppliedState {
         self.inner.lock().applied.clone()
     }
 
@@ -256,7 +261,7 @@ impl GroupCore {
     /// When the next message is due; never for meta.
     pub(crate) fn next_expiry(&self) -> Result<Option<u64>, Error> {
         match &self.inner.lock().machine {
-            Machine::Shard(machine) => machine.next_expiry(&self.state.read()),
+            Machine::Shard(machine) => machine.next_expiry(&self.store.read()),
             Machine::Meta(_) => Ok(None),
         }
     }
@@ -271,7 +276,7 @@ impl GroupCore {
         Arc::clone(&self.calendar.lock())
     }
 
-    fn publish_time(&self, machine: &ShardMachine) {
+    fn publish_time(&self, machine: &ShardStateMachine) {
         self.time_ms.store(machine.time_ms(), Ordering::Relaxed);
         *self.calendar.lock() = Arc::clone(machine.calendar());
     }
@@ -281,7 +286,7 @@ impl GroupCore {
         &self,
     ) -> Result<Option<(SnapshotMeta, SnapshotInfo)>, io::Error> {
         let Some(info) = self.snapshots.current(self.group) else { return Ok(None) };
-        Ok(Some((Applied::decode(&info.applied)?.snapshot_meta(), info)))
+        Ok(Some((AppliedState::decode(&info.applied)?.snapshot_meta(), info)))
     }
 
     /// What the snapshot file takes: the size of the state as of then.
@@ -290,29 +295,33 @@ impl GroupCore {
     }
 
     /// Waits where much more is applied than written.
-    pub(crate) async fn keep_pace(&self) {
-        if let Some(pause) = self.backlog.pause() {
-            tokio::time::sleep(pause).await;
+    pub(crate) async fn throttle(&self) {
+        if let Some(delay) = self.write_stall.delay() {
+            tokio::time::sleep(delay).await;
         }
     }
 
     /// Tells how much of this group is unwritten.
-    fn note_unwritten(&self, inner: &Inner) {
-        let fresh_bytes = match &inner.machine {
-            Machine::Shard(machine) => machine.fresh_bytes(),
+    fn update_write_stall(&self, inner: &Inner) {
+        let message_bytes = match &inner.machine {
+            Machine::Shard(machine) => machine.unflushed_bytes(),
             Machine::Meta(_) => 0,
         };
-        let now = self.state.overlay_bytes() + fresh_bytes;
-        self.backlog.change(self.unwritten.swap(now, Ordering::Relaxed), now);
+        let total = self.store.memtable_bytes() + message_bytes;
+        self.write_stall.update(self.unflushed_bytes.swap(total, Ordering::Relaxed), total);
     }
 
     /// Applies one entry and answers its proposer.
-    pub(crate) fn apply(&self, entry: Entry, proposer: Proposer) -> Result<EntryAnswer, io::Error> {
+    pub(crate) fn apply(
+        &self,
+        entry: Entry,
+        proposer: Proposer,
+    ) -> Result<EntryResponse, io::Error> {
         let term = *entry.log_id.leader_id;
         let mut effects = Vec::new();
         let mut inner = self.inner.lock();
-        let answer = match &entry.payload {
-            EntryPayload::Blank => EntryAnswer::None,
+        let response = match &entry.payload {
+            EntryPayload::Blank => EntryResponse::None,
             EntryPayload::Membership(_) => {
                 if let Some(membership) = entry.payload.get_membership() {
                     inner.applied.membership =
@@ -320,14 +329,14 @@ impl GroupCore {
                     let Inner { machine, applied } = &mut *inner;
                     machine.set_voters(applied);
                 }
-                EntryAnswer::None
+                EntryResponse::None
             }
             EntryPayload::Normal(data) => {
                 self.apply_data(&mut inner, (entry.log_id.index, &data.0), proposer, &mut effects)?
             }
         };
         inner.applied.log_id = Some(entry.log_id);
-        self.note_unwritten(&inner);
+        self.update_write_stall(&inner);
         // Whoever hears of the effects may read.
         drop(inner);
         let commands = match &entry.payload {
@@ -338,10 +347,10 @@ impl GroupCore {
         if let GroupKind::Shard { shard, observer, .. } = &self.kind
             && !effects.is_empty()
         {
-            observer.applied(*shard, term, effects);
+            observer.on_applied(*shard, term, effects);
         }
-        self.applied_term.send_if_modified(|known| std::mem::replace(known, term) != term);
-        Ok(answer)
+        self.applied_term.send_if_modified(|previous| std::mem::replace(previous, term) != term);
+        Ok(response)
     }
 
     fn apply_data(
@@ -350,56 +359,56 @@ impl GroupCore {
         (index, data): (u64, &Bytes),
         proposer: Proposer,
         effects: &mut Vec<Effect>,
-    ) -> Result<EntryAnswer, io::Error> {
+    ) -> Result<EntryResponse, io::Error> {
         match &mut inner.machine {
             Machine::Meta(machine) => {
-                let command = MetaCommand::decode(data).ok_or_else(unknown_entry)?;
-                let outcome = machine.apply(&mut self.state.write(), command);
+                let command = MetadataCommand::decode(data).ok_or_else(unknown_entry_error)?;
+                let outcome = machine.apply(&mut self.store.write(), command);
                 self.publish(inner);
-                Ok(EntryAnswer::Meta(outcome))
+                Ok(EntryResponse::Meta(outcome))
             }
             Machine::Shard(machine) => {
                 let batch = CommandBatch::decode(data).map_err(io::Error::other)?;
-                let rows = &mut self.state.write();
+                let rows = &mut self.store.write();
                 let applied = match proposer {
-                    Proposer::Here => machine.apply(rows, &batch),
-                    Proposer::Elsewhere => {
-                        machine.follow(rows, &batch).map(|()| Default::default())
+                    Proposer::Local => machine.apply(rows, &batch),
+                    Proposer::Remote => {
+                        machine.apply_without_effects(rows, &batch).map(|()| Default::default())
                     }
                 };
-                let applied: machine::Applied = applied.map_err(io::Error::other)?;
-                if let Some(trail) = self.log.trail() {
-                    trail.applied(index, &batch.commands);
+                let applied: machine::ApplyResult = applied.map_err(io::Error::other)?;
+                if let Some(tracer) = self.log.append_tracer() {
+                    tracer.on_applied(index, &batch.commands);
                 }
                 self.publish_time(machine);
-                self.note_released(machine.take_released());
+                self.queue_released(machine.take_released_blobs());
                 *effects = applied.effects;
-                Ok(EntryAnswer::Shard(applied.outcomes))
+                Ok(EntryResponse::Shard(applied.outcomes))
             }
         }
     }
 
-    fn note_released(&self, blobs: Vec<Released>) {
+    fn queue_released(&self, blobs: Vec<ReleasedBlob>) {
         if !blobs.is_empty() {
-            let mut released = self.released.lock();
-            let room = RELEASED_MAX.saturating_sub(released.len());
-            released.extend(blobs.into_iter().take(room));
+            let mut released_blobs = self.released_blobs.lock();
+            let capacity = MAX_RELEASED_BLOBS.saturating_sub(released_blobs.len());
+            released_blobs.extend(blobs.into_iter().take(capacity));
         }
     }
 
     /// The blobs that nobody holds any more since this was last called.
-    pub(crate) fn take_released(&self) -> Vec<Released> {
-        std::mem::take(&mut *self.released.lock())
+    pub(crate) fn take_released(&self) -> Vec<ReleasedBlob> {
+        std::mem::take(&mut *self.released_blobs.lock())
     }
 
     /// How often a snapshot replaced the rows.
-    pub(crate) fn installs(&self) -> u64 {
-        self.installs.load(Ordering::Acquire)
+    pub(crate) fn snapshot_installs(&self) -> u64 {
+        self.snapshot_installs.load(Ordering::Acquire)
     }
 
     /// The right to write and remove the group's pieces of blobs; `None` once the replica is retired.
-    pub(crate) async fn pieces(&self) -> Option<RwLockReadGuard<'_, bool>> {
-        Some(self.pieces.read().await).filter(|is_working| **is_working)
+    pub(crate) async fn blob_lock(&self) -> Option<RwLockReadGuard<'_, bool>> {
+        Some(self.blob_lock.read().await).filter(|is_active| **is_active)
     }
 
     /// Tells the outside what a reload or a meta change made of this group.
@@ -419,28 +428,28 @@ impl GroupCore {
 
     /// Freezes what changed since the last checkpoint; `None` while an earlier freeze is being
     /// written.
-    pub(crate) fn freeze(&self) -> Result<Option<Frozen>, Error> {
+    pub(crate) fn freeze(&self) -> Result<Option<PendingCheckpoint>, Error> {
         let mut inner = self.inner.lock();
-        let mut rows = self.state.write();
+        let mut rows = self.store.write();
         if let Machine::Shard(machine) = &mut inner.machine {
             machine.flush(&mut rows)?;
         }
         rows.set_applied(inner.applied.encode());
         // What the log must hold at the next start, by its own count.
-        self.state.note_log_records(self.log.durable_records());
+        self.store.set_log_records(self.log.durable_records());
         Ok(rows.freeze())
     }
 
     /// The right to write the group's files; `None` once the replica is retired.
-    pub(crate) async fn working(&self) -> Option<tokio::sync::MutexGuard<'_, bool>> {
-        Some(self.working.lock().await).filter(|is_working| **is_working)
+    pub(crate) async fn write_lock(&self) -> Option<tokio::sync::MutexGuard<'_, bool>> {
+        Some(self.write_lock.lock().await).filter(|is_active| **is_active)
     }
 
     /// Waits for what is being written and lets nothing be written any more: the replica's data is
     /// about to be dropped.
     pub(crate) async fn retire(&self) {
-        *self.working.lock().await = false;
-        *self.pieces.write().await = false;
+        *self.write_lock.lock().await = false;
+        *self.blob_lock.write().await = false;
     }
 
     /// Writes what changed since the last checkpoint to disk.
@@ -457,9 +466,9 @@ impl GroupCore {
 
     /// Starts a checkpoint at exactly the current index, and returns once the rows are frozen.
     pub(super) async fn start_checkpoint(self: &Arc<Self>) {
-        let (core, (signal, frozen)) = (Arc::clone(self), oneshot::channel::<()>());
+        let (this, (signal, frozen)) = (Arc::clone(self), oneshot::channel::<()>());
         // After an error the store is in fail-safe mode, which the node reports.
-        tokio::spawn(async move { drop(core.checkpoint_and_signal(signal).await) });
+        tokio::spawn(async move { drop(this.checkpoint_and_signal(signal).await) });
         let _ = frozen.await;
     }
 
@@ -475,9 +484,9 @@ impl GroupCore {
 
     fn record_digest(&self, checkpoint: Option<(Bytes, u128)>) {
         let Some((applied, digest)) = checkpoint else { return };
-        let Ok(applied) = Applied::decode(&applied) else { return };
+        let Ok(applied) = AppliedState::decode(&applied) else { return };
         let mut digests = self.digests.lock();
-        if digests.len() == DIGESTS_MAX {
+        if digests.len() == MAX_DIGESTS {
             digests.pop_front();
         }
         digests.push_back((applied.index(), digest));
@@ -486,91 +495,91 @@ impl GroupCore {
     /// Writes a checkpoint, and drops `signal` as soon as further entries may be applied.
     async fn checkpoint_and_signal(&self, signal: impl Send) -> Result<(), Error> {
         // While a snapshot is written nothing can be frozen.
-        let working = self.working.try_lock().ok().filter(|is_working| **is_working);
-        if working.is_none() {
+        let guard = self.write_lock.try_lock().ok().filter(|is_active| **is_active);
+        if guard.is_none() {
             return Ok(());
         }
         let Some(frozen) = self.freeze()? else { return Ok(()) };
         drop(signal);
         // Or a power cut would leave rows of entries that the log has lost.
-        self.log.durable().await?;
-        let state = self.state.clone();
+        self.log.flush().await?;
+        let store = self.store.clone();
         let committed =
-            offload(move || state.commit(frozen).map(|()| state.durable_digest())).await;
-        self.note_unwritten(&self.inner.lock());
+            spawn_blocking(move || store.commit(frozen).map(|()| store.durable_digest())).await;
+        self.update_write_stall(&self.inner.lock());
         committed.map(|checkpoint| self.record_digest(checkpoint))
     }
 
     /// Writes a snapshot file of the state as it is now.
     pub(crate) async fn write_snapshot(&self) -> Result<(SnapshotMeta, SnapshotInfo), io::Error> {
-        self.write_snapshot_in_turn(|_| std::future::ready(())).await
+        self.write_snapshot_with(|_| std::future::ready(())).await
     }
 
     /// The same, but `turn` is told of the position once the rows stand still, and only when it has answered
     /// they are written. What it answers is kept until then.
-    pub(crate) async fn write_snapshot_in_turn<T, F: Future<Output = T>>(
+    pub(crate) async fn write_snapshot_with<T, F: Future<Output = T>>(
         &self,
-        turn: impl FnOnce(Bytes) -> F,
+        on_frozen: impl FnOnce(Bytes) -> F,
     ) -> Result<(SnapshotMeta, SnapshotInfo), io::Error> {
         /// How long to wait before asking again whether a checkpoint under way has ended, or a
         /// snapshot that arrived is installed; both take tens of milliseconds.
-        const PAUSE: Duration = Duration::from_millis(20);
-        let (_working, frozen) = loop {
-            let working = self.working().await.ok_or_else(retired)?;
+        const POLL_INTERVAL: Duration = Duration::from_millis(20);
+        let (_guard, frozen) = loop {
+            let guard = self.write_lock().await.ok_or_else(retired_error)?;
             // What has arrived must stay: it holds more than the rows, and the log is purged up to it
             // before they are replaced.
             let current = self.current_snapshot()?.and_then(|(meta, _)| meta.last_log_id);
             if current <= self.applied().log_id
                 && let Some(frozen) = self.freeze().map_err(io::Error::other)?
             {
-                break (working, frozen);
+                break (guard, frozen);
             }
-            drop(working);
-            tokio::time::sleep(PAUSE).await;
+            drop(guard);
+            tokio::time::sleep(POLL_INTERVAL).await;
         };
-        let _turn = turn(self.state.applied().unwrap_or_default()).await;
-        self.log.durable().await.map_err(io::Error::other)?;
-        let (state, snapshots) = (self.state.clone(), Arc::clone(&self.snapshots));
-        let written = offload(move || snapshots.write(&state, frozen)).await;
-        self.note_unwritten(&self.inner.lock());
-        let info = written.map_err(io::Error::other)?;
-        Ok((Applied::decode(&info.applied)?.snapshot_meta(), info))
+        let _permit = on_frozen(self.store.applied().unwrap_or_default()).await;
+        self.log.flush().await.map_err(io::Error::other)?;
+        let (store, snapshots) = (self.store.clone(), Arc::clone(&self.snapshots));
+        let result = spawn_blocking(move || snapshots.write(&store, frozen)).await;
+        self.update_write_stall(&self.inner.lock());
+        let info = result.map_err(io::Error::other)?;
+        Ok((AppliedState::decode(&info.applied)?.snapshot_meta(), info))
     }
 
     /// Replaces the state by a received snapshot.
     pub(crate) async fn install_snapshot(&self, info: SnapshotInfo) -> Result<(), io::Error> {
-        let applied = Applied::decode(&info.applied)?;
-        let _working = self.working().await.ok_or_else(retired)?;
+        let applied = AppliedState::decode(&info.applied)?;
+        let _guard = self.write_lock().await.ok_or_else(retired_error)?;
         if let Some(log_id) = &applied.log_id {
             // The snapshot file is durable. So is, from here on, that the log begins behind it: a
             // power cut must not leave rows past the end of the log.
-            self.log.purge_upto(log_id).await.map_err(io::Error::other)?;
+            self.log.purge_up_to(log_id).await.map_err(io::Error::other)?;
             self.log.record_applied(log_id, None);
         }
-        let (state, snapshots) = (self.state.clone(), Arc::clone(&self.snapshots));
-        let installed = offload(move || snapshots.install(&state, &info)).await;
+        let (store, snapshots) = (self.store.clone(), Arc::clone(&self.snapshots));
+        let installed = spawn_blocking(move || snapshots.install(&store, &info)).await;
         installed.map_err(io::Error::other)?;
         let mut inner = self.inner.lock();
         inner.machine =
-            load_machine(&self.kind, &self.state.read(), &applied).map_err(io::Error::other)?;
-        self.installs.fetch_add(1, Ordering::Release);
+            load_machine(&self.kind, &self.store.read(), &applied).map_err(io::Error::other)?;
+        self.snapshot_installs.fetch_add(1, Ordering::Release);
         inner.applied = applied;
         self.publish(&inner);
-        self.note_unwritten(&inner);
+        self.update_write_stall(&inner);
         Ok(())
     }
 }
 
-impl Drop for GroupCore {
+impl Drop for ReplicaState {
     fn drop(&mut self) {
-        self.backlog.change(*self.unwritten.get_mut(), 0);
+        self.write_stall.update(*self.unflushed_bytes.get_mut(), 0);
     }
 }
 
-fn retired() -> io::Error {
+fn retired_error() -> io::Error {
     io::Error::other("this replica is retired: its data is being dropped")
 }
 
-fn unknown_entry() -> io::Error {
+fn unknown_entry_error() -> io::Error {
     io::Error::other("a committed entry is of a version this build does not know: upgrade the node")
 }

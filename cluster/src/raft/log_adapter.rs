@@ -5,7 +5,7 @@
 //!
 //! A vote on disk is its MessagePack, and for a replica that is not as formed the pair of it and the
 //! replica's incarnation: that tells whose log this is. Raft saves a vote before it takes any entry.
-//! With `Feature::RollbackDetection`, the record is a triple: vote, incarnation and [`History`].
+//! With `Feature::RollbackDetection`, the record is a triple: vote, incarnation and [`AppliedHistory`].
 
 use std::{
     fmt::Debug,
@@ -19,7 +19,9 @@ use std::{
 };
 
 use bytes::{BufMut, Bytes, BytesMut};
-use heliograph_storage::{Done, Error, GroupId, Health, LogEntry, LogGroup, LogStore, Position};
+use heliograph_storage::{
+    Error, GroupId, GroupLogState, LogEntry, LogPosition, LogStore, StoreHealth, WriteCallback,
+};
 use openraft::{
     EntryPayload, LogState, RaftLogReader,
     entry::RaftEntry,
@@ -29,8 +31,8 @@ use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::Instant};
 
 use super::{
-    history::History,
-    trail::Trail,
+    history::AppliedHistory,
+    trail::AppendTracer,
     types::{CommittedLeaderId, Entry, EntryData, LogId, Payload, TypeConfig, Vote},
 };
 use crate::{groups::shard_of, traces::Tracer};
@@ -40,7 +42,7 @@ const MEMBERSHIP_TAG: u8 = 0x80;
 
 /// How many bytes of entries one read brings at most. 1 MiB: a quarter of a frame, so that an
 /// append request with its headers always fits one.
-const READ_BYTES_MAX: usize = 1024 * 1024;
+const MAX_READ_BYTES: usize = 1024 * 1024;
 
 /// Minimum time between two saves of a history that only grew within its last term. Nothing waits
 /// for such a save, but it costs a sync on an otherwise idle disk.
@@ -50,7 +52,7 @@ const HISTORY_SAVE_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Default)]
 struct VoteRecord {
     vote: Option<Vote>,
-    history: History,
+    history: AppliedHistory,
     saved_at: Option<Instant>,
     /// Whether the replica has stopped. A later write would recreate a dropped group.
     is_closed: bool,
@@ -67,7 +69,7 @@ pub(crate) struct GroupLog {
     /// Whether the history is written to disk. Release 0.2.0 cannot read it.
     saves_history: Arc<AtomicBool>,
     /// While messages are followed.
-    trail: Option<Arc<Trail>>,
+    append_tracer: Option<Arc<AppendTracer>>,
 }
 
 impl Debug for GroupLog {
@@ -92,12 +94,12 @@ impl GroupLog {
             appended_bytes: Arc::default(),
             record: Arc::new(Mutex::new(record)),
             saves_history,
-            trail: None,
+            append_tracer: None,
         }
     }
 
     /// Makes the log save its history as soon as `flag` is set, unless it does so already.
-    pub(crate) fn saving_history_when(self, flag: &Arc<AtomicBool>) -> Self {
+    pub(crate) fn with_history_flag(self, flag: &Arc<AtomicBool>) -> Self {
         if self.saves_history() { self } else { Self { saves_history: Arc::clone(flag), ..self } }
     }
 
@@ -107,7 +109,7 @@ impl GroupLog {
     }
 
     /// Returns the summary of the applied entries, including those applied before a restart.
-    pub(crate) fn history(&self) -> History {
+    pub(crate) fn history(&self) -> AppliedHistory {
         self.record.lock().history.clone()
     }
 
@@ -129,7 +131,7 @@ impl GroupLog {
     }
 
     /// Queues a write of the vote record. The caller holds its lock, which orders the writes.
-    fn write_record(&self, record: &VoteRecord, done: Done) {
+    fn write_record(&self, record: &VoteRecord, done: WriteCallback) {
         let Some(vote) = &record.vote else { return };
         let history = self.saves_history().then_some(&record.history);
         self.store.save_vote(self.group, encode_record(vote, self.incarnation, history), done);
@@ -139,9 +141,12 @@ impl GroupLog {
     ///
     /// Raft elects one leader per term, so this happens only if a voter has forgotten its vote.
     pub(crate) fn has_other_leader(&self, leader: &Vote) -> bool {
-        self.record.lock().vote.is_some_and(|own| {
-            let is_same_term = own.leader_id.term == leader.leader_id.term;
-            own.committed && leader.committed && is_same_term && own.leader_id != leader.leader_id
+        self.record.lock().vote.is_some_and(|local| {
+            let is_same_term = local.leader_id.term == leader.leader_id.term;
+            local.committed
+                && leader.committed
+                && is_same_term
+                && local.leader_id != leader.leader_id
         })
     }
 
@@ -159,33 +164,37 @@ impl GroupLog {
     }
 
     /// The same, with followed messages told of.
-    pub(crate) fn traced(self, tracer: Option<&Tracer>) -> Self {
-        let trail = tracer.zip(shard_of(self.group));
-        let trail = trail.map(|(tracer, shard)| Arc::new(Trail::new(tracer.clone(), shard)));
-        Self { trail, ..self }
+    pub(crate) fn with_tracer(self, tracer: Option<&Tracer>) -> Self {
+        let append_tracer = tracer.zip(shard_of(self.group));
+        let append_tracer =
+            append_tracer.map(|(tracer, shard)| Arc::new(AppendTracer::new(tracer.clone(), shard)));
+        Self { append_tracer, ..self }
     }
 
     /// Where followed messages are told of, if they are.
-    pub(super) fn trail(&self) -> Option<&Trail> {
-        self.trail.as_deref()
+    pub(super) fn append_tracer(&self) -> Option<&AppendTracer> {
+        self.append_tracer.as_deref()
     }
 
     /// What `store` holds of `group`, as the replica that wrote it.
-    pub(crate) fn held(store: Arc<dyn LogStore>, group: GroupId) -> Result<Self, io::Error> {
-        let incarnation = Self::held_incarnation(store.as_ref(), group)?.unwrap_or(0);
+    pub(crate) fn open_existing(
+        store: Arc<dyn LogStore>,
+        group: GroupId,
+    ) -> Result<Self, io::Error> {
+        let incarnation = Self::stored_incarnation(store.as_ref(), group)?.unwrap_or(0);
         Ok(Self::new(store, group, incarnation))
     }
 
     /// The incarnation of the replica that wrote what `store` holds of `group`; `None` for a
     /// pristine one.
-    pub(crate) fn held_incarnation(
+    pub(crate) fn stored_incarnation(
         store: &dyn LogStore,
         group: GroupId,
     ) -> Result<Option<u32>, io::Error> {
-        let held = store.group(group);
-        match held.vote {
+        let state = store.group(group);
+        match state.vote {
             Some(bytes) => Ok(Some(decode_record(&bytes)?.1)),
-            None => Ok(held.last.map(|_| 0)),
+            None => Ok(state.last.map(|_| 0)),
         }
     }
 
@@ -201,11 +210,11 @@ impl GroupLog {
 
     /// The index of the last entry that is not among the last `bytes` bytes; 0 where all are.
     pub(crate) fn index_before(&self, bytes: u64) -> u64 {
-        self.store.index_before(self.group, bytes)
+        self.store.index_before_tail(self.group, bytes)
     }
 
     /// Whether nothing was ever written for the group here.
-    pub(crate) fn is_pristine(&self) -> bool {
+    pub(crate) fn is_uninitialized(&self) -> bool {
         let group = self.store.group(self.group);
         group.vote.is_none() && group.last.is_none()
     }
@@ -216,23 +225,23 @@ impl GroupLog {
     }
 
     /// What the log holds of the group.
-    pub(crate) fn holds(&self) -> LogGroup {
+    pub(crate) fn state(&self) -> GroupLogState {
         self.store.group(self.group)
     }
 
     /// How many records of the group are durable.
     pub(crate) fn durable_records(&self) -> u64 {
-        self.store.durable_records(self.group)
+        self.store.durable_record_count(self.group)
     }
 
     /// Whether the log still takes writes.
-    pub(crate) fn is_sound(&self) -> bool {
-        matches!(self.store.health(), Health::Sound)
+    pub(crate) fn is_healthy(&self) -> bool {
+        matches!(self.store.health(), StoreHealth::Healthy)
     }
 
     /// Appends entries of a term that no Raft ever had, as if `raft_id` had led it: see
     /// [`crate::recovery`]. The caller is the only one who has the log open.
-    pub(crate) async fn force(
+    pub(crate) async fn force_append(
         &self,
         raft_id: u64,
         term: u64,
@@ -246,22 +255,26 @@ impl GroupLog {
         let entries: Result<Vec<_>, io::Error> = (next..)
             .zip(payloads)
             .map(|(index, payload)| {
-                let position = Position { term, index };
+                let position = LogPosition { term, index };
                 Ok(LogEntry { position, payload: encode_payload(payload)? })
             })
             .collect();
         let entries = entries?;
-        let appended = self.durably(|store, done| store.append(self.group, entries, done));
+        let appended = self.write_durably(|store, done| store.append(self.group, entries, done));
         appended.await.map_err(io_error)
     }
 
     /// Makes an empty log begin behind `position`, as if `raft_id` had led its term and all entries up
     /// to there were purged: see [`crate::backup`].
-    pub(crate) async fn begin_at(&self, raft_id: u64, position: &LogId) -> Result<(), io::Error> {
+    pub(crate) async fn initialize_at(
+        &self,
+        raft_id: u64,
+        position: &LogId,
+    ) -> Result<(), io::Error> {
         let mut vote = Vote::new(*position.leader_id, raft_id);
         vote.committed = true;
         self.clone().save_vote(&vote).await?;
-        self.purge_upto(position).await.map_err(io_error)
+        self.purge_up_to(position).await.map_err(io_error)
     }
 
     /// The last index that is purged.
@@ -269,58 +282,61 @@ impl GroupLog {
         self.store.group(self.group).purged.map(|position| position.index)
     }
 
-    async fn durably(&self, write: impl FnOnce(&dyn LogStore, Done)) -> Result<(), Error> {
-        durably(self.store.as_ref(), write).await
+    async fn write_durably(
+        &self,
+        write: impl FnOnce(&dyn LogStore, WriteCallback),
+    ) -> Result<(), Error> {
+        write_durably(self.store.as_ref(), write).await
     }
 
     /// Waits until all that was appended so far is durable here. An entry may be applied before,
     /// once a majority of others has it.
-    pub(crate) async fn durable(&self) -> Result<(), Error> {
+    pub(crate) async fn flush(&self) -> Result<(), Error> {
         // Answers of a group come in the order of its calls.
-        self.durably(|store, done| store.append(self.group, Vec::new(), done)).await
+        self.write_durably(|store, done| store.append(self.group, Vec::new(), done)).await
     }
 
     /// Lets the log begin behind `snapshot`, durably, unless it holds that position: rows that are applied
     /// up to `applied` are about to be replaced by those of the snapshot. What else the log has behind
     /// `applied` is in the snapshot, or was never committed. A log that ends before `applied` lost its end, and
     /// stays as it is.
-    pub(crate) async fn reach(
+    pub(crate) async fn align_with_snapshot(
         &self,
         snapshot: Option<LogId>,
         applied: Option<LogId>,
     ) -> Result<(), io::Error> {
         let Some(snapshot) = snapshot.filter(|_| snapshot > applied) else { return Ok(()) };
-        let last = self.holds().last.map(|last| last.index);
+        let last = self.state().last.map(|last| last.index);
         if self.purged_index().is_some_and(|purged| purged >= snapshot.index)
             || last < applied.map(|applied| applied.index)
         {
             return Ok(());
         }
         let mut log = self.clone();
-        let held = log.limited_get_log_entries(snapshot.index, snapshot.index + 1).await?;
-        if held.first().is_some_and(|entry| entry.log_id == snapshot) {
+        let entries = log.limited_get_log_entries(snapshot.index, snapshot.index + 1).await?;
+        if entries.first().is_some_and(|entry| entry.log_id == snapshot) {
             return Ok(());
         }
         log.truncate_after(applied).await?;
-        self.purge_upto(&snapshot).await.map_err(io_error)
+        self.purge_up_to(&snapshot).await.map_err(io_error)
     }
 
     /// Forgets entries up to `upto`, durably.
-    pub(crate) async fn purge_upto(&self, upto: &LogId) -> Result<(), Error> {
-        let upto = position(upto);
-        self.durably(|store, done| store.purge(self.group, upto, done)).await
+    pub(crate) async fn purge_up_to(&self, up_to: &LogId) -> Result<(), Error> {
+        let up_to = position(up_to);
+        self.write_durably(|store, done| store.purge(self.group, up_to, done)).await
     }
 }
 
 /// Writes to the log and waits until that is durable.
-pub(crate) async fn durably(
+pub(crate) async fn write_durably(
     store: &dyn LogStore,
-    write: impl FnOnce(&dyn LogStore, Done),
+    write: impl FnOnce(&dyn LogStore, WriteCallback),
 ) -> Result<(), Error> {
-    let (done, durable) = oneshot::channel();
+    let (result_tx, result_rx) = oneshot::channel();
     // The waiting side is gone only when the node is shutting down.
-    write(store, Box::new(move |result| drop(done.send(result))));
-    durable.await.unwrap_or(Err(Error::Closed))
+    write(store, Box::new(move |result| drop(result_tx.send(result))));
+    result_rx.await.unwrap_or(Err(Error::Closed))
 }
 
 /// openraft speaks `io::Error`.
@@ -328,15 +344,15 @@ pub(crate) fn io_error(error: Error) -> io::Error {
     io::Error::other(error)
 }
 
-pub(crate) fn log_id(position: Position) -> LogId {
+pub(crate) fn log_id(position: LogPosition) -> LogId {
     LogId { leader_id: CommittedLeaderId::new(position.term), index: position.index }
 }
 
-pub(crate) fn position(log_id: &LogId) -> Position {
-    Position { term: *log_id.leader_id, index: log_id.index }
+pub(crate) fn position(log_id: &LogId) -> LogPosition {
+    LogPosition { term: *log_id.leader_id, index: log_id.index }
 }
 
-fn encode_record(vote: &Vote, incarnation: u32, history: Option<&History>) -> Bytes {
+fn encode_record(vote: &Vote, incarnation: u32, history: Option<&AppliedHistory>) -> Bytes {
     let bytes = match (incarnation, history) {
         (_, Some(history)) => rmp_serde::to_vec(&(vote, incarnation, history)),
         (0, None) => rmp_serde::to_vec(vote),
@@ -345,11 +361,13 @@ fn encode_record(vote: &Vote, incarnation: u32, history: Option<&History>) -> By
     bytes.expect("plain data encodes into memory").into()
 }
 
-fn decode_record(bytes: &[u8]) -> Result<(Vote, u32, Option<History>), io::Error> {
+fn decode_record(bytes: &[u8]) -> Result<(Vote, u32, Option<AppliedHistory>), io::Error> {
     let triple = rmp_serde::from_slice(bytes);
     triple
         .or_else(|_| rmp_serde::from_slice(bytes).map(|vote| (vote, 0, None)))
-        .or_else(|_| rmp_serde::from_slice(bytes).map(|(vote, number)| (vote, number, None)))
+        .or_else(|_| {
+            rmp_serde::from_slice(bytes).map(|(vote, incarnation)| (vote, incarnation, None))
+        })
         .map_err(io::Error::other)
 }
 
@@ -389,10 +407,10 @@ fn decode_entry(entry: LogEntry) -> Result<Entry, io::Error> {
 #[cfg(any(test, fuzzing))]
 pub(crate) fn fuzz(input: &[u8]) {
     let Ok(payload) = decode_payload(Bytes::copy_from_slice(input)) else { return };
-    let once = encode_payload(payload).expect("what was read is written");
-    let read = decode_payload(once.clone()).expect("and read");
-    assert_eq!(encode_payload(read).expect("again"), once);
-    if let Ok(applied) = super::applied::Applied::decode(input) {
+    let encoded = encode_payload(payload).expect("what was read is written");
+    let decoded = decode_payload(encoded.clone()).expect("and read");
+    assert_eq!(encode_payload(decoded).expect("again"), encoded);
+    if let Ok(applied) = super::applied::AppliedState::decode(input) {
         let _ = applied.snapshot_meta();
     }
 }
@@ -416,17 +434,17 @@ impl RaftLogReader<TypeConfig> for GroupLog {
         let mut entries = Vec::new();
         let mut next = from;
         while next < to {
-            let part = match self.store.read(self.group, next..to, READ_BYTES_MAX).await {
+            let batch = match self.store.read(self.group, next..to, MAX_READ_BYTES).await {
                 Err(Error::Purged { purged }) => {
                     // openraft asks for what there is of a range.
                     next = purged + 1;
                     continue;
                 }
-                part => part.map_err(io_error)?,
+                batch => batch.map_err(io_error)?,
             };
-            let Some(last) = part.last() else { break };
+            let Some(last) = batch.last() else { break };
             next = last.position.index + 1;
-            for entry in part {
+            for entry in batch {
                 entries.push(decode_entry(entry)?);
             }
         }
@@ -438,7 +456,7 @@ impl RaftLogReader<TypeConfig> for GroupLog {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, io::Error> {
-        let entries = self.store.read(self.group, start..end, READ_BYTES_MAX).await;
+        let entries = self.store.read(self.group, start..end, MAX_READ_BYTES).await;
         entries.map_err(io_error)?.into_iter().map(decode_entry).collect()
     }
 
@@ -464,7 +482,7 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        let saved = self.durably(|_, done| {
+        let saved = self.write_durably(|_, done| {
             let mut record = self.record.lock();
             record.vote = Some(*vote);
             self.write_record(&record, done);
@@ -486,13 +504,13 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
         let bytes: usize = entries.iter().map(|entry| entry.payload.len()).sum();
         self.appended_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         let last = entries.last().map_or(0, |entry| entry.position.index);
-        let trail = self.trail.clone();
-        if let Some(trail) = &trail {
-            entries.iter().for_each(|entry| trail.appended(entry.position.index));
+        let append_tracer = self.append_tracer.clone();
+        if let Some(append_tracer) = &append_tracer {
+            entries.iter().for_each(|entry| append_tracer.on_appended(entry.position.index));
         }
-        let done: Done = Box::new(move |result| {
-            if let Some(trail) = trail.filter(|_| result.is_ok()) {
-                trail.durable(last);
+        let done: WriteCallback = Box::new(move |result| {
+            if let Some(append_tracer) = append_tracer.filter(|_| result.is_ok()) {
+                append_tracer.on_durable(last);
             }
             callback.io_completed(result.map_err(io_error));
         });
@@ -502,12 +520,13 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         let index = last_log_id.map(|log_id| log_id.index);
-        let truncated = self.durably(|store, done| store.truncate_after(self.group, index, done));
+        let truncated =
+            self.write_durably(|store, done| store.truncate_after(self.group, index, done));
         truncated.await.map_err(io_error)
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
-        self.purge_upto(&log_id).await.map_err(io_error)
+        self.purge_up_to(&log_id).await.map_err(io_error)
     }
 }
 
@@ -516,13 +535,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_vote_tells_whose_it_is() {
+    fn vote_record_round_trips_incarnation_and_history() {
         let vote = Vote::new(3, 1 << 32);
         let plain = encode_record(&vote, 0, None);
         assert_eq!(plain.as_ref(), rmp_serde::to_vec(&vote).unwrap(), "as version 1 wrote");
         assert_eq!(decode_record(&plain).unwrap(), (vote, 0, None));
         assert_eq!(decode_record(&encode_record(&vote, 7, None)).unwrap(), (vote, 7, None));
-        let history = History::of(&[(3, "a")]);
+        let history = AppliedHistory::from_entries(&[(3, "a")]);
         let full = encode_record(&vote, 0, Some(&history));
         assert_eq!(decode_record(&full).unwrap(), (vote, 0, Some(history)));
         assert!(decode_record(&[0xC1]).is_err());

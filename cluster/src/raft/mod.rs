@@ -29,20 +29,22 @@ mod trail;
 mod types;
 
 pub(crate) use self::{
-    applied::Applied,
-    backlog::Backlog,
-    confirmed::Reverted,
-    core::{GroupCore, GroupKind, Proposer},
-    gate::{Gate, ReplicaGate, compares_counters},
-    group::{BlobPause, RaftGroup},
-    history::History,
-    log_adapter::{GroupLog, durably, log_id, position},
+    applied::AppliedState,
+    backlog::WriteStall,
+    confirmed::RevertedReplicas,
+    core::{GroupKind, Proposer, ReplicaState},
+    gate::{ReplicaGate, RollbackGate, supports_progress_counters},
+    group::{BlobPauseGuard, RaftGroup},
+    history::AppliedHistory,
+    log_adapter::{GroupLog, log_id, position, write_durably},
     network_adapter::GroupNetworkFactory,
-    offload::offload,
-    rpc::{RpcKind, decode_head, peek_vote},
-    runtime::{HEARTBEAT_EARLY, HEARTBEAT_MIN, seed_this_thread},
-    soundness::Soundness,
-    types::{EntryAnswer, EntryData, Payload, forced_membership, incarnation_of, node_of, raft_id},
+    offload::spawn_blocking,
+    rpc::{RpcKind, decode_header, peek_vote},
+    runtime::{HEARTBEAT_LEAD_TIME, MIN_HEARTBEAT_INTERVAL, seed_thread_rng},
+    soundness::ReplicaIntegrity,
+    types::{
+        EntryData, EntryResponse, Payload, forced_membership, incarnation_of, node_of, raft_id,
+    },
 };
 #[cfg(any(test, fuzzing))]
 pub(crate) use self::{log_adapter::fuzz as fuzz_payload, rpc::fuzz as fuzz_rpc};

@@ -23,30 +23,30 @@ use serde::{Serialize, de::DeserializeOwned};
 use tokio::{sync::Semaphore, time::Instant};
 
 use super::{
-    acquaintance::{Acquaintance, last_of, question},
-    bare_commits::without_bare_commits,
-    confirmed::{Confirmed, Reverted},
+    acquaintance::{FollowerProgress, last_log_id, probe_request},
+    bare_commits::piggyback_commits,
+    confirmed::{FollowerAcks, RevertedReplicas},
     gate::ReplicaGate,
-    offload::offload,
+    offload::spawn_blocking,
     rpc::{
-        self, AppendAnswer, AppendRequest, Asked, RpcKind, SnapshotAnswer, SnapshotBegin,
-        SnapshotChunk, SnapshotEnd, SnapshotOffset, TransferAnswer, TransferRequest, VoteAnswer,
-        VoteRequest,
+        self, AppendRequest, AppendResponse, RpcKind, RpcTarget, SnapshotBegin, SnapshotChunk,
+        SnapshotEnd, SnapshotOffset, SnapshotResponse, TransferRequest, TransferResponse,
+        VoteRequest, VoteResponse,
     },
     types::{CommittedLeaderId, Payload, TypeConfig, Vote, incarnation_of, node_of},
 };
-use crate::groups::META;
+use crate::groups::METADATA_GROUP;
 
 /// Bytes of a snapshot in one call. 512 KiB: an eighth of a frame; at 10 MB/s a chunk takes 50 ms,
 /// far below any deadline.
 const CHUNK_BYTES: usize = 512 * 1024;
 /// How long one chunk may take. Generous: the bulk connection delays nobody.
-const CHUNK_DEADLINE: Duration = Duration::from_secs(20);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What a peer takes in of one group at least, in bytes a second. What is not answered in its time is
 /// sent again, whole: with a heartbeat's time for a mebibyte a follower that is told much by all
 /// groups at once, or whose disk is slow, was told it twice. 512 KiB: 16 groups are 8 MiB.
-const INTAKE_BYTES_PER_SECOND: u64 = 512 * 1024;
+const MIN_PEER_BYTES_PER_SECOND: u64 = 512 * 1024;
 
 /// Makes one group's clients to its peers.
 #[derive(Clone)]
@@ -55,9 +55,9 @@ pub(crate) struct GroupNetworkFactory {
     pub(crate) group: GroupId,
     pub(crate) snapshots: Arc<dyn SnapshotStore>,
     /// How many snapshots the node may send at a time.
-    pub(crate) turns: Arc<Semaphore>,
-    pub(crate) confirmed: Arc<Confirmed>,
-    pub(crate) reverted: Arc<Reverted>,
+    pub(crate) snapshot_permits: Arc<Semaphore>,
+    pub(crate) follower_acks: Arc<FollowerAcks>,
+    pub(crate) reverted: Arc<RevertedReplicas>,
     /// While this is set, the group neither sends nor serves RPCs.
     pub(crate) disk_stalled: Arc<AtomicBool>,
     pub(crate) gate: ReplicaGate,
@@ -72,7 +72,7 @@ impl RaftNetworkFactory<TypeConfig> for GroupNetworkFactory {
             replica: target,
             target: node_of(target),
             incarnation: incarnation_of(target),
-            acquaintance: Acquaintance::default(),
+            progress: FollowerProgress::default(),
         }
     }
 }
@@ -84,7 +84,7 @@ pub(crate) struct GroupClient {
     replica: u64,
     target: NodeId,
     incarnation: u32,
-    acquaintance: Acquaintance,
+    progress: FollowerProgress,
 }
 
 type GroupSnapshot = Snapshot<CommittedLeaderId, u64, openraft::EmptyNode, SnapshotInfo>;
@@ -92,15 +92,15 @@ type GroupSnapshot = Snapshot<CommittedLeaderId, u64, openraft::EmptyNode, Snaps
 fn rpc_error(error: &CallError) -> RPCError<TypeConfig> {
     match error {
         // The peer may have acted; Raft repeats and the peer recognises what it has.
-        CallError::Deadline(_) => NetworkError::new(error).into(),
+        CallError::DeadlineExceeded(_) => NetworkError::new(error).into(),
         // Everything else calls for a pause.
         _ => Unreachable::new(error).into(),
     }
 }
 
 /// How long a peer may take for the bytes alone.
-fn intake_time(bytes: usize) -> Duration {
-    Duration::from_millis(bytes as u64 * 1000 / INTAKE_BYTES_PER_SECOND)
+fn transfer_timeout(bytes: usize) -> Duration {
+    Duration::from_millis(bytes as u64 * 1000 / MIN_PEER_BYTES_PER_SECOND)
 }
 
 fn payload_bytes(payload: &Payload) -> usize {
@@ -110,7 +110,7 @@ fn payload_bytes(payload: &Payload) -> usize {
     }
 }
 
-fn unreadable() -> RPCError<TypeConfig> {
+fn decode_error() -> RPCError<TypeConfig> {
     Unreachable::from_string("the peer's answer is of a version this build does not know").into()
 }
 
@@ -130,7 +130,7 @@ impl GroupClient {
         kind: RpcKind,
         request: &impl Serialize,
         size_hint: usize,
-        ttl: Duration,
+        timeout: Duration,
     ) -> Result<A, RPCError<TypeConfig>> {
         if self.factory.disk_stalled.load(Ordering::SeqCst) {
             return Err(Unreachable::from_string("the local disk is stalled").into());
@@ -139,12 +139,12 @@ impl GroupClient {
             let reason = "the peer has not confirmed this node's progress counter";
             return Err(Unreachable::from_string(reason).into());
         }
-        let asked = Asked { group: self.factory.group, incarnation: self.incarnation };
-        let request = rpc::encode_request(kind, asked, request, size_hint);
-        let deadline = Instant::now() + ttl;
-        let answer = self.factory.network.call(self.target, lane, request, deadline).await;
-        let answer = answer.map_err(|error| rpc_error(&error))?;
-        rpc::decode(&answer).ok_or_else(unreadable)
+        let target = RpcTarget { group: self.factory.group, incarnation: self.incarnation };
+        let request = rpc::encode_request(kind, target, request, size_hint);
+        let deadline = Instant::now() + timeout;
+        let response = self.factory.network.call(self.target, lane, request, deadline).await;
+        let response = response.map_err(|error| rpc_error(&error))?;
+        rpc::decode(&response).ok_or_else(decode_error)
     }
 
     async fn append(
@@ -152,27 +152,27 @@ impl GroupClient {
         request: &AppendRequest,
         bytes: usize,
         option: &RPCOption,
-    ) -> Result<AppendAnswer, RPCError<TypeConfig>> {
-        let ttl = option.hard_ttl() + intake_time(bytes);
-        self.call(self.shared_lane(), RpcKind::Append, request, bytes, ttl).await
+    ) -> Result<AppendResponse, RPCError<TypeConfig>> {
+        let timeout = option.hard_ttl() + transfer_timeout(bytes);
+        self.call(self.shared_lane(), RpcKind::Append, request, bytes, timeout).await
     }
 
     /// The answer to a request, where questions without its entries give it: the peer has them all,
     /// or lacks what they follow on.
-    async fn ask(
+    async fn probe(
         &self,
         request: &AppendRequest,
         option: &RPCOption,
-    ) -> Result<Option<AppendAnswer>, RPCError<TypeConfig>> {
-        if let Some(last) = last_of(request) {
-            let answer = self.append(&question(request, last), 0, option).await?;
-            if !matches!(answer, AppendAnswer::Conflict) {
-                return Ok(Some(answer));
+    ) -> Result<Option<AppendResponse>, RPCError<TypeConfig>> {
+        if let Some(last) = last_log_id(request) {
+            let response = self.append(&probe_request(request, last), 0, option).await?;
+            if !matches!(response, AppendResponse::Conflict) {
+                return Ok(Some(response));
             }
         }
         let Some(previous) = request.prev_log_id else { return Ok(None) };
-        let answer = self.append(&question(request, previous), 0, option).await?;
-        Ok((!answer.is_success()).then_some(answer))
+        let response = self.append(&probe_request(request, previous), 0, option).await?;
+        Ok((!response.is_success()).then_some(response))
     }
 
     /// Whether the peer lacks what it had confirmed. An answer may be older than what was confirmed: it is
@@ -182,11 +182,12 @@ impl GroupClient {
         request: &AppendRequest,
         option: &RPCOption,
     ) -> Result<bool, RPCError<TypeConfig>> {
-        let previous =
-            request.prev_log_id.filter(|_| self.factory.confirmed.has(self.replica, request));
+        let previous = request
+            .prev_log_id
+            .filter(|_| self.factory.follower_acks.has_acked(self.replica, request));
         let Some(previous) = previous else { return Ok(false) };
-        let answer = self.append(&question(request, previous), 0, option).await?;
-        Ok(matches!(answer, AppendAnswer::Conflict))
+        let response = self.append(&probe_request(request, previous), 0, option).await?;
+        Ok(matches!(response, AppendResponse::Conflict))
     }
 
     fn shared_lane(&self) -> Lane {
@@ -197,20 +198,22 @@ impl GroupClient {
         &self,
         vote: Vote,
         info: &SnapshotInfo,
-    ) -> Result<SnapshotAnswer, StreamingError<TypeConfig>> {
+    ) -> Result<SnapshotResponse, StreamingError<TypeConfig>> {
         // Whoever waits for long finds its snapshot replaced, and comes again with a newer one.
-        let _turn = self.factory.turns.acquire().await.expect("nobody closes it");
+        let _permit = self.factory.snapshot_permits.acquire().await.expect("nobody closes it");
         let begin = SnapshotBegin { vote, applied: info.applied.clone(), bytes: info.bytes };
-        let begun = self.bulk(RpcKind::SnapshotBegin, &begin, 0);
-        let SnapshotOffset(mut offset) = begun.await?;
+        let response = self.call_bulk(RpcKind::SnapshotBegin, &begin, 0);
+        let SnapshotOffset(mut offset) = response.await?;
         while offset < info.bytes {
             let (snapshots, source) = (Arc::clone(&self.factory.snapshots), info.clone());
-            let read = offload(move || snapshots.read_chunk(&source, offset, CHUNK_BYTES)).await;
-            let chunk: Bytes =
-                read.map_err(|error| StreamingError::from(Unreachable::<TypeConfig>::new(&error)))?;
+            let result =
+                spawn_blocking(move || snapshots.read_chunk(&source, offset, CHUNK_BYTES)).await;
+            let chunk: Bytes = result
+                .map_err(|error| StreamingError::from(Unreachable::<TypeConfig>::new(&error)))?;
             let size_hint = chunk.len();
-            let piece = SnapshotChunk { applied: info.applied.clone(), offset, chunk };
-            let SnapshotOffset(next) = self.bulk(RpcKind::SnapshotChunk, &piece, size_hint).await?;
+            let request = SnapshotChunk { applied: info.applied.clone(), offset, chunk };
+            let SnapshotOffset(next) =
+                self.call_bulk(RpcKind::SnapshotChunk, &request, size_hint).await?;
             if next <= offset {
                 return Err(
                     Unreachable::<TypeConfig>::from_string("the peer refused a chunk").into()
@@ -219,21 +222,22 @@ impl GroupClient {
             offset = next;
         }
         let end = SnapshotEnd { vote, applied: info.applied.clone() };
-        self.bulk(RpcKind::SnapshotEnd, &end, 0).await
+        self.call_bulk(RpcKind::SnapshotEnd, &end, 0).await
     }
 
-    async fn bulk<A: DeserializeOwned>(
+    async fn call_bulk<A: DeserializeOwned>(
         &self,
         kind: RpcKind,
         request: &impl Serialize,
         size_hint: usize,
     ) -> Result<A, StreamingError<TypeConfig>> {
-        let answer = self.call(Lane::Bulk, kind, request, size_hint, CHUNK_DEADLINE).await;
-        answer.map_err(streaming_error)
+        let response = self.call(Lane::Bulk, kind, request, size_hint, CHUNK_TIMEOUT).await;
+        response.map_err(streaming_error)
     }
 }
 
-type Answers<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
+type AppendResponses<'s> =
+    BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
 impl RaftNetworkV2<TypeConfig> for GroupClient {
     type SnapshotData = SnapshotInfo;
@@ -242,38 +246,38 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
         &mut self,
         rpc: AppendRequest,
         option: RPCOption,
-    ) -> Result<AppendAnswer, RPCError<TypeConfig>> {
+    ) -> Result<AppendResponse, RPCError<TypeConfig>> {
         let bytes = rpc.entries.iter().map(|entry| payload_bytes(&entry.payload) + 32).sum();
-        let asked = match self.acquaintance.must_ask(&rpc, bytes) {
-            true => self.ask(&rpc, &option).await?,
+        let probe_response = match self.progress.should_probe(&rpc, bytes) {
+            true => self.probe(&rpc, &option).await?,
             false => None,
         };
-        let answer = match asked {
-            Some(answer) => answer,
+        let response = match probe_response {
+            Some(response) => response,
             None => self.append(&rpc, bytes, &option).await?,
         };
-        self.acquaintance.note(last_of(&rpc), &answer);
-        self.factory.confirmed.note(self.replica, &rpc, &answer);
-        if matches!(answer, AppendAnswer::Conflict) && self.is_reverted(&rpc, &option).await? {
-            self.factory.reverted.add(self.factory.group, self.replica);
-            let why = "the peer lacks what it had confirmed: it is to begin anew";
-            return Err(Unreachable::from_string(why).into());
+        self.progress.on_response(last_log_id(&rpc), &response);
+        self.factory.follower_acks.on_response(self.replica, &rpc, &response);
+        if matches!(response, AppendResponse::Conflict) && self.is_reverted(&rpc, &option).await? {
+            self.factory.reverted.insert(self.factory.group, self.replica);
+            let reason = "the peer lacks what it had confirmed: it is to begin anew";
+            return Err(Unreachable::from_string(reason).into());
         }
-        Ok(answer)
+        Ok(response)
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<Answers<'s>, RPCError<TypeConfig>>>
+    ) -> BoxFuture<'s, Result<AppendResponses<'s>, RPCError<TypeConfig>>>
     where
         S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
     {
         match self.factory.group {
             // Its followers act on what it commits.
-            META => stream_append_sequential(self, input, option),
-            _ => stream_append_sequential(self, without_bare_commits(input), option),
+            METADATA_GROUP => stream_append_sequential(self, input, option),
+            _ => stream_append_sequential(self, piggyback_commits(input), option),
         }
     }
 
@@ -281,7 +285,7 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
         &mut self,
         rpc: VoteRequest,
         option: RPCOption,
-    ) -> Result<VoteAnswer, RPCError<TypeConfig>> {
+    ) -> Result<VoteResponse, RPCError<TypeConfig>> {
         self.call(Lane::Urgent, RpcKind::Vote, &rpc, 0, option.hard_ttl()).await
     }
 
@@ -289,7 +293,7 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
         &mut self,
         rpc: VoteRequest,
         option: RPCOption,
-    ) -> Result<VoteAnswer, RPCError<TypeConfig>> {
+    ) -> Result<VoteResponse, RPCError<TypeConfig>> {
         self.call(Lane::Urgent, RpcKind::PreVote, &rpc, 0, option.hard_ttl()).await
     }
 
@@ -299,7 +303,7 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
         snapshot: GroupSnapshot,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
-    ) -> Result<SnapshotAnswer, StreamingError<TypeConfig>> {
+    ) -> Result<SnapshotResponse, StreamingError<TypeConfig>> {
         tokio::select! {
             biased; // a closed replication must not send one more chunk
             closed = cancel => Err(closed.into()),
@@ -311,7 +315,7 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
         &mut self,
         req: TransferRequest,
         option: RPCOption,
-    ) -> Result<TransferAnswer, RPCError<TypeConfig>> {
+    ) -> Result<TransferResponse, RPCError<TypeConfig>> {
         self.call(Lane::Urgent, RpcKind::TransferLeader, &req, 0, option.hard_ttl()).await
     }
 }

@@ -19,32 +19,32 @@ const ENTRY_BYTES: usize = 4096;
 
 /// A follower's log: so many entries of the leader's, and what it was sent.
 #[derive(Default)]
-struct Follower {
+struct FakeFollower {
     last: Mutex<u64>,
     /// Entries of each call.
     sent: Mutex<Vec<usize>>,
     /// The time that the last call had.
-    patience: Mutex<Duration>,
+    last_timeout: Mutex<Duration>,
 }
 
-impl Follower {
-    fn with(last: u64) -> Arc<Self> {
+impl FakeFollower {
+    fn with_last_index(last: u64) -> Arc<Self> {
         Arc::new(Self { last: Mutex::new(last), ..Self::default() })
     }
 
-    fn answer(&self, request: &AppendRequest) -> AppendAnswer {
+    fn respond(&self, request: &AppendRequest) -> AppendResponse {
         self.sent.lock().push(request.entries.len());
         let mut last = self.last.lock();
         if request.prev_log_id.is_some_and(|prev| prev.index > *last) {
-            return AppendAnswer::Conflict;
+            return AppendResponse::Conflict;
         }
         *last = request.entries.last().map_or(*last, |entry| last.max(entry.log_id.index));
-        AppendAnswer::Success
+        AppendResponse::Success
     }
 }
 
-impl Network for Follower {
-    fn local(&self) -> NodeId {
+impl Network for FakeFollower {
+    fn local_id(&self) -> NodeId {
         NodeId(1)
     }
 
@@ -67,11 +67,11 @@ impl Network for Follower {
         request: Bytes,
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Bytes, CallError>> {
-        *self.patience.lock() = deadline - Instant::now();
-        let (_, body) = envelope::open(request).unwrap();
-        let (_, _, body) = rpc::decode_head(body).unwrap();
-        let answer = self.answer(&rpc::decode(&body).unwrap());
-        Box::pin(std::future::ready(Ok(rpc::encode(&answer))))
+        *self.last_timeout.lock() = deadline - Instant::now();
+        let (_, body) = envelope::split(request).unwrap();
+        let (_, _, body) = rpc::decode_header(body).unwrap();
+        let response = self.respond(&rpc::decode(&body).unwrap());
+        Box::pin(std::future::ready(Ok(rpc::encode(&response))))
     }
 
     fn notify(&self, _: NodeId, _: Lane, _: Bytes) -> Result<(), NotifyError> {
@@ -83,7 +83,7 @@ impl Network for Follower {
     }
 }
 
-async fn client(follower: &Arc<Follower>) -> GroupClient {
+async fn client(follower: &Arc<FakeFollower>) -> GroupClient {
     let network: Arc<dyn Network> = follower.clone();
     let disk = MemorySnapshotDisk::new();
     let gate = ReplicaGate { gate: Arc::default(), group: GroupId(1), incarnation: 0 };
@@ -92,8 +92,8 @@ async fn client(follower: &Arc<Follower>) -> GroupClient {
         network,
         group: GroupId(1),
         snapshots: Arc::new(MemorySnapshots::open(&disk).unwrap()),
-        turns: Arc::new(Semaphore::new(1)),
-        confirmed: Arc::default(),
+        snapshot_permits: Arc::new(Semaphore::new(1)),
+        follower_acks: Arc::default(),
         reverted: Arc::default(),
         disk_stalled: Arc::default(),
         gate,
@@ -117,20 +117,20 @@ fn request(prev: u64, entries: u64) -> AppendRequest {
     }
 }
 
-async fn append(client: &mut GroupClient, prev: u64, entries: u64) -> AppendAnswer {
+async fn append(client: &mut GroupClient, prev: u64, entries: u64) -> AppendResponse {
     let option = RPCOption::new(Duration::from_secs(1));
     client.append_entries(request(prev, entries), option).await.unwrap()
 }
 
 #[tokio::test]
-async fn a_follower_that_has_nothing_is_sent_each_entry_once() {
-    let follower = Follower::with(0);
+async fn empty_follower_receives_each_entry_once() {
+    let follower = FakeFollower::with_last_index(0);
     let mut client = client(&follower).await;
     for middle in [512, 256, 128] {
-        assert_eq!(append(&mut client, middle, 64).await, AppendAnswer::Conflict);
+        assert_eq!(append(&mut client, middle, 64).await, AppendResponse::Conflict);
     }
     for prev in [0, 64, 128] {
-        assert_eq!(append(&mut client, prev, 64).await, AppendAnswer::Success);
+        assert_eq!(append(&mut client, prev, 64).await, AppendResponse::Success);
     }
     let sent = follower.sent.lock();
     assert_eq!((sent.iter().sum::<usize>(), *follower.last.lock()), (192, 192));
@@ -139,47 +139,50 @@ async fn a_follower_that_has_nothing_is_sent_each_entry_once() {
 }
 
 #[tokio::test]
-async fn a_follower_that_has_everything_is_sent_nothing() {
-    let follower = Follower::with(1024);
+async fn up_to_date_follower_receives_no_duplicate_entries() {
+    let follower = FakeFollower::with_last_index(1024);
     let mut client = client(&follower).await;
     for middle in [512, 768, 960] {
-        assert_eq!(append(&mut client, middle, 64).await, AppendAnswer::Success);
+        assert_eq!(append(&mut client, middle, 64).await, AppendResponse::Success);
     }
     assert_eq!(*follower.sent.lock(), [0, 0, 0]);
-    assert_eq!(append(&mut client, 1024, 64).await, AppendAnswer::Success);
+    assert_eq!(append(&mut client, 1024, 64).await, AppendResponse::Success);
     assert_eq!(follower.sent.lock().last(), Some(&64));
 }
 
 #[tokio::test]
-async fn a_follower_that_lacks_what_it_confirmed_is_found_out() {
-    let follower = Follower::with(0);
+async fn follower_that_lost_acknowledged_entries_is_detected() {
+    let follower = FakeFollower::with_last_index(0);
     let mut client = client(&follower).await;
-    assert_eq!(append(&mut client, 0, 8).await, AppendAnswer::Success);
-    assert_eq!(append(&mut client, 9, 1).await, AppendAnswer::Conflict, "it never had the ninth");
+    assert_eq!(append(&mut client, 0, 8).await, AppendResponse::Success);
+    assert_eq!(append(&mut client, 9, 1).await, AppendResponse::Conflict, "it never had the ninth");
     assert!(client.factory.reverted.take().is_empty());
     *follower.last.lock() = 5;
     let option = RPCOption::new(Duration::from_secs(1));
     client.append_entries(request(8, 1), option.clone()).await.unwrap_err();
     assert!(client.factory.reverted.take().contains(&(GroupId(1), TARGET)));
     // Another leader has been told nothing yet.
-    let later = AppendRequest { vote: Vote::new(2, 1), ..request(8, 1) };
-    assert_eq!(client.append_entries(later, option).await.unwrap(), AppendAnswer::Conflict);
+    let from_new_leader = AppendRequest { vote: Vote::new(2, 1), ..request(8, 1) };
+    assert_eq!(
+        client.append_entries(from_new_leader, option).await.unwrap(),
+        AppendResponse::Conflict
+    );
 }
 
 #[tokio::test]
-async fn little_is_sent_unasked() {
-    let follower = Follower::with(8);
+async fn small_append_is_sent_without_probe() {
+    let follower = FakeFollower::with_last_index(8);
     let mut client = client(&follower).await;
-    assert_eq!(append(&mut client, 8, 1).await, AppendAnswer::Success);
+    assert_eq!(append(&mut client, 8, 1).await, AppendResponse::Success);
     assert_eq!(*follower.sent.lock(), [1]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_mebibyte_has_more_time_than_a_heartbeat() {
-    let follower = Follower::with(0);
+async fn large_append_gets_longer_timeout_than_heartbeat() {
+    let follower = FakeFollower::with_last_index(0);
     let mut client = client(&follower).await;
     append(&mut client, 0, 0).await;
-    assert_eq!(*follower.patience.lock(), Duration::from_secs(1));
+    assert_eq!(*follower.last_timeout.lock(), Duration::from_secs(1));
     append(&mut client, 0, 256).await;
-    assert!(*follower.patience.lock() > Duration::from_secs(3));
+    assert!(*follower.last_timeout.lock() > Duration::from_secs(3));
 }

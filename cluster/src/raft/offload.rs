@@ -7,7 +7,9 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 ///
 /// # Panics
 /// When `work` panics: a broken invariant stays one.
-pub(crate) async fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+pub(crate) async fn spawn_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
     if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
         return work();
     }

@@ -2,7 +2,7 @@
 //!
 //! A request is: envelope byte, head, then the request as positional MessagePack. The head names the
 //! replica that is asked: kind byte, group (u32 BE) for one of incarnation 0, which is how version
-//! 1 spoke; or [`HEAD_TWO`], kind, group, incarnation (u32 BE). The answer is MessagePack alone.
+//! 1 spoke; or [`HEADER_V2_TAG`], kind, group, incarnation (u32 BE). The answer is MessagePack alone.
 
 use bytes::{Buf, BufMut, Bytes};
 use heliograph_storage::GroupId;
@@ -12,14 +12,14 @@ use super::types::{TypeConfig, Vote};
 use crate::envelope;
 
 /// Begins a head that carries an incarnation; no kind has this code.
-const HEAD_TWO: u8 = 0x82;
+const HEADER_V2_TAG: u8 = 0x82;
 /// Bytes of a request besides what it carries: head, vote and two log ids. With too few the last field has the whole
 /// buffer doubled and copied.
 const FRAMING_BYTES: usize = 96;
 
 /// The replica that is asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Asked {
+pub(crate) struct RpcTarget {
     pub(crate) group: GroupId,
     /// A node refuses what is not for the replica it runs: a replica that began anew and its dead
     /// former self must not count twice.
@@ -96,43 +96,43 @@ pub(crate) struct SnapshotEnd {
 }
 
 pub(crate) type AppendRequest = openraft::raft::AppendEntriesRequest<TypeConfig>;
-pub(crate) type AppendAnswer = openraft::raft::AppendEntriesResponse<TypeConfig>;
+pub(crate) type AppendResponse = openraft::raft::AppendEntriesResponse<TypeConfig>;
 pub(crate) type VoteRequest = openraft::raft::VoteRequest<TypeConfig>;
-pub(crate) type VoteAnswer = openraft::raft::VoteResponse<TypeConfig>;
+pub(crate) type VoteResponse = openraft::raft::VoteResponse<TypeConfig>;
 pub(crate) type TransferRequest = openraft::raft::TransferLeaderRequest<TypeConfig>;
-pub(crate) type TransferAnswer = openraft::raft::TransferLeaderResponse<TypeConfig>;
-pub(crate) type SnapshotAnswer = openraft::raft::SnapshotResponse<TypeConfig>;
+pub(crate) type TransferResponse = openraft::raft::TransferLeaderResponse<TypeConfig>;
+pub(crate) type SnapshotResponse = openraft::raft::SnapshotResponse<TypeConfig>;
 
 /// Encodes a request; `size_hint`, the bytes of its entries or its chunk, spares the growing of large ones.
 pub(crate) fn encode_request(
     kind: RpcKind,
-    asked: Asked,
+    target: RpcTarget,
     request: &impl Serialize,
     size_hint: usize,
 ) -> Bytes {
     let mut buffer = envelope::buffer(envelope::RAFT, FRAMING_BYTES + size_hint);
-    if asked.incarnation > 0 {
-        buffer.put_u8(HEAD_TWO);
+    if target.incarnation > 0 {
+        buffer.put_u8(HEADER_V2_TAG);
     }
     buffer.put_u8(kind.code());
-    buffer.put_u32(asked.group.0);
-    if asked.incarnation > 0 {
-        buffer.put_u32(asked.incarnation);
+    buffer.put_u32(target.group.0);
+    if target.incarnation > 0 {
+        buffer.put_u32(target.incarnation);
     }
     rmp_serde::encode::write(&mut buffer, request).expect("plain data encodes into memory");
     buffer.into()
 }
 
 /// Splits a request whose envelope is already off; `None` for bytes this build does not know.
-pub(crate) fn decode_head(mut body: Bytes) -> Option<(RpcKind, Asked, Bytes)> {
-    let has_incarnation = body.first() == Some(&HEAD_TWO);
+pub(crate) fn decode_header(mut body: Bytes) -> Option<(RpcKind, RpcTarget, Bytes)> {
+    let has_incarnation = body.first() == Some(&HEADER_V2_TAG);
     if has_incarnation {
         body.advance(1);
     }
     let kind = RpcKind::from_code(body.try_get_u8().ok()?)?;
     let group = GroupId(body.try_get_u32().ok()?);
     let incarnation = if has_incarnation { body.try_get_u32().ok()? } else { 0 };
-    Some((kind, Asked { group, incarnation }, body))
+    Some((kind, RpcTarget { group, incarnation }, body))
 }
 
 /// Returns the sender's vote, which is the first field of vote, append and snapshot requests.
@@ -142,8 +142,8 @@ pub(crate) fn peek_vote(request: &[u8]) -> Option<Vote> {
 }
 
 /// Encodes an answer.
-pub(crate) fn encode(answer: &impl Serialize) -> Bytes {
-    rmp_serde::to_vec(answer).expect("plain data encodes into memory").into()
+pub(crate) fn encode(response: &impl Serialize) -> Bytes {
+    rmp_serde::to_vec(response).expect("plain data encodes into memory").into()
 }
 
 /// Reads a request or an answer; `None` for bytes this build does not know.
@@ -154,25 +154,25 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 /// Reads `body` as a call without its envelope, and as an answer.
 #[cfg(any(test, fuzzing))]
 pub(crate) fn fuzz(body: Bytes) {
-    fn again<T: Serialize + DeserializeOwned>(bytes: &[u8]) {
+    fn check_round_trip<T: Serialize + DeserializeOwned>(bytes: &[u8]) {
         let Some(message) = decode::<T>(bytes) else { return };
-        let once = encode(&message);
-        let read = decode::<T>(&once).expect("what was encoded decodes");
-        assert_eq!(encode(&read), once, "and says the same");
+        let encoded = encode(&message);
+        let decoded = decode::<T>(&encoded).expect("what was encoded decodes");
+        assert_eq!(encode(&decoded), encoded, "and says the same");
     }
-    again::<AppendAnswer>(&body);
-    again::<VoteAnswer>(&body);
-    again::<TransferAnswer>(&body);
-    again::<SnapshotAnswer>(&body);
-    again::<SnapshotOffset>(&body);
-    let Some((kind, _, request)) = decode_head(body) else { return };
+    check_round_trip::<AppendResponse>(&body);
+    check_round_trip::<VoteResponse>(&body);
+    check_round_trip::<TransferResponse>(&body);
+    check_round_trip::<SnapshotResponse>(&body);
+    check_round_trip::<SnapshotOffset>(&body);
+    let Some((kind, _, request)) = decode_header(body) else { return };
     match kind {
-        RpcKind::Append => again::<AppendRequest>(&request),
-        RpcKind::Vote | RpcKind::PreVote => again::<VoteRequest>(&request),
-        RpcKind::TransferLeader => again::<TransferRequest>(&request),
-        RpcKind::SnapshotBegin => again::<SnapshotBegin>(&request),
-        RpcKind::SnapshotChunk => again::<SnapshotChunk>(&request),
-        RpcKind::SnapshotEnd => again::<SnapshotEnd>(&request),
+        RpcKind::Append => check_round_trip::<AppendRequest>(&request),
+        RpcKind::Vote | RpcKind::PreVote => check_round_trip::<VoteRequest>(&request),
+        RpcKind::TransferLeader => check_round_trip::<TransferRequest>(&request),
+        RpcKind::SnapshotBegin => check_round_trip::<SnapshotBegin>(&request),
+        RpcKind::SnapshotChunk => check_round_trip::<SnapshotChunk>(&request),
+        RpcKind::SnapshotEnd => check_round_trip::<SnapshotEnd>(&request),
     }
 }
 
@@ -180,24 +180,24 @@ pub(crate) fn fuzz(body: Bytes) {
 mod tests {
     use super::*;
 
-    fn head_of(incarnation: u32) -> Vec<u8> {
-        let asked = Asked { group: GroupId(258), incarnation };
-        let bytes = encode_request(RpcKind::PreVote, asked, &SnapshotOffset(7), 0);
-        let (_, body) = envelope::open(bytes.clone()).unwrap();
-        let (kind, read, rest) = decode_head(body).unwrap();
-        assert_eq!((kind, read), (RpcKind::PreVote, asked));
-        assert_eq!(decode::<SnapshotOffset>(&rest).unwrap().0, 7);
+    fn round_trip_header(incarnation: u32) -> Vec<u8> {
+        let target = RpcTarget { group: GroupId(258), incarnation };
+        let bytes = encode_request(RpcKind::PreVote, target, &SnapshotOffset(7), 0);
+        let (_, body) = envelope::split(bytes.clone()).unwrap();
+        let (kind, decoded, payload) = decode_header(body).unwrap();
+        assert_eq!((kind, decoded), (RpcKind::PreVote, target));
+        assert_eq!(decode::<SnapshotOffset>(&payload).unwrap().0, 7);
         bytes.to_vec()
     }
 
     #[test]
-    fn a_head_names_the_replica() {
-        assert_eq!(head_of(0), [1, 3, 0, 0, 1, 2, 7], "as version 1 spoke");
-        assert_eq!(head_of(5), [1, 0x82, 3, 0, 0, 1, 2, 0, 0, 0, 5, 7]);
+    fn header_encodes_group_and_incarnation() {
+        assert_eq!(round_trip_header(0), [1, 3, 0, 0, 1, 2, 7], "as version 1 spoke");
+        assert_eq!(round_trip_header(5), [1, 0x82, 3, 0, 0, 1, 2, 0, 0, 0, 5, 7]);
     }
 
     #[test]
-    fn term_is_read_from_the_start_of_a_request() {
+    fn peek_vote_reads_term_from_request_prefix() {
         let vote = Vote::new(7, 1);
         let append =
             AppendRequest { vote, prev_log_id: None, entries: vec![], leader_commit: None };
@@ -212,11 +212,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_off_is_refused() {
+    fn truncated_or_unknown_header_is_rejected() {
         for bytes in
             [&[][..], &[1], &[1, 0, 0, 0], &[9, 0, 0, 0, 1], &[0x82], &[0x82, 1, 0, 0, 0, 1]]
         {
-            assert!(decode_head(Bytes::copy_from_slice(bytes)).is_none(), "{bytes:?}");
+            assert!(decode_header(Bytes::copy_from_slice(bytes)).is_none(), "{bytes:?}");
         }
     }
 }

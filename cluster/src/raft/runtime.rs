@@ -15,7 +15,7 @@ thread_local! {
 }
 
 /// Makes all randomness that Raft draws on this thread follow from `seed`.
-pub(crate) fn seed_this_thread(seed: u64) {
+pub(crate) fn seed_thread_rng(seed: u64) {
     SEED.set(Some(seed));
 }
 
@@ -56,42 +56,45 @@ impl rand_core::TryRng for RaftRng {
 
 /// Where sleeps end together. openraft looks at each group's clock ten times a second, at another
 /// moment in each, and a node with 16 groups would wake 160 times a second for nothing. 250 ms: half a
-/// [heartbeat interval](HEARTBEAT_MIN), so that the heartbeats of all groups share two moments, their
+/// [heartbeat interval](MIN_HEARTBEAT_INTERVAL), so that the heartbeats of all groups share two moments, their
 /// packets and system calls.
-const GRID: Duration = Duration::from_millis(250);
+const TIMER_GRANULARITY: Duration = Duration::from_millis(250);
 
 /// Heartbeats cannot be closer to each other.
-pub(crate) const HEARTBEAT_MIN: Duration = GRID.saturating_mul(2);
+pub(crate) const MIN_HEARTBEAT_INTERVAL: Duration = TIMER_GRANULARITY.saturating_mul(2);
 
 /// Heartbeats are due so long before the point of the grid at which they are sent: one that is due
 /// right then could wait for the next.
-pub(crate) const HEARTBEAT_EARLY: Duration = Duration::from_millis(60);
+pub(crate) const HEARTBEAT_LEAD_TIME: Duration = Duration::from_millis(60);
 
 /// What is shorter is no sleep. openraft gives news of the log a microsecond to gather, of which
 /// tokio's timers would make one to two milliseconds.
-const MOMENT: Duration = Duration::from_micros(100);
+const MIN_SLEEP: Duration = Duration::from_micros(100);
 
 /// Where the grid begins.
-static ORIGIN: LazyLock<TokioInstant> = LazyLock::new(TokioInstant::now);
+static TIMER_ORIGIN: LazyLock<TokioInstant> = LazyLock::new(TokioInstant::now);
 
-/// The first point of the grid at or after `deadline`; long ago where that is a [`MOMENT`] away; the
+/// The first point of the grid at or after `deadline`; long ago where that is a [`MIN_SLEEP`] away; the
 /// deadline itself in simulations, whose clocks begin anew.
-fn on_grid(deadline: TokioInstant) -> TokioInstant {
-    if SEED.get().is_some() || deadline < *ORIGIN {
+fn coalesce_deadline(deadline: TokioInstant) -> TokioInstant {
+    if SEED.get().is_some() || deadline < *TIMER_ORIGIN {
         return deadline;
     }
-    if deadline.saturating_duration_since(TokioInstant::now()) < MOMENT {
-        return *ORIGIN;
+    if deadline.saturating_duration_since(TokioInstant::now()) < MIN_SLEEP {
+        return *TIMER_ORIGIN;
     }
-    let points = deadline.saturating_duration_since(*ORIGIN).as_nanos().div_ceil(GRID.as_nanos());
-    *ORIGIN + GRID * u32::try_from(points).unwrap_or(u32::MAX)
+    let ticks = deadline
+        .saturating_duration_since(*TIMER_ORIGIN)
+        .as_nanos()
+        .div_ceil(TIMER_GRANULARITY.as_nanos());
+    *TIMER_ORIGIN + TIMER_GRANULARITY * u32::try_from(ticks).unwrap_or(u32::MAX)
 }
 
 /// tokio, but for [`RaftRng`], [`OrderedWatch`], and sleeps that end together.
 #[derive(Debug)]
-pub(crate) struct Runtime(TokioRuntime);
+pub(crate) struct RaftRuntime(TokioRuntime);
 
-impl AsyncRuntime for Runtime {
+impl AsyncRuntime for RaftRuntime {
     type JoinError = tokio::task::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = tokio::task::JoinHandle<T>;
     type Sleep = tokio::time::Sleep;
@@ -117,7 +120,7 @@ impl AsyncRuntime for Runtime {
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        TokioRuntime::sleep_until(on_grid(deadline))
+        TokioRuntime::sleep_until(coalesce_deadline(deadline))
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(
@@ -162,37 +165,41 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_seed_gives_one_sequence() {
-        let draw = |seed| {
-            seed_this_thread(seed);
+    fn same_seed_gives_same_sequence() {
+        let sample = |seed| {
+            seed_thread_rng(seed);
             [RaftRng.try_next_u64().unwrap(), RaftRng.try_next_u64().unwrap()]
         };
-        assert_eq!(draw(7), draw(7));
-        assert_ne!(draw(7), draw(8));
+        assert_eq!(sample(7), sample(7));
+        assert_ne!(sample(7), sample(8));
     }
 
     #[test]
-    fn sleeps_end_together_and_never_early() {
+    fn deadlines_are_rounded_up_to_timer_granularity() {
         let now = TokioInstant::now();
         for millis in [1, 101, 250, 1_234] {
             let deadline = now + Duration::from_millis(millis);
-            let end = on_grid(deadline);
-            assert!(end >= deadline && end - deadline < GRID);
-            assert_eq!(end.saturating_duration_since(*ORIGIN).as_nanos() % GRID.as_nanos(), 0);
+            let end = coalesce_deadline(deadline);
+            assert!(end >= deadline && end - deadline < TIMER_GRANULARITY);
+            assert_eq!(
+                end.saturating_duration_since(*TIMER_ORIGIN).as_nanos()
+                    % TIMER_GRANULARITY.as_nanos(),
+                0
+            );
         }
     }
 
     #[tokio::test]
-    async fn sleep_of_a_moment_is_none() {
+    async fn very_short_sleep_completes_immediately() {
         // The grid must start in the past, also when no other test has used it yet.
-        LazyLock::force(&ORIGIN);
-        Runtime::sleep(Duration::from_millis(2)).await;
-        let sleep = Runtime::sleep_until(TokioInstant::now() + Duration::from_micros(1));
+        LazyLock::force(&TIMER_ORIGIN);
+        RaftRuntime::sleep(Duration::from_millis(2)).await;
+        let sleep = RaftRuntime::sleep_until(TokioInstant::now() + Duration::from_micros(1));
         assert!(sleep.now_or_never().is_some());
     }
 
     #[test]
-    fn openraft_accepts_the_runtime() {
-        openraft_rt::testing::Suite::<Runtime>::test_all();
+    fn runtime_passes_openraft_suite() {
+        openraft_rt::testing::Suite::<RaftRuntime>::test_all();
     }
 }

@@ -26,7 +26,7 @@ impl Watch for OrderedWatch {
 
 impl<T: OptionalSend + OptionalSync> WatchSender<OrderedWatch, T> for Sender<T> {
     fn send(&self, value: T) -> Result<(), SendError<T>> {
-        if !self.is_watched() {
+        if !self.has_receivers() {
             return Err(SendError(value));
         }
         self.send_replace(value);

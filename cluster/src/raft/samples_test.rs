@@ -6,40 +6,40 @@ use openraft::{EmptyNode, EntryPayload, Membership, entry::RaftEntry};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
-    applied::Applied,
+    applied::AppliedState,
     log_adapter::{decode_payload, encode_payload},
     rpc::*,
     types::{CommittedLeaderId, Entry, EntryData, LogId, StoredMembership, Vote, raft_id},
 };
-use crate::fixtures_test::kept::Format;
+use crate::fixtures_test::compat::Format;
 use heliograph_transport::NodeId;
 
 /// One sample: its bytes, and what today's code makes of bytes: the sample's again.
 struct Sample {
-    written: Bytes,
-    again: fn(&[u8]) -> Option<Bytes>,
+    encoded: Bytes,
+    reencode: fn(&[u8]) -> Option<Bytes>,
 }
 
 fn format(name: &'static str, samples: Vec<Sample>) -> Format {
-    let written = samples.iter().map(|sample| sample.written.to_vec()).collect();
-    let reads = Box::new(move |number: usize, bytes: &[u8]| {
-        let sample: &Sample = &samples[number];
-        (sample.again)(bytes).as_ref() == Some(&sample.written)
+    let encoded = samples.iter().map(|sample| sample.encoded.to_vec()).collect();
+    let can_read = Box::new(move |index: usize, bytes: &[u8]| {
+        let sample: &Sample = &samples[index];
+        (sample.reencode)(bytes).as_ref() == Some(&sample.encoded)
     });
-    Format { name, written, reads }
+    Format { name, encoded, can_read }
 }
 
 fn sample<T: Serialize + DeserializeOwned>(message: &T) -> Sample {
-    Sample { written: encode(message), again: |bytes| Some(encode(&decode::<T>(bytes)?)) }
+    Sample { encoded: encode(message), reencode: |bytes| Some(encode(&decode::<T>(bytes)?)) }
 }
 
 fn request<T: Serialize + DeserializeOwned>(kind: RpcKind, message: &T) -> Sample {
-    let again = |bytes: &[u8]| {
-        let (kind, asked, body) = decode_head(Bytes::copy_from_slice(bytes))?;
-        Some(encode_request(kind, asked, &decode::<T>(&body)?, 0).slice(1..))
+    let reencode = |bytes: &[u8]| {
+        let (kind, target, body) = decode_header(Bytes::copy_from_slice(bytes))?;
+        Some(encode_request(kind, target, &decode::<T>(&body)?, 0).slice(1..))
     };
-    let asked = Asked { group: GroupId(7), incarnation: 1 };
-    Sample { written: encode_request(kind, asked, message, 0).slice(1..), again }
+    let target = RpcTarget { group: GroupId(7), incarnation: 1 };
+    Sample { encoded: encode_request(kind, target, message, 0).slice(1..), reencode }
 }
 
 fn replica(node: u16) -> u64 {
@@ -70,7 +70,7 @@ fn requests(vote: Vote, applied: &Bytes) -> Vec<Sample> {
     };
     let begin = SnapshotBegin { vote, applied: applied.clone(), bytes: 300 };
     let chunk = Bytes::from_static(b"rows");
-    let piece = SnapshotChunk { applied: applied.clone(), offset: 9, chunk };
+    let chunk_request = SnapshotChunk { applied: applied.clone(), offset: 9, chunk };
     let end = SnapshotEnd { vote, applied: applied.clone() };
     let transfer = TransferRequest::new(vote, replica(2), Some(log_id(9)));
     vec![
@@ -79,7 +79,7 @@ fn requests(vote: Vote, applied: &Bytes) -> Vec<Sample> {
         request(RpcKind::PreVote, &VoteRequest::new(vote, None)),
         request(RpcKind::TransferLeader, &transfer),
         request(RpcKind::SnapshotBegin, &begin),
-        request(RpcKind::SnapshotChunk, &piece),
+        request(RpcKind::SnapshotChunk, &chunk_request),
         request(RpcKind::SnapshotEnd, &end),
     ]
 }
@@ -89,23 +89,23 @@ pub(crate) fn formats() -> Vec<Format> {
     let mut vote = Vote::new(3, replica(1));
     vote.committed = true;
     let stored = StoredMembership::new(Some(log_id(2)), membership());
-    let applied = Applied { log_id: Some(log_id(8)), membership: stored };
-    let answers = vec![
-        sample(&AppendAnswer::Success),
-        sample(&AppendAnswer::PartialSuccess(Some(log_id(7)))),
-        sample(&AppendAnswer::Conflict),
-        sample(&AppendAnswer::HigherVote(vote)),
-        sample(&VoteAnswer::new(vote, Some(log_id(9)), true)),
+    let applied = AppliedState { log_id: Some(log_id(8)), membership: stored };
+    let responses = vec![
+        sample(&AppendResponse::Success),
+        sample(&AppendResponse::PartialSuccess(Some(log_id(7)))),
+        sample(&AppendResponse::Conflict),
+        sample(&AppendResponse::HigherVote(vote)),
+        sample(&VoteResponse::new(vote, Some(log_id(9)), true)),
         sample(&SnapshotOffset(9)),
-        sample(&SnapshotAnswer::new(vote)),
+        sample(&SnapshotResponse::new(vote)),
     ];
     let payload = |payload| Sample {
-        written: encode_payload(payload).unwrap(),
-        again: |bytes| encode_payload(decode_payload(Bytes::copy_from_slice(bytes)).ok()?).ok(),
+        encoded: encode_payload(payload).unwrap(),
+        reencode: |bytes| encode_payload(decode_payload(Bytes::copy_from_slice(bytes)).ok()?).ok(),
     };
     vec![
         format("raft-request", requests(vote, &encode(&applied))),
-        format("raft-answer", answers),
+        format("raft-answer", responses),
         format("raft-vote", vec![sample(&vote)]),
         format("raft-applied", vec![sample(&applied)]),
         format("log-payload", payloads().into_iter().map(payload).collect()),

@@ -1,4 +1,4 @@
-//! openraft's state machine over [`GroupCore`].
+//! openraft's state machine over [`ReplicaState`].
 
 use std::{io, sync::Arc};
 
@@ -10,13 +10,13 @@ use openraft::{
 };
 
 use super::{
-    core::{GroupCore, Proposer},
+    core::{Proposer, ReplicaState},
     types::{CommittedLeaderId, LogId, SnapshotMeta, StoredMembership, TypeConfig},
 };
 
 /// openraft's view of a group's state.
 #[derive(Clone, Debug)]
-pub(crate) struct GroupStateMachine(pub(crate) Arc<GroupCore>);
+pub(crate) struct GroupStateMachine(pub(crate) Arc<ReplicaState>);
 
 type GroupSnapshot = Snapshot<CommittedLeaderId, u64, openraft::EmptyNode, SnapshotInfo>;
 
@@ -35,15 +35,15 @@ impl RaftStateMachine<TypeConfig> for GroupStateMachine {
     {
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
-            self.0.keep_pace().await;
+            self.0.throttle().await;
             let proposer = match responder {
-                Some(_) => Proposer::Here,
-                None => Proposer::Elsewhere,
+                Some(_) => Proposer::Local,
+                None => Proposer::Remote,
             };
             let period = self.0.digest_period();
-            let answer = self.0.apply(entry, proposer)?;
+            let response = self.0.apply(entry, proposer)?;
             if let Some(responder) = responder {
-                responder.send(answer);
+                responder.send(response);
             }
             if self.0.digest_period() != period {
                 self.0.start_checkpoint().await;

@@ -3,7 +3,7 @@
 use std::{io, sync::Arc};
 
 use super::{
-    core::{GroupCore, GroupKind},
+    core::{GroupKind, ReplicaState},
     log_adapter::GroupLog,
     state_adapter::GroupStateMachine,
     types::{CommittedLeaderId, LogId, SnapshotMeta, StoredMembership, TypeConfig},
@@ -11,7 +11,7 @@ use super::{
 use crate::watch;
 use futures_util::Stream;
 use heliograph_storage::{
-    FileSnapshots, GroupId, GroupState, LogStore, MemoryDisk, MemoryLog, MemorySnapshotDisk,
+    FileSnapshots, GroupId, GroupState, LogStore, MemoryLog, MemoryLogDisk, MemorySnapshotDisk,
     MemorySnapshots, MemoryStateDisk, MemoryStore, SegmentLog, SegmentLogConfig, SledConfig,
     SledStore, SnapshotInfo, SnapshotStore, StateStore,
 };
@@ -25,15 +25,15 @@ use tempfile::TempDir;
 
 /// All snapshot stores a suite has made: it hands a snapshot of one machine to another, which in
 /// a cluster is the network's work.
-type Shelf = Arc<Mutex<Vec<Arc<dyn SnapshotStore>>>>;
+type SnapshotStores = Arc<Mutex<Vec<Arc<dyn SnapshotStore>>>>;
 
-struct Machine {
+struct TestStateMachine {
     inner: GroupStateMachine,
-    own: Arc<dyn SnapshotStore>,
-    shelf: Shelf,
+    snapshot_store: Arc<dyn SnapshotStore>,
+    all_stores: SnapshotStores,
 }
 
-impl RaftStateMachine<TypeConfig> for Machine {
+impl RaftStateMachine<TypeConfig> for TestStateMachine {
     type SnapshotData = SnapshotInfo;
     type SnapshotBuilder = GroupStateMachine;
 
@@ -58,10 +58,12 @@ impl RaftStateMachine<TypeConfig> for Machine {
         snapshot: SnapshotInfo,
     ) -> Result<(), io::Error> {
         let bytes = usize::try_from(snapshot.bytes).unwrap();
-        let shelf = self.shelf.lock().clone();
-        let content = shelf.iter().find_map(|store| store.read_chunk(&snapshot, 0, bytes).ok());
+        let all_stores = self.all_stores.lock().clone();
+        let content =
+            all_stores.iter().find_map(|store| store.read_chunk(&snapshot, 0, bytes).ok());
         let content = content.expect("one of the stores wrote it");
-        let received = self.own.receive(snapshot.group, snapshot.applied, snapshot.bytes);
+        let received =
+            self.snapshot_store.receive(snapshot.group, snapshot.applied, snapshot.bytes);
         let mut receiver = received.unwrap();
         receiver.append(0, content).unwrap();
         self.inner.install_snapshot(meta, receiver.finish().unwrap()).await
@@ -77,28 +79,37 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 }
 
-async fn adapters(
+async fn build_stores(
     log: Arc<dyn LogStore>,
     state: Arc<dyn StateStore>,
-    own: Arc<dyn SnapshotStore>,
-    shelf: &Shelf,
-) -> (GroupLog, Machine) {
+    snapshot_store: Arc<dyn SnapshotStore>,
+    all_stores: &SnapshotStores,
+) -> (GroupLog, TestStateMachine) {
     let group = GroupId(0);
     let state = GroupState::open(state, group).unwrap();
     let kind = GroupKind::Meta(watch::Sender::new(None));
     let log = GroupLog::new(log, group, 0);
-    let core = GroupCore::open(kind, state, group, Arc::clone(&own), log.clone(), Arc::default());
-    let core = core.await.unwrap();
-    shelf.lock().push(Arc::clone(&own));
-    let inner = GroupStateMachine(Arc::new(core));
-    (log, Machine { inner, own, shelf: Arc::clone(shelf) })
+    let replica_state = ReplicaState::open(
+        kind,
+        state,
+        group,
+        Arc::clone(&snapshot_store),
+        log.clone(),
+        Arc::default(),
+    );
+    let replica_state = replica_state.await.unwrap();
+    all_stores.lock().push(Arc::clone(&snapshot_store));
+    let inner = GroupStateMachine(Arc::new(replica_state));
+    (log, TestStateMachine { inner, snapshot_store, all_stores: Arc::clone(all_stores) })
 }
 
 #[derive(Default)]
-struct OnDisk(Shelf);
+struct DiskStoreBuilder(SnapshotStores);
 
-impl StoreBuilder<TypeConfig, GroupLog, Machine, TempDir> for OnDisk {
-    async fn build(&self) -> Result<(TempDir, GroupLog, Machine), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, GroupLog, TestStateMachine, TempDir> for DiskStoreBuilder {
+    async fn build(
+        &self,
+    ) -> Result<(TempDir, GroupLog, TestStateMachine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let config = SegmentLogConfig {
             segment_bytes: 1024 * 1024,
@@ -108,19 +119,19 @@ impl StoreBuilder<TypeConfig, GroupLog, Machine, TempDir> for OnDisk {
         let (state, _) = SledStore::open(&dir.path().join("state"), SledConfig::default()).unwrap();
         let snapshots = FileSnapshots::open(&dir.path().join("snapshots")).unwrap();
         let (log, machine) =
-            adapters(Arc::new(log), Arc::new(state), Arc::new(snapshots), &self.0).await;
+            build_stores(Arc::new(log), Arc::new(state), Arc::new(snapshots), &self.0).await;
         Ok((dir, log, machine))
     }
 }
 
 #[derive(Default)]
-struct InMemory(Shelf);
+struct MemoryStoreBuilder(SnapshotStores);
 
-impl StoreBuilder<TypeConfig, GroupLog, Machine> for InMemory {
-    async fn build(&self) -> Result<((), GroupLog, Machine), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, GroupLog, TestStateMachine> for MemoryStoreBuilder {
+    async fn build(&self) -> Result<((), GroupLog, TestStateMachine), StorageError<TypeConfig>> {
         let synced = Arc::new(tokio::sync::Notify::new());
         let wake = Arc::clone(&synced);
-        let log = MemoryLog::new(MemoryDisk::new(), Box::new(move || wake.notify_one()));
+        let log = MemoryLog::new(MemoryLogDisk::new(), Box::new(move || wake.notify_one()));
         let log = Arc::new(log);
         let disk = Arc::downgrade(&log);
         tokio::spawn(async move {
@@ -132,7 +143,7 @@ impl StoreBuilder<TypeConfig, GroupLog, Machine> for InMemory {
         });
         let state = MemoryStore::open(&MemoryStateDisk::new());
         let snapshots = MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap();
-        let (log, machine) = adapters(log, Arc::new(state), Arc::new(snapshots), &self.0).await;
+        let (log, machine) = build_stores(log, Arc::new(state), Arc::new(snapshots), &self.0).await;
         Ok(((), log, machine))
     }
 }
@@ -143,11 +154,11 @@ fn run(suite: impl Future<Output = Result<(), StorageError<TypeConfig>>>) {
 }
 
 #[test]
-fn stores_on_disk_pass_openrafts_suite() {
-    run(Suite::test_all(OnDisk::default()));
+fn disk_stores_pass_openraft_suite() {
+    run(Suite::test_all(DiskStoreBuilder::default()));
 }
 
 #[test]
-fn stores_in_memory_pass_openrafts_suite() {
-    run(Suite::test_all(InMemory::default()));
+fn memory_stores_pass_openraft_suite() {
+    run(Suite::test_all(MemoryStoreBuilder::default()));
 }

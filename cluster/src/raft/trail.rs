@@ -2,87 +2,93 @@
 
 use std::collections::VecDeque;
 
-use heliograph_contracts::{Fact, Part};
+use heliograph_contracts::{AttributeValue, TraceStage};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
     machine::Command,
     model::ShardId,
-    traces::{Followed, Tracer},
+    traces::{ActiveSpan, Tracer},
 };
 
 /// Entries remembered until they are applied. More wait only where a follower is far behind.
-const STEPS_MAX: usize = 1024;
+const MAX_TRACKED_ENTRIES: usize = 1024;
 
-struct Step {
+struct TrackedEntry {
     index: u64,
-    appended: Instant,
-    durable: Option<Instant>,
+    appended_at: Instant,
+    durable_at: Option<Instant>,
     /// The messages in it that are followed, once it was applied before it was durable: a majority had it.
-    applied: Vec<Followed>,
+    messages: Vec<ActiveSpan>,
 }
 
 /// See the module.
-pub(crate) struct Trail {
+pub(crate) struct AppendTracer {
     tracer: Tracer,
     shard: ShardId,
-    steps: Mutex<VecDeque<Step>>,
+    entries: Mutex<VecDeque<TrackedEntry>>,
 }
 
-impl Trail {
+impl AppendTracer {
     pub(crate) fn new(tracer: Tracer, shard: ShardId) -> Self {
-        Self { tracer, shard, steps: Mutex::default() }
+        Self { tracer, shard, entries: Mutex::default() }
     }
 
     /// An entry is on its way to the disk.
-    pub(super) fn appended(&self, index: u64) {
-        let mut steps = self.steps.lock();
+    pub(super) fn on_appended(&self, index: u64) {
+        let mut entries = self.entries.lock();
         // Those of a leader that was not followed in the end.
-        while steps.back().is_some_and(|step| step.index >= index) {
-            steps.pop_back();
+        while entries.back().is_some_and(|entry| entry.index >= index) {
+            entries.pop_back();
         }
-        if steps.len() == STEPS_MAX {
-            steps.pop_front();
+        if entries.len() == MAX_TRACKED_ENTRIES {
+            entries.pop_front();
         }
-        let appended = Instant::now();
-        steps.push_back(Step { index, appended, durable: None, applied: Vec::new() });
+        let appended_at = Instant::now();
+        entries.push_back(TrackedEntry {
+            index,
+            appended_at,
+            durable_at: None,
+            messages: Vec::new(),
+        });
     }
 
     /// All entries up to `index` are on the disk.
-    pub(super) fn durable(&self, index: u64) {
+    pub(super) fn on_durable(&self, index: u64) {
         let now = Instant::now();
-        let mut steps = self.steps.lock();
-        let known = steps.iter_mut().rev().skip_while(|step| step.index > index);
-        for step in known.take_while(|step| step.durable.is_none()) {
-            step.durable = Some(now);
-            self.tell(step);
+        let mut entries = self.entries.lock();
+        let synced = entries.iter_mut().rev().skip_while(|entry| entry.index > index);
+        for entry in synced.take_while(|entry| entry.durable_at.is_none()) {
+            entry.durable_at = Some(now);
+            self.emit_spans(entry);
         }
     }
 
     /// An entry was applied: these messages were in it.
-    pub(super) fn applied(&self, index: u64, commands: &[Command]) {
-        let mut steps = self.steps.lock();
-        while steps.front().is_some_and(|step| step.index < index && step.durable.is_some()) {
-            steps.pop_front();
+    pub(super) fn on_applied(&self, index: u64, commands: &[Command]) {
+        let mut entries = self.entries.lock();
+        while entries.front().is_some_and(|entry| entry.index < index && entry.durable_at.is_some())
+        {
+            entries.pop_front();
         }
-        let Some(step) = steps.iter_mut().find(|step| step.index == index) else { return };
+        let Some(entry) = entries.iter_mut().find(|entry| entry.index == index) else { return };
         let messages = commands.iter().filter_map(|command| match command {
             Command::Enqueue(enqueue) => {
-                let followed = self.tracer.follow(enqueue.fingerprint)?;
-                Some(followed.with("shard", Fact::Number(self.shard.0.into())))
+                let trace = self.tracer.start_span(enqueue.fingerprint)?;
+                Some(trace.with_attribute("shard", AttributeValue::Number(self.shard.0.into())))
             }
             _ => None,
         });
-        step.applied.extend(messages);
-        self.tell(step);
+        entry.messages.extend(messages);
+        self.emit_spans(entry);
     }
 
     /// Tells of a step's messages, once all is known.
-    fn tell(&self, step: &mut Step) {
-        let Some(durable) = step.durable else { return };
-        for followed in step.applied.drain(..) {
-            followed.was(Part::Disk, durable - step.appended, durable.elapsed());
+    fn emit_spans(&self, entry: &mut TrackedEntry) {
+        let Some(durable_at) = entry.durable_at else { return };
+        for trace in entry.messages.drain(..) {
+            trace.record(TraceStage::Disk, durable_at - entry.appended_at, durable_at.elapsed());
         }
     }
 }

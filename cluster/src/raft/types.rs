@@ -6,7 +6,7 @@ use bytes::Bytes;
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::{machine::Outcome, meta::MetaOutcome};
+use crate::{machine::Outcome, meta::MetadataOutcome};
 
 /// The bytes of one log entry: an encoded batch of commands, opaque to Raft. Cloning shares them.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,27 +27,27 @@ impl fmt::Display for EntryData {
 
 /// What applying one entry answers on the node that proposed it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) enum EntryAnswer {
+pub(crate) enum EntryResponse {
     /// The entry carried no commands.
     #[default]
     None,
     /// One outcome for each command of a shard's batch.
     Shard(Vec<Outcome>),
     /// The outcome of a meta command.
-    Meta(MetaOutcome),
+    Meta(MetadataOutcome),
 }
 
 openraft::declare_raft_types!(
     /// One leader a term, opaque entry bytes, no node data (the registry has the addresses).
     pub(crate) TypeConfig:
         D = EntryData,
-        R = EntryAnswer,
+        R = EntryResponse,
         NodeId = u64,
         Node = openraft::EmptyNode,
         Term = u64,
         LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>,
         Vote = openraft::impls::Vote<Self::LeaderId>,
-        AsyncRuntime = super::runtime::Runtime,
+        AsyncRuntime = super::runtime::RaftRuntime,
 );
 
 pub(crate) type CommittedLeaderId =

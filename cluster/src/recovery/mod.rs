@@ -18,7 +18,7 @@ use heliograph_transport::NodeId;
 
 pub use apply::apply;
 pub use plan::{GroupPlan, RecoveryPlan, plan};
-pub use survey::{Holding, Survey, Survivor, survey};
+pub use survey::{ReplicaReport, Survey, Survivor, survey};
 
 /// Why nothing was recovered. Nothing was changed, except where [`RecoveryError::Storage`] came
 /// from [`apply`]: then it can be repeated.
@@ -37,7 +37,7 @@ pub enum RecoveryError {
     #[error(
         "every group has its quorum among these nodes: start them, and take the lost ones out with `heliograph cluster remove`"
     )]
-    NothingLost,
+    QuorumNotLost,
     /// A group is gone altogether.
     #[error(
         "no survivor holds {group}: what it held is lost, and without it the cluster cannot go on; restore a backup"
@@ -50,10 +50,10 @@ pub enum RecoveryError {
     #[error(
         "some shard has lost its quorum, but so many nodes of the registry survive that they could outvote a forced change: start with fewer of them, those that hold the lost shards among them"
     )]
-    RegistryTooWhole,
+    TooManyMetadataSurvivors,
     /// The survivors' registry does not know one of them.
     #[error("the registry does not know node {0}: leave its data directory out")]
-    Stranger(NodeId),
+    UnknownNode(NodeId),
     /// There is no registry.
     #[error("these nodes never were in a formed cluster")]
     NotFormed,

@@ -14,10 +14,10 @@ use serde::Serialize;
 
 use super::RecoveryError;
 use crate::{
-    Storages, Topology,
-    groups::{META, is_reserved},
+    Stores, Topology,
+    groups::{METADATA_GROUP, is_reserved},
     inspect::group_name,
-    raft::{Applied, GroupCore, GroupKind, GroupLog, Proposer},
+    raft::{AppliedState, GroupKind, GroupLog, Proposer, ReplicaState},
     watch,
 };
 
@@ -27,12 +27,12 @@ pub struct Survivor {
     /// Which.
     pub node: NodeId,
     /// Its stores, opened by nobody else.
-    pub storages: Storages,
+    pub storages: Stores,
 }
 
 /// What one survivor holds of one group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Holding {
+pub struct ReplicaReport {
     /// Whose.
     pub node: NodeId,
     /// The term of the last entry of its log.
@@ -53,7 +53,7 @@ pub struct Holding {
 #[derive(Clone, Debug)]
 pub struct Survey {
     /// By group.
-    pub groups: BTreeMap<GroupId, Vec<Holding>>,
+    pub groups: BTreeMap<GroupId, Vec<ReplicaReport>>,
     /// The registry, as the survivor with the longest log of it has it.
     pub topology: Topology,
 }
@@ -63,45 +63,52 @@ pub struct Survey {
 /// # Errors
 /// When a store cannot be read, or there is no registry.
 pub async fn survey(survivors: &[Survivor]) -> Result<Survey, RecoveryError> {
-    let mut groups: BTreeMap<GroupId, Vec<Holding>> = BTreeMap::new();
+    let mut groups: BTreeMap<GroupId, Vec<ReplicaReport>> = BTreeMap::new();
     for survivor in survivors {
-        let kept = survivor.storages.log.groups().into_iter();
-        for group in kept.filter(|group| !is_reserved(*group)) {
-            if let Some(holding) = look(survivor, group).await? {
-                groups.entry(group).or_default().push(holding);
+        let stored = survivor.storages.log.groups().into_iter();
+        for group in stored.filter(|group| !is_reserved(*group)) {
+            if let Some(report) = inspect_replica(survivor, group).await? {
+                groups.entry(group).or_default().push(report);
             }
         }
     }
-    for holdings in groups.values_mut() {
+    for reports in groups.values_mut() {
         // The best first: what Raft itself would elect.
-        holdings.sort_by_key(|h| std::cmp::Reverse((h.last_term, h.last_index, h.node)));
+        reports.sort_by_key(|report| {
+            std::cmp::Reverse((report.last_term, report.last_index, report.node))
+        });
     }
-    let best = groups.get(&META).and_then(|holdings| holdings.first());
+    let best = groups.get(&METADATA_GROUP).and_then(|reports| reports.first());
     let best = best.ok_or(RecoveryError::NotFormed)?.node;
-    let holder = survivors.iter().find(|survivor| survivor.node == best);
-    let topology = topology(holder.expect("holdings are of survivors")).await?;
+    let source = survivors.iter().find(|survivor| survivor.node == best);
+    let topology = load_topology(source.expect("holdings are of survivors")).await?;
     Ok(Survey { groups, topology })
 }
 
-async fn look(survivor: &Survivor, group: GroupId) -> Result<Option<Holding>, RecoveryError> {
+async fn inspect_replica(
+    survivor: &Survivor,
+    group: GroupId,
+) -> Result<Option<ReplicaReport>, RecoveryError> {
     let storages = &survivor.storages;
-    let failed = |error: &dyn Display| storage_error(survivor.node, group, error);
-    let log = GroupLog::held(Arc::clone(&storages.log), group);
-    let mut log = log.map_err(|error| failed(&error))?;
-    let (rows, snapshot) = applied(storages, group).map_err(|error| failed(&error))?;
+    let to_error = |error: &dyn Display| storage_error(survivor.node, group, error);
+    let log = GroupLog::open_existing(Arc::clone(&storages.log), group);
+    let mut log = log.map_err(|error| to_error(&error))?;
+    let (rows, snapshot) = read_applied(storages, group).map_err(|error| to_error(&error))?;
     // A snapshot may have arrived that the log does not reach: what is added comes behind it.
-    log.reach(snapshot.log_id, rows.log_id).await.map_err(|error| failed(&error))?;
-    let Some(last) = log.holds().last else { return Ok(None) };
+    log.align_with_snapshot(snapshot.log_id, rows.log_id)
+        .await
+        .map_err(|error| to_error(&error))?;
+    let Some(last) = log.state().last else { return Ok(None) };
     let applied = if snapshot.log_id > rows.log_id { snapshot } else { rows };
-    let vote = log.read_vote().await.map_err(|error| failed(&error))?;
+    let vote = log.read_vote().await.map_err(|error| to_error(&error))?;
     let mut membership = applied.membership.membership().clone();
     let entries = log.try_get_log_entries(applied.index() + 1..).await;
-    for entry in entries.map_err(|error| failed(&error))? {
+    for entry in entries.map_err(|error| to_error(&error))? {
         if let EntryPayload::Membership(newer) = entry.payload {
             membership = newer;
         }
     }
-    Ok(Some(Holding {
+    Ok(Some(ReplicaReport {
         node: survivor.node,
         last_term: last.term,
         last_index: last.index,
@@ -118,37 +125,40 @@ pub(super) fn storage_error(node: NodeId, group: GroupId, error: &dyn Display) -
 }
 
 /// The registry as `survivor` has it, all of its log applied.
-async fn topology(survivor: &Survivor) -> Result<Topology, RecoveryError> {
+async fn load_topology(survivor: &Survivor) -> Result<Topology, RecoveryError> {
     let storages = &survivor.storages;
-    let failed = |error: &dyn Display| storage_error(survivor.node, META, error);
-    let state = GroupState::open(Arc::clone(&storages.state), META);
-    let state = state.map_err(|error| failed(&error))?;
-    let published = watch::Sender::new(None);
-    let kind = GroupKind::Meta(published.clone());
-    let log = GroupLog::held(Arc::clone(&storages.log), META);
-    let mut log = log.map_err(|error| failed(&error))?;
-    let core = GroupCore::open(
+    let to_error = |error: &dyn Display| storage_error(survivor.node, METADATA_GROUP, error);
+    let state = GroupState::open(Arc::clone(&storages.state), METADATA_GROUP);
+    let state = state.map_err(|error| to_error(&error))?;
+    let topology_tx = watch::Sender::new(None);
+    let kind = GroupKind::Meta(topology_tx.clone());
+    let log = GroupLog::open_existing(Arc::clone(&storages.log), METADATA_GROUP);
+    let mut log = log.map_err(|error| to_error(&error))?;
+    let replica_state = ReplicaState::open(
         kind,
         state,
-        META,
+        METADATA_GROUP,
         Arc::clone(&storages.snapshots),
         log.clone(),
         Arc::default(),
     );
-    let core = core.await.map_err(|error| failed(&error))?;
-    let entries = log.try_get_log_entries(core.applied().index() + 1..).await;
-    for entry in entries.map_err(|error| failed(&error))? {
-        core.apply(entry, Proposer::Elsewhere).map_err(|error| failed(&error))?;
+    let replica_state = replica_state.await.map_err(|error| to_error(&error))?;
+    let entries = log.try_get_log_entries(replica_state.applied().index() + 1..).await;
+    for entry in entries.map_err(|error| to_error(&error))? {
+        replica_state.apply(entry, Proposer::Remote).map_err(|error| to_error(&error))?;
     }
-    let topology = published.borrow().clone().ok_or(RecoveryError::NotFormed)?;
+    let topology = topology_tx.borrow().clone().ok_or(RecoveryError::NotFormed)?;
     Ok(Topology::clone(&topology))
 }
 
 /// How far rows and snapshot reach.
-fn applied(storages: &Storages, group: GroupId) -> Result<(Applied, Applied), std::io::Error> {
+fn read_applied(
+    storages: &Stores,
+    group: GroupId,
+) -> Result<(AppliedState, AppliedState), std::io::Error> {
     let state = GroupState::open(Arc::clone(&storages.state), group);
     let rows = state.map_err(std::io::Error::other)?.durable_applied();
     let snapshot = storages.snapshots.current(group).map(|info| info.applied);
-    let decode = |bytes: Option<Bytes>| bytes.map(|bytes| Applied::decode(&bytes)).transpose();
+    let decode = |bytes: Option<Bytes>| bytes.map(|bytes| AppliedState::decode(&bytes)).transpose();
     Ok((decode(rows)?.unwrap_or_default(), decode(snapshot)?.unwrap_or_default()))
 }

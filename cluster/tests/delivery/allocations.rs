@@ -23,14 +23,14 @@ const ROUNDS: usize = 8;
 
 /// The most allocations a message may cost, all three nodes, their simulated disks and network and
 /// the clients together. A change that lowers the figure lowers this, too.
-const ALLOCATIONS_MAX: f64 = 63.2;
+const MAX_ALLOCATIONS: f64 = 63.2;
 /// The most bytes a message of 256 may allocate on its way.
-const BYTES_MAX: f64 = 16_900.0;
+const MAX_ALLOCATED_BYTES: f64 = 16_900.0;
 
 struct Traffic {
     cluster: Cluster,
     alice: Device,
-    bobs: Vec<Device>,
+    recipients: Vec<Device>,
     connections: Vec<Connection>,
     sent: usize,
 }
@@ -39,45 +39,50 @@ impl Traffic {
     async fn start(seed: u64) -> Self {
         let cluster = Cluster::start(seed).await;
         let alice = Device::register(&cluster, 0, "alice").await;
-        let (mut bobs, mut connections) = (Vec::new(), Vec::new());
+        let (mut recipients, mut connections) = (Vec::new(), Vec::new());
         for number in 0..MAILBOXES {
             let bob = Device::register(&cluster, 0, &format!("bob-{number}")).await;
             connections.push(bob.connect(&cluster, number % NODES, WINDOW).await);
-            bobs.push(bob);
+            recipients.push(bob);
         }
-        Self { cluster, alice, bobs, connections, sent: 0 }
+        Self { cluster, alice, recipients, connections, sent: 0 }
     }
 
     /// Sends as many messages as are in flight, waits until each is accepted and delivered, and
     /// acknowledges them.
-    async fn round(&mut self) {
-        let sending = (self.sent..self.sent + IN_FLIGHT).map(|number| {
+    async fn run_round(&mut self) {
+        let sends = (self.sent..self.sent + IN_FLIGHT).map(|number| {
             let relay = self.cluster.relay(number % NODES);
-            let mut message =
-                self.alice.message(&self.bobs[number % MAILBOXES], &id(number), Priority::Normal);
+            let mut message = self.alice.message(
+                &self.recipients[number % MAILBOXES],
+                &id(number),
+                Priority::Normal,
+            );
             message.content = vec![7; 256].into();
             async move { relay.send(message, deadline()).await.unwrap() }
         });
-        join_all(sending).await;
+        join_all(sends).await;
         self.sent += IN_FLIGHT;
         for connection in &mut self.connections {
-            let before = connection.got.len();
-            connection.read_to(before + IN_FLIGHT / MAILBOXES).await;
-            let got = &connection.got[before..];
-            let items: Vec<_> =
-                got.iter().map(|message| AckItem::Seq(message.priority, message.seq)).collect();
+            let before = connection.received.len();
+            connection.wait_for_messages(before + IN_FLIGHT / MAILBOXES).await;
+            let received = &connection.received[before..];
+            let items: Vec<_> = received
+                .iter()
+                .map(|message| AckItem::Seq(message.priority, message.seq))
+                .collect();
             connection.session.acknowledge(&items);
         }
         // What lingers before it is replicated.
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 
-    async fn is_settled(&self) {
-        let devices: Vec<_> = self.bobs.iter().map(|bob| Arc::new(bob.id.clone())).collect();
+    async fn wait_until_applied(&self) {
+        let devices: Vec<_> = self.recipients.iter().map(|bob| Arc::new(bob.id.clone())).collect();
         eventually("the nodes have applied the same", || {
             devices.iter().all(|device| {
-                let applied = self.cluster.applied(0, device);
-                (1..NODES).all(|node| self.cluster.applied(node, device) == applied)
+                let applied = self.cluster.applied_index(0, device);
+                (1..NODES).all(|node| self.cluster.applied_index(node, device) == applied)
             })
         })
         .await;
@@ -89,7 +94,7 @@ fn id(number: usize) -> String {
 }
 
 #[test]
-fn sim_a_message_costs_no_more_allocations_than_it_did() {
+fn sim_allocations_per_message_stay_within_budget() {
     heliograph_cluster::simulation::seed_raft(41);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
@@ -98,21 +103,21 @@ fn sim_a_message_costs_no_more_allocations_than_it_did() {
         .unwrap();
     let mut traffic = runtime.block_on(async {
         let mut traffic = Traffic::start(41).await;
-        traffic.round().await;
+        traffic.run_round().await;
         traffic
     });
-    let counted = measure(|| {
+    let stats = measure(|| {
         runtime.block_on(async {
             for _ in 0..ROUNDS {
-                traffic.round().await;
+                traffic.run_round().await;
             }
-            traffic.is_settled().await;
+            traffic.wait_until_applied().await;
         });
     });
     let messages = (ROUNDS * IN_FLIGHT) as f64;
-    let allocations = counted.count_total as f64 / messages;
-    let bytes = counted.bytes_total as f64 / messages;
+    let allocations = stats.count_total as f64 / messages;
+    let bytes = stats.bytes_total as f64 / messages;
     println!("{allocations:.2} allocations and {bytes:.0} bytes a message");
-    assert!(allocations <= ALLOCATIONS_MAX, "{allocations:.2} allocations a message");
-    assert!(bytes <= BYTES_MAX, "{bytes:.0} bytes allocated a message");
+    assert!(allocations <= MAX_ALLOCATIONS, "{allocations:.2} allocations a message");
+    assert!(bytes <= MAX_ALLOCATED_BYTES, "{bytes:.0} bytes allocated a message");
 }

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use heliograph_contracts::{
-    Fetch, Outgoing, RelayError,
-    admin::{AdminError, AlarmKind, BlobPiece, ClusterHealth},
+    FetchOptions, NewMessage, RelayError,
+    admin::{AdminError, AlarmKind, BlobChunkRef, ClusterHealth},
     blobs::BlobError,
-    entities::{ChangeError, EntityError, EntityId, EntityKind, Rows, Stop},
-    model::{Blob, CONTENT_BYTES_MAX, PIECE_BYTES, Priority, Uploaded},
+    entities::{ChangeError, EntityError, EntityId, EntityKind, Transaction, TxnError},
+    model::{Blob, CHUNK_BYTES, MAX_CONTENT_BYTES, Priority, UploadedBlob},
 };
 
 use crate::{
@@ -18,37 +18,37 @@ use crate::{
 };
 
 /// Longer than a replica takes to notice what it lacks or may remove.
-const TENDED: Duration = Duration::from_secs(5);
+const REPAIR_DELAY: Duration = Duration::from_secs(5);
 
 /// A message whose content tells it from others.
-fn large(from: &Device, to: &Device, id: &str, bytes: usize) -> Outgoing {
+fn large_message(from: &Device, to: &Device, id: &str, bytes: usize) -> NewMessage {
     let content: Vec<u8> = id.bytes().cycle().take(bytes).collect();
-    Outgoing { content: content.into(), ..from.message(to, id, Priority::Normal) }
+    NewMessage { content: content.into(), ..from.message(to, id, Priority::Normal) }
 }
 
-async fn start(seed: u64) -> (Cluster, Device, Device) {
-    let cluster = Cluster::start_latest(seed).await;
+async fn start_cluster(seed: u64) -> (Cluster, Device, Device) {
+    let cluster = Cluster::start_with_all_features(seed).await;
     let alice = Device::register(&cluster, 0, "alice").await;
     let bob = Device::register(&cluster, 0, "bob").await;
     (cluster, alice, bob)
 }
 
 #[test]
-fn sim_a_large_message_arrives_whole_while_its_leader_dies() {
+fn sim_large_messages_arrive_intact_despite_leader_crash() {
     simulate(71, |seed| async move {
-        let (mut cluster, alice, bob) = start(seed).await;
-        let leader = cluster.leader_of(&bob.id).await;
-        let (one, other) = ((leader + 1) % NODES, (leader + 2) % NODES);
-        let mut connection = bob.connect(&cluster, other, WINDOW).await;
-        let sender = alice.connect(&cluster, one, WINDOW).await;
+        let (mut cluster, alice, bob) = start_cluster(seed).await;
+        let leader = cluster.wait_for_leader(&bob.id).await;
+        let (sender_node, recipient_node) = ((leader + 1) % NODES, (leader + 2) % NODES);
+        let mut connection = bob.connect(&cluster, recipient_node, WINDOW).await;
+        let sender = alice.connect(&cluster, sender_node, WINDOW).await;
         // All are under way at once, in one order.
         let send = |id: &str, bytes| {
             let session = std::sync::Arc::clone(&sender.session);
-            tokio::spawn(session.send(large(&alice, &bob, id, bytes), deadline()))
+            tokio::spawn(session.send(large_message(&alice, &bob, id, bytes), deadline()))
         };
         let sent = [
             send("1", 10),
-            send("2", CONTENT_BYTES_MAX),
+            send("2", MAX_CONTENT_BYTES),
             send("3", 10),
             send("4", 100_000),
             send("5", 10),
@@ -58,128 +58,140 @@ fn sim_a_large_message_arrives_whole_while_its_leader_dies() {
         for (number, sent) in (1..).zip(sent) {
             assert_eq!(sent.await.unwrap().map(|accepted| accepted.seq), Ok(number));
         }
-        connection.read_to(5).await;
+        connection.wait_for_messages(5).await;
         assert_eq!(connection.ids(), ["1", "2", "3", "4", "5"]);
-        let lengths: Vec<_> = connection.got.iter().map(|message| message.content.len()).collect();
-        assert_eq!(lengths, [10, CONTENT_BYTES_MAX, 10, 100_000, 10]);
-        let second = &connection.got[1];
+        let lengths: Vec<_> =
+            connection.received.iter().map(|message| message.content.len()).collect();
+        assert_eq!(lengths, [10, MAX_CONTENT_BYTES, 10, 100_000, 10]);
+        let second = &connection.received[1];
         assert!(second.blob.is_none() && second.content.iter().all(|byte| *byte == b'2'));
     });
 }
 
 #[test]
-fn sim_what_a_large_message_took_is_free_once_it_is_acknowledged() {
+fn sim_blob_is_deleted_after_message_is_acked() {
     simulate(72, |seed| async move {
-        let (mut cluster, alice, bob) = start(seed).await;
-        let message = || large(&alice, &bob, "m", 500_000);
+        let (mut cluster, alice, bob) = start_cluster(seed).await;
+        let message = || large_message(&alice, &bob, "m", 500_000);
         let accepted = cluster.relay(0).send(message(), deadline()).await.unwrap();
         assert_eq!((accepted.seq, accepted.duplicate), (1, false));
-        eventually("all replicas have it", || cluster.pieces() == [1; NODES]).await;
-        for at in 0..NODES {
-            let got = bob.receive(&cluster, at, Duration::ZERO).await;
-            assert_eq!((ids(&got), got[0].content.len()), (vec!["m".to_owned()], 500_000));
+        eventually("all replicas have it", || cluster.chunk_counts() == [1; NODES]).await;
+        for node in 0..NODES {
+            let received = bob.receive(&cluster, node, Duration::ZERO).await;
+            assert_eq!(
+                (ids(&received), received[0].content.len()),
+                (vec!["m".to_owned()], 500_000)
+            );
         }
         assert_eq!(bob.acknowledge(&cluster, 1, &["m"]).await, 1);
-        eventually("nothing is left", || cluster.pieces() == [0; NODES]).await;
+        eventually("nothing is left", || cluster.chunk_counts() == [0; NODES]).await;
         // What an upload left that nobody took goes when its time is over: at a start at the latest.
         cluster.stop(2).await;
-        cluster.add_piece(2, &bob.id, 1);
-        cluster.boot(2).await;
-        eventually("that is gone", || cluster.pieces()[2] == 0).await;
+        cluster.add_orphan_chunk(2, &bob.id, 1);
+        cluster.start_node(2).await;
+        eventually("that is gone", || cluster.chunk_counts()[2] == 0).await;
         let accepted = cluster.relay(2).send(message(), deadline()).await.unwrap();
         assert!(accepted.duplicate);
-        let other = Outgoing { content: Bytes::from(vec![7; 500_000]), ..message() };
-        let refused = cluster.relay(0).send(other, deadline()).await;
-        assert_eq!(refused, Err(RelayError::MessageConflict));
+        let other = NewMessage { content: Bytes::from(vec![7; 500_000]), ..message() };
+        let rejected = cluster.relay(0).send(other, deadline()).await;
+        assert_eq!(rejected, Err(RelayError::MessageConflict));
     });
 }
 
 #[test]
-fn sim_a_replica_gets_what_it_missed_or_lost() {
+fn sim_replica_repairs_missing_and_corrupt_chunks() {
     simulate(73, |seed| async move {
-        let (mut cluster, alice, bob) = start(seed).await;
-        let leader = cluster.leader_of(&bob.id).await;
-        let away = (leader + 1) % NODES;
-        cluster.crash(away);
-        cluster.relay(leader).send(large(&alice, &bob, "m", 90_000), deadline()).await.unwrap();
-        assert_eq!(cluster.pieces()[away], 0);
-        cluster.boot(away).await;
-        cluster.ready().await;
-        eventually("it has what it missed", || cluster.pieces()[away] == 1).await;
+        let (mut cluster, alice, bob) = start_cluster(seed).await;
+        let leader = cluster.wait_for_leader(&bob.id).await;
+        let offline = (leader + 1) % NODES;
+        cluster.crash(offline);
+        cluster
+            .relay(leader)
+            .send(large_message(&alice, &bob, "m", 90_000), deadline())
+            .await
+            .unwrap();
+        assert_eq!(cluster.chunk_counts()[offline], 0);
+        cluster.start_node(offline).await;
+        cluster.wait_until_ready().await;
+        eventually("it has what it missed", || cluster.chunk_counts()[offline] == 1).await;
         // Damage is noticed when it is read, and mended.
-        cluster.damage_pieces(away);
-        let got = bob.receive(&cluster, away, Duration::ZERO).await;
-        assert_eq!(got[0].content.len(), 90_000);
-        tokio::time::sleep(TENDED).await;
-        for other in (0..NODES).filter(|other| *other != away) {
-            cluster.damage_pieces(other);
+        cluster.corrupt_chunks(offline);
+        let received = bob.receive(&cluster, offline, Duration::ZERO).await;
+        assert_eq!(received[0].content.len(), 90_000);
+        tokio::time::sleep(REPAIR_DELAY).await;
+        for other in (0..NODES).filter(|other| *other != offline) {
+            cluster.corrupt_chunks(other);
         }
-        let got = bob.receive(&cluster, leader, Duration::ZERO).await;
-        assert_eq!((got[0].content.len(), got[0].message_id.as_str()), (90_000, "m"));
+        let received = bob.receive(&cluster, leader, Duration::ZERO).await;
+        assert_eq!((received[0].content.len(), received[0].message_id.as_str()), (90_000, "m"));
     });
 }
 
 /// Reads a whole blob at a node, as doors do: piece by piece.
-async fn read(cluster: &Cluster, at: usize, holder: &EntityId, blob: &Blob) -> Vec<u8> {
-    let mut read = Vec::new();
+async fn read_blob(cluster: &Cluster, node: usize, holder: &EntityId, blob: &Blob) -> Vec<u8> {
+    let mut content = Vec::new();
     loop {
-        let range = read.len() as u64..u64::MAX;
-        let part = cluster.node(at).blobs().read(holder, blob, range, deadline()).await.unwrap();
-        if part.is_empty() {
-            return read;
+        let range = content.len() as u64..u64::MAX;
+        let chunk = cluster.node(node).blobs().read(holder, blob, range, deadline()).await.unwrap();
+        if chunk.is_empty() {
+            return content;
         }
-        read.extend_from_slice(&part);
+        content.extend_from_slice(&chunk);
     }
 }
 
 #[test]
-fn sim_a_row_of_an_entity_holds_what_was_written_through_any_node() {
+fn sim_entity_row_references_blob_uploaded_through_different_nodes() {
     simulate(74, |seed| async move {
-        let (mut cluster, _, bob) = start(seed).await;
+        let (mut cluster, _, bob) = start_cluster(seed).await;
         let album = EntityId::new(EntityKind(1), bob.id.as_str()).unwrap();
-        let pieces = [vec![1; PIECE_BYTES], vec![2; PIECE_BYTES], vec![3; 1000]];
-        let upload = cluster.node(0).blobs().begin(&album).unwrap();
+        let chunks = [vec![1; CHUNK_BYTES], vec![2; CHUNK_BYTES], vec![3; 1000]];
+        let upload = cluster.node(0).blobs().start_upload(&album).unwrap();
         // Each replica misses another piece.
-        for (index, piece) in (0..).zip(&pieces) {
-            let (away, at) = (index, (index + 1) % NODES);
-            cluster.crash(away);
-            let blobs = cluster.node(at).blobs();
-            let piece = piece.clone().into();
-            blobs.write(&album, &upload, index as u32, piece, deadline()).await.unwrap();
-            cluster.boot(away).await;
-            cluster.ready().await;
+        for (index, chunk) in (0..).zip(&chunks) {
+            let (offline, node) = (index, (index + 1) % NODES);
+            cluster.crash(offline);
+            let blobs = cluster.node(node).blobs();
+            let chunk = chunk.clone().into();
+            blobs.write_chunk(&album, &upload, index as u32, chunk, deadline()).await.unwrap();
+            cluster.start_node(offline).await;
+            cluster.wait_until_ready().await;
         }
-        let bytes = pieces.iter().map(Vec::len).sum::<usize>() as u64;
+        let bytes = chunks.iter().map(Vec::len).sum::<usize>() as u64;
         let blobs = cluster.node(2).blobs();
-        let too_much = blobs.finish(&album, &upload, bytes + PIECE_BYTES as u64, deadline()).await;
-        assert_eq!(too_much, Err(BlobError::Incomplete));
-        let uploaded = blobs.finish(&album, &upload, bytes, deadline()).await.unwrap();
+        let oversized =
+            blobs.finish_upload(&album, &upload, bytes + CHUNK_BYTES as u64, deadline()).await;
+        assert_eq!(oversized, Err(BlobError::Incomplete));
+        let uploaded = blobs.finish_upload(&album, &upload, bytes, deadline()).await.unwrap();
 
         let entities = cluster.node(1).entities();
-        let hold = async |key: &str, uploaded: &Uploaded| {
-            let hold = |rows: &mut Rows<'_>| -> Result<(), Stop> {
+        let attach = async |key: &str, uploaded: &UploadedBlob| {
+            let attach = |rows: &mut Transaction<'_>| -> Result<(), TxnError> {
                 rows.put_blob(key, uploaded, |blob| blob);
                 Ok(())
             };
-            entities.change(&album, entities.once(), deadline(), hold).await
+            entities.transact(&album, entities.new_idempotency_key(), deadline(), attach).await
         };
-        hold("picture", &uploaded).await.unwrap();
-        let twice = hold("copy", &uploaded).await;
-        assert_eq!(twice, Err(ChangeError::Failed(EntityError::NotUploaded)));
-        let find = |rows: &mut Rows<'_>| rows.get::<Blob>("picture");
+        attach("picture", &uploaded).await.unwrap();
+        let second = attach("copy", &uploaded).await;
+        assert_eq!(second, Err(ChangeError::Failed(EntityError::NotUploaded)));
+        let find = |rows: &mut Transaction<'_>| rows.get::<Blob>("picture");
         let blob = entities.read(&album, deadline(), find).await.unwrap().unwrap();
-        for at in 0..NODES {
-            assert!(read(&cluster, at, &album, &blob).await == pieces.concat(), "at {at}");
+        for node in 0..NODES {
+            assert!(read_blob(&cluster, node, &album, &blob).await == chunks.concat(), "at {node}");
         }
-        eventually("all are whole", || cluster.pieces() == [pieces.len(); NODES]).await;
-        let delete = |rows: &mut Rows<'_>| -> Result<(), Stop> {
+        eventually("all are whole", || cluster.chunk_counts() == [chunks.len(); NODES]).await;
+        let delete = |rows: &mut Transaction<'_>| -> Result<(), TxnError> {
             rows.delete("picture");
             Ok(())
         };
-        entities.change(&album, entities.once(), deadline(), delete).await.unwrap();
-        eventually("nothing is left", || cluster.pieces() == [0; NODES]).await;
-        let gone = cluster.node(0).blobs().read(&album, &blob, 0..1, deadline()).await;
-        assert_eq!(gone, Err(BlobError::Gone));
+        entities
+            .transact(&album, entities.new_idempotency_key(), deadline(), delete)
+            .await
+            .unwrap();
+        eventually("nothing is left", || cluster.chunk_counts() == [0; NODES]).await;
+        let deleted = cluster.node(0).blobs().read(&album, &blob, 0..1, deadline()).await;
+        assert_eq!(deleted, Err(BlobError::Gone));
     });
 }
 
@@ -191,24 +203,24 @@ async fn health(cluster: &Cluster) -> ClusterHealth {
     cluster.node(0).admin().status(deadline()).await.unwrap().health
 }
 
-async fn alarms_clear(cluster: &Cluster) {
-    let is_quiet = |index| cluster.node(index).alarms().list(0).is_empty();
-    eventually("the alarms clear", || (0..NODES).all(is_quiet)).await;
+async fn wait_for_alarms_to_clear(cluster: &Cluster) {
+    let has_no_alarms = |index| cluster.node(index).alarms().list(0).is_empty();
+    eventually("the alarms clear", || (0..NODES).all(has_no_alarms)).await;
     assert_eq!(health(cluster).await, ClusterHealth::Healthy);
 }
 
 /// Starts a cluster in which a large message and then a small one wait for Bob.
-async fn start_with_waiting_messages(seed: u64) -> (Cluster, Device) {
-    let (cluster, alice, bob) = start(seed).await;
-    cluster.relay(0).send(large(&alice, &bob, "large", 90_000), deadline()).await.unwrap();
+async fn start_with_pending_messages(seed: u64) -> (Cluster, Device) {
+    let (cluster, alice, bob) = start_cluster(seed).await;
+    cluster.relay(0).send(large_message(&alice, &bob, "large", 90_000), deadline()).await.unwrap();
     alice.send(&cluster, 0, &bob, "small").await.unwrap();
-    tokio::time::sleep(TENDED).await;
-    assert_eq!(cluster.pieces(), [1; NODES]);
+    tokio::time::sleep(REPAIR_DELAY).await;
+    assert_eq!(cluster.chunk_counts(), [1; NODES]);
     (cluster, bob)
 }
 
 async fn lose_every_copy(cluster: &Cluster) {
-    (0..NODES).for_each(|index| cluster.delete_pieces(index));
+    (0..NODES).for_each(|index| cluster.delete_chunks(index));
     let is_raised = |index| {
         has_alarm(cluster, index, AlarmKind::BlobsLost)
             && !has_alarm(cluster, index, AlarmKind::BlobsMissing)
@@ -223,129 +235,139 @@ async fn contents_lost(cluster: &Cluster, bob: &Device) -> Vec<bool> {
 }
 
 #[test]
-fn sim_blobs_deleted_on_each_node_in_turn_are_repaired_without_a_read() {
+fn sim_blobs_deleted_on_each_node_are_repaired_without_reads() {
     simulate(75, |seed| async move {
-        let (cluster, bob) = start_with_waiting_messages(seed).await;
+        let (cluster, bob) = start_with_pending_messages(seed).await;
         for index in 0..NODES {
             let deleted = tokio::time::Instant::now();
-            cluster.delete_pieces(index);
+            cluster.delete_chunks(index);
             eventually("an alarm", || has_alarm(&cluster, index, AlarmKind::BlobsMissing)).await;
             assert_eq!(health(&cluster).await, ClusterHealth::Degraded);
-            eventually("the repair", || cluster.pieces()[index] == 1).await;
+            eventually("the repair", || cluster.chunk_counts()[index] == 1).await;
             assert!(deleted.elapsed() < Duration::from_secs(6), "{:?}", deleted.elapsed());
-            alarms_clear(&cluster).await;
+            wait_for_alarms_to_clear(&cluster).await;
         }
         assert_eq!(bob.receive(&cluster, 0, Duration::ZERO).await[0].content.len(), 90_000);
     });
 }
 
 #[test]
-fn sim_blob_whose_last_copy_is_unreachable_is_not_lost() {
+fn sim_blob_with_unreachable_last_copy_is_not_reported_lost() {
     simulate(76, |seed| async move {
-        let (mut cluster, bob) = start_with_waiting_messages(seed).await;
+        let (mut cluster, bob) = start_with_pending_messages(seed).await;
         cluster.crash(2);
-        (0..2).for_each(|index| cluster.delete_pieces(index));
+        (0..2).for_each(|index| cluster.delete_chunks(index));
         tokio::time::sleep(Duration::from_secs(30)).await;
         for index in 0..2 {
             assert!(has_alarm(&cluster, index, AlarmKind::BlobsMissing));
             assert!(!has_alarm(&cluster, index, AlarmKind::BlobsLost));
-            assert_eq!(cluster.relay(index).status().not_ready, None, "it serves other mailboxes");
+            assert_eq!(
+                cluster.relay(index).status().not_ready_reason,
+                None,
+                "it serves other mailboxes"
+            );
         }
-        let fetch = Fetch { limit: 10, wait: Duration::ZERO, after: None };
+        let fetch = FetchOptions { limit: 10, wait: Duration::ZERO, after: None };
         let received = cluster.relay(0).receive(&bob.id, fetch, deadline()).await;
         assert_eq!(received, Err(RelayError::Unavailable));
-        cluster.boot(2).await;
-        cluster.ready().await;
-        alarms_clear(&cluster).await;
-        assert_eq!(cluster.pieces(), [1; NODES]);
+        cluster.start_node(2).await;
+        cluster.wait_until_ready().await;
+        wait_for_alarms_to_clear(&cluster).await;
+        assert_eq!(cluster.chunk_counts(), [1; NODES]);
     });
 }
 
 #[test]
-fn sim_recipient_and_operator_are_told_when_every_copy_is_lost() {
+fn sim_loss_of_all_copies_is_reported_to_recipient_and_operator() {
     simulate(77, |seed| async move {
-        let (cluster, bob) = start_with_waiting_messages(seed).await;
+        let (cluster, bob) = start_with_pending_messages(seed).await;
         lose_every_copy(&cluster).await;
         assert_eq!(health(&cluster).await, ClusterHealth::Degraded);
         assert_eq!(contents_lost(&cluster, &bob).await, [true, false]);
         let mut connection = bob.connect(&cluster, 2, WINDOW).await;
-        connection.read_to(2).await;
+        connection.wait_for_messages(2).await;
         assert_eq!(connection.ids(), ["large", "small"]);
-        assert!(connection.got[0].is_content_lost() && connection.got[0].content.is_empty());
+        assert!(
+            connection.received[0].is_content_lost() && connection.received[0].content.is_empty()
+        );
         assert_eq!(bob.acknowledge(&cluster, 0, &["large"]).await, 1);
-        alarms_clear(&cluster).await;
+        wait_for_alarms_to_clear(&cluster).await;
     });
 }
 
 #[test]
 fn sim_lost_blob_copied_back_to_one_node_is_repaired_everywhere() {
     simulate(78, |seed| async move {
-        let (cluster, bob) = start_with_waiting_messages(seed).await;
-        let (place, file) = cluster.blob_disk(0).files().pop_first().unwrap();
+        let (cluster, bob) = start_with_pending_messages(seed).await;
+        let (key, file) = cluster.blob_disk(0).files().pop_first().unwrap();
         lose_every_copy(&cluster).await;
-        cluster.blob_disk(1).overwrite(place, file);
-        alarms_clear(&cluster).await;
-        assert_eq!(cluster.pieces(), [1; NODES]);
+        cluster.blob_disk(1).overwrite(key, file);
+        wait_for_alarms_to_clear(&cluster).await;
+        assert_eq!(cluster.chunk_counts(), [1; NODES]);
         assert_eq!(contents_lost(&cluster, &bob).await, [false, false]);
     });
 }
 
 #[test]
-fn sim_accepted_blob_loss_clears_the_alarm_for_good_and_still_tells_the_recipient() {
+fn sim_accepted_blob_loss_clears_alarm_but_recipient_sees_loss() {
     simulate(79, |seed| async move {
-        let (mut cluster, bob) = start_with_waiting_messages(seed).await;
-        let ((group, blob, piece), _) = cluster.blob_disk(0).files().pop_first().unwrap();
+        let (mut cluster, bob) = start_with_pending_messages(seed).await;
+        let ((group, blob, chunk), _) = cluster.blob_disk(0).files().pop_first().unwrap();
         let admin = cluster.node(0).admin();
         assert_eq!(admin.accept_blob_loss(deadline()).await, Ok(0));
         lose_every_copy(&cluster).await;
         let blob = format!("{:032x}", u128::from_be_bytes(blob.0));
-        let backed_up = admin.blob(BlobPiece { group: group.0, blob, piece }, deadline()).await;
+        let backed_up =
+            admin.read_blob_chunk(BlobChunkRef { group: group.0, blob, chunk }, deadline()).await;
         assert_eq!(backed_up, Err(AdminError::BlobLost(group.0)));
 
         // The files may have been copied back to the node that is down.
         cluster.crash(2);
-        tokio::time::sleep(TENDED).await;
+        tokio::time::sleep(REPAIR_DELAY).await;
         assert!(admin.accept_blob_loss(deadline()).await.is_err());
-        cluster.boot(2).await;
-        cluster.ready().await;
-        tokio::time::sleep(TENDED).await;
+        cluster.start_node(2).await;
+        cluster.wait_until_ready().await;
+        tokio::time::sleep(REPAIR_DELAY).await;
 
         assert_eq!(admin.accept_blob_loss(deadline()).await, Ok(1));
-        alarms_clear(&cluster).await;
+        wait_for_alarms_to_clear(&cluster).await;
         cluster.stop(1).await;
-        cluster.boot(1).await;
-        cluster.ready().await;
-        tokio::time::sleep(2 * TENDED).await;
+        cluster.start_node(1).await;
+        cluster.wait_until_ready().await;
+        tokio::time::sleep(2 * REPAIR_DELAY).await;
         assert_eq!(health(&cluster).await, ClusterHealth::Healthy);
         assert_eq!(contents_lost(&cluster, &bob).await, [true, false]);
     });
 }
 
 #[test]
-fn sim_blob_is_repaired_when_no_replica_has_all_of_its_pieces() {
+fn sim_blob_is_repaired_when_no_replica_has_all_chunks() {
     simulate(80, |seed| async move {
-        let (cluster, _, bob) = start(seed).await;
+        let (cluster, _, bob) = start_cluster(seed).await;
         let album = EntityId::new(EntityKind(1), bob.id.as_str()).unwrap();
         let (blobs, entities) = (cluster.node(0).blobs(), cluster.node(0).entities());
-        let upload = blobs.begin(&album).unwrap();
+        let upload = blobs.start_upload(&album).unwrap();
         for index in 0..3 {
-            let piece = vec![7; PIECE_BYTES].into();
-            blobs.write(&album, &upload, index, piece, deadline()).await.unwrap();
+            let chunk = vec![7; CHUNK_BYTES].into();
+            blobs.write_chunk(&album, &upload, index, chunk, deadline()).await.unwrap();
         }
-        let bytes = 3 * PIECE_BYTES as u64;
-        let uploaded = blobs.finish(&album, &upload, bytes, deadline()).await.unwrap();
-        let hold = |rows: &mut Rows<'_>| -> Result<(), Stop> {
+        let bytes = 3 * CHUNK_BYTES as u64;
+        let uploaded = blobs.finish_upload(&album, &upload, bytes, deadline()).await.unwrap();
+        let attach = |rows: &mut Transaction<'_>| -> Result<(), TxnError> {
             rows.put_blob("picture", &uploaded, |blob| blob);
             Ok(())
         };
-        entities.change(&album, entities.once(), deadline(), hold).await.unwrap();
-        tokio::time::sleep(TENDED).await;
+        entities
+            .transact(&album, entities.new_idempotency_key(), deadline(), attach)
+            .await
+            .unwrap();
+        tokio::time::sleep(REPAIR_DELAY).await;
         for index in 0..NODES {
             let disk = cluster.blob_disk(index);
-            let others = disk.files().into_keys().filter(|place| place.2 as usize != index);
-            others.for_each(|place| disk.lose(place));
+            let others = disk.files().into_keys().filter(|key| key.2 as usize != index);
+            others.for_each(|key| disk.remove(key));
         }
-        eventually("the repair", || cluster.pieces() == [3; NODES]).await;
+        eventually("the repair", || cluster.chunk_counts() == [3; NODES]).await;
         lose_every_copy(&cluster).await;
         let lost = blobs.read(&album, &uploaded.blob, 0..1, deadline()).await;
         assert_eq!(lost, Err(BlobError::Lost));

@@ -16,19 +16,19 @@ use tokio::time::Instant;
 
 #[derive(Default)]
 struct State {
-    pause: Duration,
+    delay: Duration,
     /// So many calls more succeed, then all are lost until that changes.
-    breaks_after: Option<usize>,
+    fail_after: Option<usize>,
     delivered: Vec<(usize, u64)>,
     /// Calls under way of each node, and the most there were.
-    under_way: BTreeMap<NodeId, usize>,
-    most_under_way: usize,
+    in_flight: BTreeMap<NodeId, usize>,
+    max_in_flight: usize,
     lost: usize,
 }
 
 /// What becomes of calls on the bulk lane, for all nodes of a cluster.
 #[derive(Clone, Default)]
-pub(crate) struct Bulk(Arc<Mutex<State>>);
+pub(crate) struct BulkLaneFaults(Arc<Mutex<State>>);
 
 /// Enough of a call to see a repetition: its length and a hash.
 fn digest(bytes: &[u8]) -> (usize, u64) {
@@ -37,19 +37,19 @@ fn digest(bytes: &[u8]) -> (usize, u64) {
     (bytes.len(), hasher.finish())
 }
 
-impl Bulk {
+impl BulkLaneFaults {
     /// Each call takes this much longer.
-    pub(crate) fn slow_down(&self, pause: Duration) {
-        self.0.lock().pause = pause;
+    pub(crate) fn set_delay(&self, delay: Duration) {
+        self.0.lock().delay = delay;
     }
 
     /// The connection breaks after so many calls, until it is mended.
-    pub(crate) fn breaks_after(&self, calls: usize) {
-        self.0.lock().breaks_after = Some(calls);
+    pub(crate) fn fail_after(&self, calls: usize) {
+        self.0.lock().fail_after = Some(calls);
     }
 
-    pub(crate) fn mend(&self) {
-        self.0.lock().breaks_after = None;
+    pub(crate) fn heal(&self) {
+        self.0.lock().fail_after = None;
     }
 
     /// Calls that were lost.
@@ -58,71 +58,71 @@ impl Bulk {
     }
 
     /// Large calls that arrived: pieces of snapshots. How many, and how many different ones.
-    pub(crate) fn pieces(&self) -> (usize, usize) {
+    pub(crate) fn chunks(&self) -> (usize, usize) {
         let state = self.0.lock();
-        let mut pieces: Vec<_> =
+        let mut chunks: Vec<_> =
             state.delivered.iter().filter(|(bytes, _)| *bytes > 64 * 1024).collect();
-        let all = pieces.len();
-        pieces.sort();
-        pieces.dedup();
-        (all, pieces.len())
+        let total = chunks.len();
+        chunks.sort();
+        chunks.dedup();
+        (total, chunks.len())
     }
 
     /// The most calls that one node had under way at a time.
-    pub(crate) fn most_under_way(&self) -> usize {
-        self.0.lock().most_under_way
+    pub(crate) fn max_in_flight(&self) -> usize {
+        self.0.lock().max_in_flight
     }
 
-    fn begin(&self, node: NodeId) -> UnderWay {
+    fn start_call(&self, node: NodeId) -> InFlightGuard {
         let mut state = self.0.lock();
-        let count = state.under_way.entry(node).or_default();
+        let count = state.in_flight.entry(node).or_default();
         *count += 1;
         let count = *count;
-        state.most_under_way = state.most_under_way.max(count);
-        UnderWay { bulk: self.clone(), node }
+        state.max_in_flight = state.max_in_flight.max(count);
+        InFlightGuard { faults: self.clone(), node }
     }
 
-    fn breaks(&self) -> bool {
+    fn should_fail(&self) -> bool {
         let mut state = self.0.lock();
-        let breaks = state.breaks_after == Some(0);
-        state.lost += usize::from(breaks);
-        breaks
+        let should_fail = state.fail_after == Some(0);
+        state.lost += usize::from(should_fail);
+        should_fail
     }
 
-    fn arrived(&self, digest: (usize, u64)) {
+    fn record_delivery(&self, digest: (usize, u64)) {
         let mut state = self.0.lock();
         state.delivered.push(digest);
-        if let Some(left) = &mut state.breaks_after {
-            *left = left.saturating_sub(1);
+        if let Some(remaining) = &mut state.fail_after {
+            *remaining = remaining.saturating_sub(1);
         }
     }
 
     /// A node's network with this bulk lane.
-    pub(crate) fn over(&self, inner: Arc<SimNetwork>) -> Arc<dyn Network> {
-        Arc::new(Slowed { inner, bulk: self.clone() })
+    pub(crate) fn wrap(&self, inner: Arc<SimNetwork>) -> Arc<dyn Network> {
+        Arc::new(FaultyNetwork { inner, faults: self.clone() })
     }
 }
 
 /// A call that is under way until this is dropped.
-struct UnderWay {
-    bulk: Bulk,
+struct InFlightGuard {
+    faults: BulkLaneFaults,
     node: NodeId,
 }
 
-impl Drop for UnderWay {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
-        *self.bulk.0.lock().under_way.get_mut(&self.node).unwrap() -= 1;
+        *self.faults.0.lock().in_flight.get_mut(&self.node).unwrap() -= 1;
     }
 }
 
-struct Slowed {
+struct FaultyNetwork {
     inner: Arc<SimNetwork>,
-    bulk: Bulk,
+    faults: BulkLaneFaults,
 }
 
-impl Network for Slowed {
-    fn local(&self) -> NodeId {
-        self.inner.local()
+impl Network for FaultyNetwork {
+    fn local_id(&self) -> NodeId {
+        self.inner.local_id()
     }
 
     fn serve(&self, handler: Arc<dyn Handler>) {
@@ -151,18 +151,18 @@ impl Network for Slowed {
         if lane != Lane::Bulk {
             return self.inner.call(to, lane, request, deadline);
         }
-        let (inner, bulk) = (Arc::clone(&self.inner), self.bulk.clone());
+        let (inner, faults) = (Arc::clone(&self.inner), self.faults.clone());
         Box::pin(async move {
             let digest = digest(&request);
-            let _under_way = bulk.begin(inner.local());
-            let pause = bulk.0.lock().pause;
-            tokio::time::sleep(pause).await;
-            if bulk.breaks() {
-                return Err(CallError::Lost(to));
+            let _guard = faults.start_call(inner.local_id());
+            let delay = faults.0.lock().delay;
+            tokio::time::sleep(delay).await;
+            if faults.should_fail() {
+                return Err(CallError::ConnectionLost(to));
             }
-            let answer = inner.call(to, lane, request, deadline).await?;
-            bulk.arrived(digest);
-            Ok(answer)
+            let response = inner.call(to, lane, request, deadline).await?;
+            faults.record_delivery(digest);
+            Ok(response)
         })
     }
 

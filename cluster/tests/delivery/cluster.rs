@@ -3,15 +3,15 @@
 use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster::{
-    CheckpointConfig, Config, FEATURES_KNOWN, FirstMember, Node, Storages, Topology, machine,
+    CheckpointConfig, Config, InitialMember, Node, SUPPORTED_FEATURES, Stores, Topology, machine,
     model::ShardId,
 };
-use heliograph_contracts::{Clock, Entropy, Relay, Surroundings, model::DeviceId};
+use heliograph_contracts::{Clock, Entropy, Env, Relay, model::DeviceId};
 use heliograph_storage::{
-    GroupId, Keyring, LogStore as _, MemoryBlobDisk, MemoryBlobs, MemoryDisk, MemoryLog,
-    MemorySnapshotDisk, MemorySnapshots, MemoryStateDisk, MemoryStore, Position,
+    GroupId, Keyring, LogPosition, LogStore as _, MemoryBlobDisk, MemoryBlobStore, MemoryLog,
+    MemoryLogDisk, MemorySnapshotDisk, MemorySnapshots, MemoryStateDisk, MemoryStore,
 };
-use heliograph_transport::{Announcement, NodeId, SimFabric};
+use heliograph_transport::{Capabilities, NodeId, SimFabric};
 use parking_lot::Mutex;
 use rand::{RngCore, SeedableRng, rngs::SmallRng};
 use tokio::{
@@ -20,12 +20,15 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use crate::{bulk::Bulk, entities::domains, slow_log::SlowLog, space::Space, traces::Told};
+use crate::{
+    bulk::BulkLaneFaults, entities::handlers, slow_log::SlowLog, space::FakeDiskSpace,
+    traces::SpanRecorder,
+};
 
 pub(crate) const NODES: usize = 3;
 const SHARDS: u16 = 4;
 /// How long anything may take before a test fails, in simulated time.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct SimClock(Instant);
 
@@ -43,10 +46,10 @@ impl Entropy for SimEntropy {
     }
 }
 
-struct Live {
+struct RunningNode {
     node: Node,
     log: Arc<MemoryLog>,
-    syncing: JoinHandle<()>,
+    sync_task: JoinHandle<()>,
 }
 
 /// Three nodes.
@@ -54,18 +57,18 @@ pub(crate) struct Cluster {
     seed: u64,
     origin: Instant,
     pub(crate) fabric: SimFabric,
-    disks: Vec<(Arc<MemoryDisk>, MemoryStateDisk, MemorySnapshotDisk, MemoryBlobDisk)>,
-    live: Vec<Option<Live>>,
+    disks: Vec<(Arc<MemoryLogDisk>, MemoryStateDisk, MemorySnapshotDisk, MemoryBlobDisk)>,
+    running: Vec<Option<RunningNode>>,
     checkpoint: CheckpointConfig,
-    bulk: Bulk,
+    bulk_faults: BulkLaneFaults,
     /// What each node's process announces from its next start on.
     pub(crate) features: Vec<u64>,
     /// How much is free on each node's disk.
-    pub(crate) space: Vec<Arc<Space>>,
+    pub(crate) disk_space: Vec<Arc<FakeDiskSpace>>,
     /// How long a read of the log takes on a node that is started.
-    pub(crate) log_read: Duration,
+    pub(crate) log_read_delay: Duration,
     /// Which share of messages is followed on nodes that are started, and who is told.
-    pub(crate) follows: Option<(f64, Arc<Told>)>,
+    pub(crate) tracing: Option<(f64, Arc<SpanRecorder>)>,
 }
 
 fn id(index: usize) -> NodeId {
@@ -77,10 +80,10 @@ pub(crate) fn deadline() -> Instant {
 }
 
 /// Waits until `condition` holds.
-pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let end = Instant::now() + PATIENCE;
+pub(crate) async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
+    let wait_deadline = Instant::now() + TEST_TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < end, "{what}: not within {PATIENCE:?}");
+        assert!(Instant::now() < wait_deadline, "{description}: not within {TEST_TIMEOUT:?}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -88,111 +91,126 @@ pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) 
 impl Cluster {
     /// A cluster that is ready.
     pub(crate) async fn start(seed: u64) -> Self {
-        Self::start_with(seed, CheckpointConfig::default(), &Bulk::default()).await
+        Self::start_with(seed, CheckpointConfig::default(), &BulkLaneFaults::default()).await
     }
 
     /// As [`Self::start`], with its own times for snapshots and a bulk lane to interfere with.
-    pub(crate) async fn start_with(seed: u64, checkpoint: CheckpointConfig, bulk: &Bulk) -> Self {
-        Self::start_announcing(seed, checkpoint, bulk, 0).await
+    pub(crate) async fn start_with(
+        seed: u64,
+        checkpoint: CheckpointConfig,
+        bulk_faults: &BulkLaneFaults,
+    ) -> Self {
+        Self::start_with_features(seed, checkpoint, bulk_faults, 0).await
     }
 
     /// As [`Self::start`], of nodes that announce all features: the cluster switches them on.
-    pub(crate) async fn start_latest(seed: u64) -> Self {
+    pub(crate) async fn start_with_all_features(seed: u64) -> Self {
         let checkpoint = CheckpointConfig::default();
-        let cluster =
-            Self::start_announcing(seed, checkpoint, &Bulk::default(), FEATURES_KNOWN).await;
+        let cluster = Self::start_with_features(
+            seed,
+            checkpoint,
+            &BulkLaneFaults::default(),
+            SUPPORTED_FEATURES,
+        )
+        .await;
         eventually("the features are on", || {
-            let known = |live: &Live| live.node.topology().map(|known| known.features);
-            cluster.live.iter().flatten().all(|live| known(live) == Some(FEATURES_KNOWN))
+            let features_of = |running: &RunningNode| {
+                running.node.topology().map(|features_of| features_of.features)
+            };
+            cluster
+                .running
+                .iter()
+                .flatten()
+                .all(|running| features_of(running) == Some(SUPPORTED_FEATURES))
         })
         .await;
         cluster
     }
 
     /// Starts a cluster whose nodes announce `features`.
-    pub(crate) async fn start_announcing(
+    pub(crate) async fn start_with_features(
         seed: u64,
         checkpoint: CheckpointConfig,
-        bulk: &Bulk,
+        bulk_faults: &BulkLaneFaults,
         features: u64,
     ) -> Self {
         let disk = || {
             let (state, snapshots) = (MemoryStateDisk::new(), MemorySnapshotDisk::new());
-            (MemoryDisk::new(), state, snapshots, MemoryBlobDisk::new())
+            (MemoryLogDisk::new(), state, snapshots, MemoryBlobDisk::new())
         };
         let mut cluster = Self {
             seed,
             origin: Instant::now(),
             fabric: SimFabric::new(seed),
             disks: (0..NODES).map(|_| disk()).collect(),
-            live: (0..NODES).map(|_| None).collect(),
+            running: (0..NODES).map(|_| None).collect(),
             checkpoint,
-            bulk: bulk.clone(),
+            bulk_faults: bulk_faults.clone(),
             features: vec![features; NODES],
-            space: (0..NODES).map(|_| Arc::default()).collect(),
-            log_read: Duration::ZERO,
-            follows: None,
+            disk_space: (0..NODES).map(|_| Arc::default()).collect(),
+            log_read_delay: Duration::ZERO,
+            tracing: None,
         };
         for index in 0..NODES {
-            cluster.boot(index).await;
+            cluster.start_node(index).await;
         }
-        cluster.ready().await;
+        cluster.wait_until_ready().await;
         cluster
     }
 
     /// Starts a node on its disk.
-    pub(crate) async fn boot(&mut self, index: usize) {
+    pub(crate) async fn start_node(&mut self, index: usize) {
         let (log_disk, state_disk, snapshot_disk, blob_disk) = &self.disks[index];
         let queued = Arc::new(Notify::new());
         let wake = Arc::clone(&queued);
         let log =
             Arc::new(MemoryLog::new(Arc::clone(log_disk), Box::new(move || wake.notify_one())));
-        let syncing = tokio::spawn(sync(Arc::clone(&log), queued));
-        let members = (0..NODES).map(|index| FirstMember::new(id(index), format!("n{index}:1")));
+        let sync_task = tokio::spawn(run_log_sync(Arc::clone(&log), queued));
+        let members = (0..NODES).map(|index| InitialMember::new(id(index), format!("n{index}:1")));
         let mut config = Config::new(id(index), [7; 16], members.collect());
         config.shards = SHARDS;
         config.checkpoint = self.checkpoint.clone();
-        config.raft.snapshots_sent_max = 1;
-        config.host = self.space[index].clone();
-        config.disk_free_min = Space::FREE_MIN;
+        config.raft.max_concurrent_snapshots = 1;
+        config.host = self.disk_space[index].clone();
+        config.min_free_disk_bytes = FakeDiskSpace::MIN_FREE_BYTES;
         config.client_url = Some(Self::client_url(index));
-        config.domains = domains();
+        config.entity_handlers = handlers();
         config.features |= self.features[index];
-        config.traces = self.follows.as_ref().map(|(ratio, told)| told.tracer(index, *ratio));
+        config.tracer = self.tracing.as_ref().map(|(ratio, spans)| spans.tracer(index, *ratio));
         let rng = SmallRng::seed_from_u64(self.seed * 100 + index as u64);
-        let surroundings = Surroundings {
+        let env = Env {
             clock: Arc::new(SimClock(self.origin)),
             entropy: Arc::new(SimEntropy(Mutex::new(rng))),
         };
-        let storages = Storages {
-            log: Arc::new(SlowLog { log: log.clone(), pause: self.log_read }),
+        let storages = Stores {
+            log: Arc::new(SlowLog { log: log.clone(), read_delay: self.log_read_delay }),
             state: Arc::new(MemoryStore::open(state_disk)),
             snapshots: Arc::new(MemorySnapshots::open(snapshot_disk).unwrap()),
-            blobs: Arc::new(MemoryBlobs::open(blob_disk)),
-            keys: Keyring::unsealed(),
+            blobs: Arc::new(MemoryBlobStore::open(blob_disk)),
+            keys: Keyring::unencrypted(),
         };
-        let announced = Announcement::new(0, self.features[index]);
-        let network = self.bulk.over(self.fabric.node_announcing(id(index), announced));
-        let node = Node::start(config, storages, network, surroundings).await.unwrap();
-        self.live[index] = Some(Live { node, log, syncing });
+        let announcement = Capabilities::new(0, self.features[index]);
+        let network = self.bulk_faults.wrap(self.fabric.start_node_with(id(index), announcement));
+        let node = Node::start(config, storages, network, env).await.unwrap();
+        self.running[index] = Some(RunningNode { node, log, sync_task });
     }
 
-    pub(crate) async fn ready(&self) {
-        for live in self.live.iter().flatten() {
-            timeout(PATIENCE, live.node.ready()).await.expect("a node gets ready").unwrap();
+    pub(crate) async fn wait_until_ready(&self) {
+        for running in self.running.iter().flatten() {
+            timeout(TEST_TIMEOUT, running.node.ready()).await.expect("a node gets ready").unwrap();
         }
     }
 
     /// How many pieces of blobs each node's disk has.
-    pub(crate) fn pieces(&self) -> Vec<usize> {
+    pub(crate) fn chunk_counts(&self) -> Vec<usize> {
         self.disks.iter().map(|(.., blobs)| blobs.files().len()).collect()
     }
 
     /// Puts a piece on a node's disk that nobody holds, of a blob that might have been taken until then.
-    pub(crate) fn add_piece(&self, index: usize, device: &DeviceId, until_ms: u64) {
+    pub(crate) fn add_orphan_chunk(&self, index: usize, device: &DeviceId, expires_ms: u64) {
         let group = GroupId(u32::from(self.shard_of(device).0) + 1);
-        let place = (group, machine::blobs::blob_id(until_ms, 7), 0);
-        self.disks[index].3.overwrite(place, vec![0].into());
+        let key = (group, machine::blobs::blob_id(expires_ms, 7), 0);
+        self.disks[index].3.overwrite(key, vec![0].into());
     }
 
     /// Returns the disk on which a node stores blobs.
@@ -201,54 +219,54 @@ impl Cluster {
     }
 
     /// Deletes every blob file of a node.
-    pub(crate) fn delete_pieces(&self, index: usize) {
+    pub(crate) fn delete_chunks(&self, index: usize) {
         let disk = self.blob_disk(index);
-        disk.files().into_keys().for_each(|place| disk.lose(place));
+        disk.files().into_keys().for_each(|key| disk.remove(key));
     }
 
     /// Damages all pieces on a node's disk.
-    pub(crate) fn damage_pieces(&self, index: usize) {
+    pub(crate) fn corrupt_chunks(&self, index: usize) {
         let disk = &self.disks[index].3;
-        for (place, file) in disk.files() {
+        for (key, file) in disk.files() {
             let mut file = file.to_vec();
             *file.last_mut().expect("a piece is not empty") ^= 1;
-            disk.overwrite(place, file.into());
+            disk.overwrite(key, file.into());
         }
     }
 
     /// Ends a node as `kill -9` would, with all that was not synced lost.
     pub(crate) fn crash(&mut self, index: usize) {
-        let live = self.live[index].take().expect("it runs");
+        let running = self.running[index].take().expect("it runs");
         self.fabric.crash(id(index));
-        live.log.crash(0);
-        live.syncing.abort();
-        tokio::spawn(live.node.shutdown(Duration::ZERO));
+        running.log.crash(0);
+        running.sync_task.abort();
+        tokio::spawn(running.node.shutdown(Duration::ZERO));
     }
 
     /// Stops a node in order.
     pub(crate) async fn stop(&mut self, index: usize) {
-        let live = self.live[index].take().expect("it runs");
-        live.node.shutdown(Duration::from_secs(5)).await;
-        live.syncing.abort();
+        let running = self.running[index].take().expect("it runs");
+        running.node.shutdown(Duration::from_secs(5)).await;
+        running.sync_task.abort();
     }
 
     /// The first and last index that a node's log holds of a device's shard.
     pub(crate) fn log_range(&self, index: usize, device: &DeviceId) -> (u64, u64) {
         let group = GroupId(u32::from(self.shard_of(device).0) + 1);
-        let log = self.live[index].as_ref().expect("it runs").log.group(group);
-        let index = |position: Option<Position>| position.map_or(0, |position| position.index);
+        let log = self.running[index].as_ref().expect("it runs").log.group(group);
+        let index = |position: Option<LogPosition>| position.map_or(0, |position| position.index);
         (index(log.purged) + 1, index(log.last))
     }
 
     /// How far a node has applied a device's shard.
-    pub(crate) fn applied(&self, index: usize, device: &DeviceId) -> u64 {
-        let shards = self.live[index].as_ref().expect("it runs").node.shards();
+    pub(crate) fn applied_index(&self, index: usize, device: &DeviceId) -> u64 {
+        let shards = self.running[index].as_ref().expect("it runs").node.shards();
         shards.get(self.shard_of(device)).map_or(0, |shard| shard.applied_index())
     }
 
     /// The term of a device's shard, as a node knows it.
     pub(crate) fn term(&self, index: usize, device: &DeviceId) -> u64 {
-        let shards = self.live[index].as_ref().expect("it runs").node.shards();
+        let shards = self.running[index].as_ref().expect("it runs").node.shards();
         shards.get(self.shard_of(device)).map_or(0, |shard| shard.leadership().borrow().term)
     }
 
@@ -258,33 +276,34 @@ impl Cluster {
     }
 
     pub(crate) fn node(&self, index: usize) -> &Node {
-        &self.live[index].as_ref().expect("it runs").node
+        &self.running[index].as_ref().expect("it runs").node
     }
 
     /// How many shards some node takes `leader` for the leader of.
-    pub(crate) fn led_by(&self, leader: NodeId) -> usize {
-        let handles = self.live.iter().flatten().flat_map(|live| live.node.shards().all());
+    pub(crate) fn count_led_by(&self, leader: NodeId) -> usize {
+        let handles = self.running.iter().flatten().flat_map(|running| running.node.shards().all());
         handles.filter(|handle| handle.leadership().borrow().leader == Some(leader)).count()
     }
 
     pub(crate) fn relay(&self, index: usize) -> Arc<dyn Relay> {
-        self.live[index].as_ref().expect("it runs").node.relay()
+        self.running[index].as_ref().expect("it runs").node.relay()
     }
 
     pub(crate) fn shard_of(&self, device: &DeviceId) -> ShardId {
-        let mut known = self.live.iter().flatten().filter_map(|live| live.node.topology());
-        let topology: Arc<Topology> = known.next().expect("the cluster is formed");
+        let mut topologies =
+            self.running.iter().flatten().filter_map(|running| running.node.topology());
+        let topology: Arc<Topology> = topologies.next().expect("the cluster is formed");
         topology.shard_of(topology.key_hasher().mailbox(device).slot())
     }
 
     /// Which node leads the device's mailbox.
-    pub(crate) async fn leader_of(&self, device: &DeviceId) -> usize {
+    pub(crate) async fn wait_for_leader(&self, device: &DeviceId) -> usize {
         let shard = self.shard_of(device);
         let mut leader = None;
         eventually("a leader", || {
             leader = (0..NODES).find(|index| {
-                let live = self.live[*index].as_ref();
-                let handle = live.and_then(|live| live.node.shards().get(shard));
+                let running = self.running[*index].as_ref();
+                let handle = running.and_then(|running| running.node.shards().get(shard));
                 handle.is_some_and(|handle| handle.fence().is_some())
             });
             leader.is_some()
@@ -295,7 +314,7 @@ impl Cluster {
 }
 
 /// The disk: syncs what is queued after half a millisecond.
-async fn sync(log: Arc<MemoryLog>, queued: Arc<Notify>) {
+async fn run_log_sync(log: Arc<MemoryLog>, queued: Arc<Notify>) {
     loop {
         queued.notified().await;
         tokio::time::sleep(Duration::from_micros(500)).await;

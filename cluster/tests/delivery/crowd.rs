@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::Fetch;
+use heliograph_contracts::FetchOptions;
 use tokio::{task::JoinSet, time::Instant};
 
 use crate::{
@@ -12,33 +12,34 @@ use crate::{
 };
 
 /// More than may wait at a node.
-const CROWD: usize = 17_000;
+const LONG_POLLS: usize = 17_000;
 
 #[test]
-fn sim_a_crowd_that_waits_holds_up_neither_raft_nor_others() {
+fn sim_excess_long_polls_block_neither_raft_nor_other_clients() {
     simulate(70, |seed| async move {
         let cluster = Cluster::start(seed).await;
-        let mut led: [Option<Device>; NODES] = Default::default();
+        let mut by_leader: [Option<Device>; NODES] = Default::default();
         for number in 0..100 {
             let device = Device::register(&cluster, 0, &format!("device {number}")).await;
-            let leader = cluster.leader_of(&device.id).await;
-            led[leader].get_or_insert(device);
+            let leader = cluster.wait_for_leader(&device.id).await;
+            by_leader[leader].get_or_insert(device);
         }
-        let [near, far @ ..] = led.map(|device| device.expect("each node leads some shard"));
-        let fetch = Fetch { limit: 1, wait: Duration::from_secs(60), after: None };
-        let until = Instant::now() + Duration::from_secs(70);
-        let mut crowd = JoinSet::new();
-        for number in 0..CROWD {
-            let (relay, device) = (cluster.relay(0), far[number % far.len()].id.clone());
-            crowd.spawn(async move { relay.receive(&device, fetch, until).await });
+        let [local, remote @ ..] =
+            by_leader.map(|device| device.expect("each node leads some shard"));
+        let fetch = FetchOptions { limit: 1, wait: Duration::from_secs(60), after: None };
+        let deadline = Instant::now() + Duration::from_secs(70);
+        let mut polls = JoinSet::new();
+        for number in 0..LONG_POLLS {
+            let (relay, device) = (cluster.relay(0), remote[number % remote.len()].id.clone());
+            polls.spawn(async move { relay.receive(&device, fetch, deadline).await });
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
-        assert_eq!(near.send(&cluster, 0, &near, "first").await, Ok(1), "a majority has it");
-        near.acknowledge(&cluster, 0, &["first"]).await;
-        let (got, sent) = tokio::join!(
-            near.receive(&cluster, 0, Duration::from_secs(30)),
-            near.send(&cluster, 0, &near, "second"),
+        assert_eq!(local.send(&cluster, 0, &local, "first").await, Ok(1), "a majority has it");
+        local.acknowledge(&cluster, 0, &["first"]).await;
+        let (received, sent) = tokio::join!(
+            local.receive(&cluster, 0, Duration::from_secs(30)),
+            local.send(&cluster, 0, &local, "second"),
         );
-        assert_eq!((ids(&got), sent), (vec!["second".to_owned()], Ok(2)));
+        assert_eq!((ids(&received), sent), (vec!["second".to_owned()], Ok(2)));
     });
 }

@@ -3,15 +3,15 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use heliograph_contracts::{
-    AckItem, ApiKey, CloseReason, Fetch, Outgoing, Principal, Proof, Push, PushSink, Registration,
-    RelayError, Session, Window,
+    AckItem, ApiKey, CloseReason, DeliveryWindow, FetchOptions, NewMessage, Principal, Push,
+    PushSink, Registration, RegistrationProof, RelayError, Session,
     model::{DeviceId, Message, MessageId, Priority},
 };
 use parking_lot::Mutex;
 
 use crate::cluster::{Cluster, deadline, eventually};
 
-pub(crate) const WINDOW: Window = Window { messages: 64, bytes: 1024 * 1024 };
+pub(crate) const WINDOW: DeliveryWindow = DeliveryWindow { messages: 64, bytes: 1024 * 1024 };
 
 /// A registered device.
 pub(crate) struct Device {
@@ -21,85 +21,93 @@ pub(crate) struct Device {
 
 impl Device {
     /// Registers at node `at`.
-    pub(crate) async fn register(cluster: &Cluster, at: usize, name: &str) -> Self {
+    pub(crate) async fn register(cluster: &Cluster, node: usize, name: &str) -> Self {
         let id = DeviceId::new(name).unwrap();
-        let registration =
-            Registration { device: id.clone(), public_key: [9; 32], proof: Proof::Signature };
-        let key = cluster.relay(at).register(registration, deadline()).await.unwrap();
+        let registration = Registration {
+            device: id.clone(),
+            public_key: [9; 32],
+            proof: RegistrationProof::Signature,
+        };
+        let key = cluster.relay(node).register(registration, deadline()).await.unwrap();
         Self { id, key }
     }
 
     pub(crate) async fn authenticate(
         &self,
         cluster: &Cluster,
-        at: usize,
+        node: usize,
     ) -> Result<Principal, RelayError> {
-        cluster.relay(at).authenticate(&self.key, deadline()).await
+        cluster.relay(node).authenticate(&self.key, deadline()).await
     }
 
     /// Sends at node `at`; answers the number.
     pub(crate) async fn send(
         &self,
         cluster: &Cluster,
-        at: usize,
+        node: usize,
         to: &Self,
         message_id: &str,
     ) -> Result<u64, RelayError> {
         let message = self.message(to, message_id, Priority::Normal);
-        let accepted = cluster.relay(at).send(message, deadline()).await?;
+        let accepted = cluster.relay(node).send(message, deadline()).await?;
         Ok(accepted.seq)
     }
 
-    pub(crate) fn message(&self, to: &Self, message_id: &str, priority: Priority) -> Outgoing {
-        Outgoing {
+    pub(crate) fn message(&self, to: &Self, message_id: &str, priority: Priority) -> NewMessage {
+        NewMessage {
             sender: self.id.clone(),
-            is_newcomer: false,
-            notes_contacts: false,
+            is_new_device: false,
+            auto_approves_contacts: false,
             recipient: to.id.clone(),
             message_id: MessageId::new(message_id).unwrap(),
             priority,
             ttl: None,
             content: message_id.as_bytes().to_vec().into(),
-            annex_bytes: 0,
+            metadata_bytes: 0,
             receipt: None,
         }
     }
 
     /// Connects at node `at`.
-    pub(crate) async fn connect(&self, cluster: &Cluster, at: usize, window: Window) -> Connection {
-        let principal = self.authenticate(cluster, at).await.unwrap();
-        let queue = Arc::new(Queue::new(usize::MAX));
+    pub(crate) async fn connect(
+        &self,
+        cluster: &Cluster,
+        node: usize,
+        window: DeliveryWindow,
+    ) -> Connection {
+        let principal = self.authenticate(cluster, node).await.unwrap();
+        let queue = Arc::new(PushQueue::new(usize::MAX));
         let sink = Arc::clone(&queue) as Arc<dyn PushSink>;
-        let session = cluster.relay(at).connect(&principal, &[], window, sink);
-        Connection { queue, session, got: Vec::new() }
+        let session = cluster.relay(node).connect(&principal, &[], window, sink);
+        Connection { queue, session, received: Vec::new() }
     }
 
     /// Connects at node `at`, whose leaders may be changing.
-    pub(crate) async fn connect_surely(&self, cluster: &Cluster, at: usize) -> Connection {
+    pub(crate) async fn connect_with_retry(&self, cluster: &Cluster, node: usize) -> Connection {
         for _ in 0..10 {
-            if self.authenticate(cluster, at).await.is_ok() {
-                return self.connect(cluster, at, WINDOW).await;
+            if self.authenticate(cluster, node).await.is_ok() {
+                return self.connect(cluster, node, WINDOW).await;
             }
         }
-        panic!("node {at} does not authenticate anybody");
+        panic!("node {node} does not authenticate anybody");
     }
 
     /// Reads over REST at node `at`.
     pub(crate) async fn receive(
         &self,
         cluster: &Cluster,
-        at: usize,
+        node: usize,
         wait: Duration,
     ) -> Vec<Message> {
-        let fetch = Fetch { limit: 100, wait, after: None };
-        let until = deadline() + wait;
-        cluster.relay(at).receive(&self.id, fetch, until).await.unwrap()
+        let fetch = FetchOptions { limit: 100, wait, after: None };
+        let request_deadline = deadline() + wait;
+        cluster.relay(node).receive(&self.id, fetch, request_deadline).await.unwrap()
     }
 
     /// Acknowledges over REST at node `at`.
-    pub(crate) async fn acknowledge(&self, cluster: &Cluster, at: usize, ids: &[&str]) -> u32 {
+    pub(crate) async fn acknowledge(&self, cluster: &Cluster, node: usize, ids: &[&str]) -> u32 {
         let items = ids.iter().map(|id| by_id(id)).collect();
-        cluster.relay(at).acknowledge(&self.id, items, deadline()).await.unwrap()
+        cluster.relay(node).acknowledge(&self.id, items, deadline()).await.unwrap()
     }
 }
 
@@ -112,20 +120,20 @@ pub(crate) fn ids(messages: &[Message]) -> Vec<String> {
 }
 
 /// What was pushed to a connection.
-pub(crate) struct Queue {
-    room: usize,
-    is_patient: bool,
+pub(crate) struct PushQueue {
+    capacity: usize,
+    supports_backpressure: bool,
     pushes: Mutex<VecDeque<Push>>,
 }
 
-impl Queue {
-    pub(crate) fn new(room: usize) -> Self {
-        Self { room, is_patient: false, pushes: Mutex::default() }
+impl PushQueue {
+    pub(crate) fn new(capacity: usize) -> Self {
+        Self { capacity, supports_backpressure: false, pushes: Mutex::default() }
     }
 
     /// One that gets again what it has no room for.
-    pub(crate) fn patient(room: usize) -> Self {
-        Self { is_patient: true, ..Self::new(room) }
+    pub(crate) fn with_backpressure(capacity: usize) -> Self {
+        Self { supports_backpressure: true, ..Self::new(capacity) }
     }
 
     pub(crate) fn take(&self) -> Vec<Push> {
@@ -133,27 +141,27 @@ impl Queue {
     }
 }
 
-impl PushSink for Queue {
+impl PushSink for PushQueue {
     fn push(&self, push: Push) -> Result<(), Push> {
         let mut pushes = self.pushes.lock();
-        if pushes.len() >= self.room {
+        if pushes.len() >= self.capacity {
             return Err(push);
         }
         pushes.push_back(push);
         Ok(())
     }
 
-    fn is_patient(&self) -> bool {
-        self.is_patient
+    fn supports_backpressure(&self) -> bool {
+        self.supports_backpressure
     }
 }
 
 /// A device's connection.
 pub(crate) struct Connection {
-    pub(crate) queue: Arc<Queue>,
+    pub(crate) queue: Arc<PushQueue>,
     pub(crate) session: Arc<dyn Session>,
     /// What it got, in order.
-    pub(crate) got: Vec<Arc<Message>>,
+    pub(crate) received: Vec<Arc<Message>>,
 }
 
 impl Connection {
@@ -163,10 +171,10 @@ impl Connection {
         for push in self.queue.take() {
             match push {
                 Push::Messages(messages) => {
-                    let places: Vec<_> =
-                        messages.iter().map(|one| (one.priority, one.seq)).collect();
-                    self.session.written(&places);
-                    self.got.extend(messages);
+                    let positions: Vec<_> =
+                        messages.iter().map(|message| (message.priority, message.seq)).collect();
+                    self.session.mark_delivered(&positions);
+                    self.received.extend(messages);
                 }
                 push => other.push(push),
             }
@@ -175,21 +183,21 @@ impl Connection {
     }
 
     pub(crate) fn ids(&self) -> Vec<&str> {
-        self.got.iter().map(|message| message.message_id.as_str()).collect()
+        self.received.iter().map(|message| message.message_id.as_str()).collect()
     }
 
     /// Reads until it got `count` messages.
-    pub(crate) async fn read_to(&mut self, count: usize) {
+    pub(crate) async fn wait_for_messages(&mut self, count: usize) {
         eventually("messages arrive", || {
             self.read();
-            self.got.len() >= count
+            self.received.len() >= count
         })
         .await;
-        assert_eq!(self.got.len(), count, "{:?}", self.ids());
+        assert_eq!(self.received.len(), count, "{:?}", self.ids());
     }
 
     /// Reads until the connection is told to close.
-    pub(crate) async fn closed(&mut self) -> CloseReason {
+    pub(crate) async fn wait_for_close(&mut self) -> CloseReason {
         let mut reason = None;
         eventually("the connection is closed", || {
             let closes = self.read().into_iter().filter_map(|push| match push {

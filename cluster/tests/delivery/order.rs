@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use heliograph_contracts::{Accepted, Fetch, RelayError, model::Priority};
+use heliograph_contracts::{Accepted, FetchOptions, RelayError, model::Priority};
 use heliograph_transport::{BoxFuture, NodeId};
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use tokio::sync::Notify;
@@ -19,31 +19,31 @@ const MESSAGES: usize = 300;
 /// As many as a front door has under way for a connection.
 const IN_FLIGHT: usize = 256;
 
-type Flight = BoxFuture<'static, (usize, Result<Accepted, RelayError>)>;
+type SendFuture = BoxFuture<'static, (usize, Result<Accepted, RelayError>)>;
 
 /// What a front door does with the messages of one connection.
 #[derive(Default)]
 struct Pipeline {
-    flights: FuturesUnordered<Flight>,
+    in_flight: FuturesUnordered<SendFuture>,
     accepted: BTreeSet<usize>,
 }
 
 impl Pipeline {
     /// Begins to send as soon as there is room. It is polled at once.
     async fn send(&mut self, alice: (&Device, &Connection), bob: &Device, number: usize) {
-        while self.flights.len() >= IN_FLIGHT {
-            self.land().await;
+        while self.in_flight.len() >= IN_FLIGHT {
+            self.complete_next().await;
         }
         let message = alice.0.message(bob, &format!("{number:04}"), Priority::Normal);
         let session = Arc::clone(&alice.1.session);
-        let mut flight: Flight =
+        let mut future: SendFuture =
             Box::pin(async move { (number, session.send(message, deadline()).await) });
-        assert!(futures_util::poll!(&mut flight).is_pending());
-        self.flights.push(flight);
+        assert!(futures_util::poll!(&mut future).is_pending());
+        self.in_flight.push(future);
     }
 
-    async fn land(&mut self) {
-        let Some((number, result)) = self.flights.next().await else { return };
+    async fn complete_next(&mut self) {
+        let Some((number, result)) = self.in_flight.next().await else { return };
         if result.is_ok() {
             self.accepted.insert(number);
         }
@@ -51,90 +51,92 @@ impl Pipeline {
 }
 
 /// All that waits for a device.
-async fn waiting(cluster: &Cluster, at: usize, device: &Device) -> Vec<usize> {
+async fn pending_numbers(cluster: &Cluster, node: usize, device: &Device) -> Vec<usize> {
     let (mut numbers, mut after) = (Vec::new(), None);
     loop {
-        let fetch = Fetch { limit: 1000, wait: Duration::ZERO, after };
-        let found = cluster.relay(at).receive(&device.id, fetch, deadline()).await.unwrap();
+        let fetch = FetchOptions { limit: 1000, wait: Duration::ZERO, after };
+        let found = cluster.relay(node).receive(&device.id, fetch, deadline()).await.unwrap();
         let Some(last) = found.last() else { return numbers };
         after = Some((last.priority, last.seq));
-        numbers.extend(found.iter().map(|one| one.message_id.as_str().parse::<usize>().unwrap()));
+        numbers.extend(
+            found.iter().map(|message| message.message_id.as_str().parse::<usize>().unwrap()),
+        );
     }
 }
 
 /// What happens to the leader of the recipient's shard.
 #[derive(Clone, Copy)]
-enum Trouble {
-    Killed,
-    Drains,
-    CutOff,
+enum LeaderFault {
+    Crash,
+    Drain,
+    Partition,
 }
 
 /// Sends in a stream while the recipient's leader is in trouble.
-async fn send_through(seed: u64, trouble: Trouble) {
+async fn send_during_fault(seed: u64, fault: LeaderFault) {
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut cluster = Cluster::start(seed).await;
     let bob = Device::register(&cluster, 0, "bob").await;
-    let leader = cluster.leader_of(&bob.id).await;
-    let at = (leader + 1) % NODES;
-    let alice = Device::register(&cluster, at, "alice").await;
-    let connection = alice.connect(&cluster, at, WINDOW).await;
-    let (moment, come) = (rng.random_range(1..MESSAGES), Notify::new());
+    let leader = cluster.wait_for_leader(&bob.id).await;
+    let node = (leader + 1) % NODES;
+    let alice = Device::register(&cluster, node, "alice").await;
+    let connection = alice.connect(&cluster, node, WINDOW).await;
+    let (fault_at, trigger) = (rng.random_range(1..MESSAGES), Notify::new());
     let sending = async {
         let mut pipeline = Pipeline::default();
         for number in 0..MESSAGES {
-            if number == moment {
-                come.notify_one();
+            if number == fault_at {
+                trigger.notify_one();
             }
             pipeline.send((&alice, &connection), &bob, number).await;
             if rng.random_bool(0.05) {
                 tokio::time::sleep(Duration::from_micros(rng.random_range(0..4000))).await;
             }
         }
-        while !pipeline.flights.is_empty() {
-            pipeline.land().await;
+        while !pipeline.in_flight.is_empty() {
+            pipeline.complete_next().await;
         }
         pipeline.accepted.len()
     };
-    let troubling = async {
-        come.notified().await;
-        match trouble {
-            Trouble::Killed => cluster.crash(leader),
-            Trouble::Drains => cluster.node(leader).drain(Duration::from_secs(5)).await,
-            Trouble::CutOff => cluster.fabric.isolate(NodeId(leader as u16 + 1)),
+    let inject_fault = async {
+        trigger.notified().await;
+        match fault {
+            LeaderFault::Crash => cluster.crash(leader),
+            LeaderFault::Drain => cluster.node(leader).drain(Duration::from_secs(5)).await,
+            LeaderFault::Partition => cluster.fabric.isolate(NodeId(leader as u16 + 1)),
         }
     };
-    let (accepted, ()) = tokio::join!(sending, troubling);
+    let (accepted, ()) = tokio::join!(sending, inject_fault);
     assert_eq!(accepted, MESSAGES, "seed {seed}: all are accepted");
     let expected: Vec<_> = (0..MESSAGES).collect();
-    assert_eq!(waiting(&cluster, at, &bob).await, expected, "seed {seed}");
+    assert_eq!(pending_numbers(&cluster, node, &bob).await, expected, "seed {seed}");
 }
 
 const SEEDS: u64 = 8;
 
 #[test]
-fn sim_order_holds_when_the_leader_is_killed() {
+fn sim_order_is_preserved_on_leader_crash() {
     for seed in 0..SEEDS {
-        simulate(seed, |seed| send_through(seed, Trouble::Killed));
+        simulate(seed, |seed| send_during_fault(seed, LeaderFault::Crash));
     }
 }
 
 #[test]
-fn sim_order_holds_when_leadership_moves() {
+fn sim_order_is_preserved_on_leadership_transfer() {
     for seed in 100..100 + SEEDS {
-        simulate(seed, |seed| send_through(seed, Trouble::Drains));
+        simulate(seed, |seed| send_during_fault(seed, LeaderFault::Drain));
     }
 }
 
 #[test]
-fn sim_order_holds_when_the_leader_is_cut_off() {
+fn sim_order_is_preserved_on_leader_partition() {
     for seed in 200..200 + SEEDS {
-        simulate(seed, |seed| send_through(seed, Trouble::CutOff));
+        simulate(seed, |seed| send_during_fault(seed, LeaderFault::Partition));
     }
 }
 
 #[test]
-fn sim_what_nobody_knows_the_end_of_is_settled_before_what_follows() {
+fn sim_timed_out_sends_are_resolved_before_later_sends() {
     const LOST: usize = 5;
     simulate(300, |seed| async move {
         let cluster = Cluster::start(seed).await;
@@ -146,16 +148,16 @@ fn sim_what_nobody_knows_the_end_of_is_settled_before_what_follows() {
         for number in 0..LOST {
             pipeline.send((&alice, &connection), &bob, number).await;
         }
-        while !pipeline.flights.is_empty() {
-            pipeline.land().await;
+        while !pipeline.in_flight.is_empty() {
+            pipeline.complete_next().await;
         }
         assert!(pipeline.accepted.is_empty(), "no quorum: their senders learn nothing");
         cluster.fabric.heal();
         // A client that knows no answers goes on.
         pipeline.send((&alice, &connection), &bob, LOST).await;
-        pipeline.land().await;
+        pipeline.complete_next().await;
         assert_eq!(pipeline.accepted.len(), 1);
         let expected: Vec<_> = (0..=LOST).collect();
-        assert_eq!(waiting(&cluster, 0, &bob).await, expected);
+        assert_eq!(pending_numbers(&cluster, 0, &bob).await, expected);
     });
 }

@@ -1,7 +1,7 @@
 //! A phone takes a device over by its recovery code: on all nodes at once.
 
 use heliograph_contracts::{
-    CloseReason, Proof, RecoveryCode, RecoveryRight, Registration, RelayError, Surroundings,
+    CloseReason, Env, RecoveryCode, RecoveryProof, Registration, RegistrationProof, RelayError,
 };
 
 use crate::{
@@ -11,35 +11,38 @@ use crate::{
 };
 
 #[test]
-fn sim_a_new_phone_ends_the_old_one_on_every_node() {
+fn sim_recovery_revokes_old_keys_on_every_node() {
     simulate(1, |seed| async move {
-        let cluster = Cluster::start_latest(seed).await;
+        let cluster = Cluster::start_with_all_features(seed).await;
         let old = Device::register(&cluster, 0, "alice").await;
         let bob = Device::register(&cluster, 0, "bob").await;
         let mut connections = Vec::new();
-        for at in 0..NODES {
-            connections.push(old.connect(&cluster, at, WINDOW).await);
+        for node in 0..NODES {
+            connections.push(old.connect(&cluster, node, WINDOW).await);
         }
-        let paper = RecoveryCode::draw(&Surroundings::system());
-        let signed = RecoveryRight::PublicKey([9; 32]);
+        let code = RecoveryCode::generate(&Env::system());
+        let proof = RecoveryProof::PublicKey([9; 32]);
         let relay = cluster.relay(1);
-        relay.set_recovery_code(&old.id, &paper, &signed, deadline()).await.unwrap();
-        let recover = async |at: usize, public_key| {
-            let request =
-                Registration { device: old.id.clone(), public_key, proof: Proof::Signature };
-            cluster.relay(at).recover(request, &paper, deadline()).await
+        relay.set_recovery_code(&old.id, &code, &proof, deadline()).await.unwrap();
+        let recover = async |node: usize, public_key| {
+            let request = Registration {
+                device: old.id.clone(),
+                public_key,
+                proof: RegistrationProof::Signature,
+            };
+            cluster.relay(node).recover_device(request, &code, deadline()).await
         };
         let key = recover(2, [8; 32]).await.unwrap();
-        for (at, connection) in connections.iter_mut().enumerate() {
-            assert_eq!(old.authenticate(&cluster, at).await, Err(RelayError::Unauthenticated));
-            assert_eq!(connection.closed().await, CloseReason::KeyRevoked);
+        for (node, connection) in connections.iter_mut().enumerate() {
+            assert_eq!(old.authenticate(&cluster, node).await, Err(RelayError::Unauthenticated));
+            assert_eq!(connection.wait_for_close().await, CloseReason::KeyRevoked);
         }
         let new = Device { id: old.id.clone(), key };
         let mut connection = new.connect(&cluster, 1, WINDOW).await;
         bob.send(&cluster, 0, &new, "hello").await.unwrap();
-        connection.read_to(1).await;
-        assert_eq!(recover(0, [7; 32]).await, Err(RelayError::RecoveryInvalid));
-        let left = new.receive(&cluster, 0, std::time::Duration::ZERO).await;
-        assert_eq!(ids(&left), ["hello"]);
+        connection.wait_for_messages(1).await;
+        assert_eq!(recover(0, [7; 32]).await, Err(RelayError::InvalidRecoveryCode));
+        let pending = new.receive(&cluster, 0, std::time::Duration::ZERO).await;
+        assert_eq!(ids(&pending), ["hello"]);
     });
 }

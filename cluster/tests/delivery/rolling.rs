@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use heliograph_contracts::{Fetch, Relay, RelayError, model::Priority};
+use heliograph_contracts::{FetchOptions, Relay, RelayError, model::Priority};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -15,23 +15,23 @@ use crate::{
 };
 
 /// What no request may take: the promise.
-const PATIENCE: Duration = Duration::from_secs(1);
+const MAX_LATENCY: Duration = Duration::from_secs(1);
 /// Pairs of sender and recipient: their mailboxes lie in all of the four shards, and a third of them
 /// enters at each node.
 const PAIRS: usize = 12;
 /// The least that traffic flows between two restarts: leaderships return in the meantime.
-const BETWEEN: Duration = Duration::from_secs(12);
+const RESTART_INTERVAL: Duration = Duration::from_secs(12);
 /// Between two messages of a pair.
-const PACE: Duration = Duration::from_millis(50);
+const SEND_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Where a node is entered; held by each request under way.
-type Door = Arc<Arc<dyn Relay>>;
+type Endpoint = Arc<Arc<dyn Relay>>;
 /// The nodes' doors; `None` from when a node lets its clients go until it is ready.
-type Doors = Arc<Mutex<Vec<Option<Door>>>>;
+type Endpoints = Arc<Mutex<Vec<Option<Endpoint>>>>;
 
 /// The longest that a request of each kind took, and how many messages made their way.
 #[derive(Debug, Default)]
-struct Waits {
+struct MaxLatencies {
     send: Duration,
     receive: Duration,
     acknowledge: Duration,
@@ -39,101 +39,103 @@ struct Waits {
 }
 
 /// Asks at `home`, else at the next node that is open, until there is an answer.
-async fn ask<T>(
-    doors: &Doors,
-    home: usize,
-    longest: &mut Duration,
-    request: impl AsyncFn(Door) -> Result<T, RelayError>,
+async fn call_with_failover<T>(
+    endpoints: &Endpoints,
+    preferred: usize,
+    max_latency: &mut Duration,
+    request: impl AsyncFn(Endpoint) -> Result<T, RelayError>,
 ) -> T {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
-        let door = {
-            let doors = doors.lock();
-            let mut open = (0..NODES).filter_map(|step| doors[(home + step) % NODES].clone());
+        let endpoint = {
+            let endpoints = endpoints.lock();
+            let mut open =
+                (0..NODES).filter_map(|step| endpoints[(preferred + step) % NODES].clone());
             open.next().expect("two nodes are always there")
         };
-        match request(door).await {
-            Ok(answer) => {
-                *longest = (*longest).max(began.elapsed());
-                return answer;
+        match request(endpoint).await {
+            Ok(response) => {
+                *max_latency = (*max_latency).max(started.elapsed());
+                return response;
             }
             Err(error) => assert!(error.is_retryable(), "{error}"),
         }
-        assert!(began.elapsed() < PATIENCE * 60, "no answer at all");
+        assert!(started.elapsed() < MAX_LATENCY * 60, "no answer at all");
     }
 }
 
 /// Sends, receives and acknowledges one message after the other; each comes once, in its turn.
-async fn converse(
-    doors: Doors,
-    home: usize,
+async fn run_traffic(
+    endpoints: Endpoints,
+    preferred: usize,
     (alice, bob): (Device, Device),
-    end: CancellationToken,
-) -> Waits {
-    let mut waits = Waits::default();
-    while !end.is_cancelled() {
-        let id = format!("m{}", waits.messages);
-        let seq = ask(&doors, home, &mut waits.send, async |relay| {
+    stop: CancellationToken,
+) -> MaxLatencies {
+    let mut latencies = MaxLatencies::default();
+    while !stop.is_cancelled() {
+        let id = format!("m{}", latencies.messages);
+        let seq = call_with_failover(&endpoints, preferred, &mut latencies.send, async |relay| {
             relay.send(alice.message(&bob, &id, Priority::Normal), deadline()).await
         });
-        assert_eq!(seq.await.seq, waits.messages as u64 + 1);
-        let fetch = Fetch { limit: 100, wait: Duration::ZERO, after: None };
-        let pending = ask(&doors, home, &mut waits.receive, async |relay| {
-            relay.receive(&bob.id, fetch, deadline()).await
-        });
+        assert_eq!(seq.await.seq, latencies.messages as u64 + 1);
+        let fetch = FetchOptions { limit: 100, wait: Duration::ZERO, after: None };
+        let pending =
+            call_with_failover(&endpoints, preferred, &mut latencies.receive, async |relay| {
+                relay.receive(&bob.id, fetch, deadline()).await
+            });
         assert_eq!(ids(&pending.await), [id.as_str()], "this one and no other");
-        ask(&doors, home, &mut waits.acknowledge, async |relay| {
+        call_with_failover(&endpoints, preferred, &mut latencies.acknowledge, async |relay| {
             relay.acknowledge(&bob.id, vec![by_id(&id)], deadline()).await
         })
         .await;
-        waits.messages += 1;
-        tokio::time::sleep(PACE).await;
+        latencies.messages += 1;
+        tokio::time::sleep(SEND_INTERVAL).await;
     }
-    waits
+    latencies
 }
 
 /// Restarts one node after the other.
-async fn roll(cluster: &mut Cluster, doors: &Doors) {
+async fn restart_each_node(cluster: &mut Cluster, endpoints: &Endpoints) {
     for node in 0..NODES {
-        tokio::time::sleep(BETWEEN).await;
+        tokio::time::sleep(RESTART_INTERVAL).await;
         // Its clients are served while its leaderships leave; then they go, and it ends.
         cluster.node(node).drain(Duration::from_secs(5)).await;
-        let door = doors.lock()[node].take().expect("it was open");
+        let endpoint = endpoints.lock()[node].take().expect("it was open");
         // What is under way is answered before a process ends its clients' port.
-        eventually("requests end", || Arc::strong_count(&door) == 1).await;
-        drop(door);
+        eventually("requests end", || Arc::strong_count(&endpoint) == 1).await;
+        drop(endpoint);
         cluster.stop(node).await;
-        cluster.boot(node).await;
-        cluster.ready().await;
-        doors.lock()[node] = Some(Arc::new(cluster.relay(node)));
+        cluster.start_node(node).await;
+        cluster.wait_until_ready().await;
+        endpoints.lock()[node] = Some(Arc::new(cluster.relay(node)));
     }
-    tokio::time::sleep(BETWEEN).await;
+    tokio::time::sleep(RESTART_INTERVAL).await;
 }
 
 #[test]
 #[ignore = "takes a minute or more: .ci/night runs it"]
-fn sim_a_rolling_restart_keeps_no_request_waiting_for_a_second() {
+fn sim_rolling_restart_keeps_latency_below_one_second() {
     simulate(36, |seed| async move {
         let mut cluster = Cluster::start(seed).await;
         let open = (0..NODES).map(|node| Some(Arc::new(cluster.relay(node)))).collect();
-        let doors: Doors = Arc::new(Mutex::new(open));
-        let end = CancellationToken::new();
+        let endpoints: Endpoints = Arc::new(Mutex::new(open));
+        let stop = CancellationToken::new();
         let mut pairs = Vec::new();
         for pair in 0..PAIRS {
             let alice = Device::register(&cluster, 0, &format!("alice-{pair}")).await;
             let bob = Device::register(&cluster, 0, &format!("bob-{pair}")).await;
-            pairs.push(converse(doors.clone(), pair % NODES, (alice, bob), end.clone()));
+            pairs.push(run_traffic(endpoints.clone(), pair % NODES, (alice, bob), stop.clone()));
         }
         let rolling = async {
-            roll(&mut cluster, &doors).await;
-            end.cancel();
+            restart_each_node(&mut cluster, &endpoints).await;
+            stop.cancel();
         };
         let (all, ()) = tokio::join!(join_all(pairs), rolling);
-        for waits in all {
+        for latencies in all {
             // Simulated time knows no busy machine.
-            let longest = waits.send.max(waits.receive).max(waits.acknowledge);
-            assert!(longest < PATIENCE, "{waits:?}");
-            assert!(waits.messages > 300, "{waits:?}");
+            let max_latency = latencies.send.max(latencies.receive).max(latencies.acknowledge);
+            assert!(max_latency < MAX_LATENCY, "{latencies:?}");
+            assert!(latencies.messages > 300, "{latencies:?}");
         }
     });
 }

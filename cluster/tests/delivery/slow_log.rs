@@ -4,13 +4,14 @@ use std::{ops::Range, pin::Pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use heliograph_storage::{
-    Done, Error, GroupId, Health, LogEntry, LogGroup, LogStore, MemoryLog, Position,
+    Error, GroupId, GroupLogState, LogEntry, LogPosition, LogStore, MemoryLog, StoreHealth,
+    WriteCallback,
 };
 
 /// A log of which each read takes `pause` of simulated time.
 pub(crate) struct SlowLog {
     pub(crate) log: Arc<MemoryLog>,
-    pub(crate) pause: Duration,
+    pub(crate) read_delay: Duration,
 }
 
 impl LogStore for SlowLog {
@@ -18,7 +19,7 @@ impl LogStore for SlowLog {
         self.log.groups()
     }
 
-    fn group(&self, group: GroupId) -> LogGroup {
+    fn group(&self, group: GroupId) -> GroupLogState {
         self.log.group(group)
     }
 
@@ -26,27 +27,27 @@ impl LogStore for SlowLog {
         self.log.bytes_after(group, index)
     }
 
-    fn index_before(&self, group: GroupId, bytes: u64) -> u64 {
-        self.log.index_before(group, bytes)
+    fn index_before_tail(&self, group: GroupId, bytes: u64) -> u64 {
+        self.log.index_before_tail(group, bytes)
     }
 
-    fn append(&self, group: GroupId, entries: Vec<LogEntry>, done: Done) {
+    fn append(&self, group: GroupId, entries: Vec<LogEntry>, done: WriteCallback) {
         self.log.append(group, entries, done);
     }
 
-    fn save_vote(&self, group: GroupId, vote: Bytes, done: Done) {
+    fn save_vote(&self, group: GroupId, vote: Bytes, done: WriteCallback) {
         self.log.save_vote(group, vote, done);
     }
 
-    fn truncate_after(&self, group: GroupId, index: Option<u64>, done: Done) {
+    fn truncate_after(&self, group: GroupId, index: Option<u64>, done: WriteCallback) {
         self.log.truncate_after(group, index, done);
     }
 
-    fn purge(&self, group: GroupId, upto: Position, done: Done) {
-        self.log.purge(group, upto, done);
+    fn purge(&self, group: GroupId, up_to: LogPosition, done: WriteCallback) {
+        self.log.purge(group, up_to, done);
     }
 
-    fn drop_group(&self, group: GroupId, done: Done) {
+    fn drop_group(&self, group: GroupId, done: WriteCallback) {
         self.log.drop_group(group, done);
     }
 
@@ -54,17 +55,17 @@ impl LogStore for SlowLog {
         &self,
         group: GroupId,
         range: Range<u64>,
-        bytes_max: usize,
+        max_bytes: usize,
     ) -> Pin<Box<dyn Future<Output = Result<Vec<LogEntry>, Error>> + Send>> {
-        let entries = self.log.read(group, range, bytes_max);
-        let pause = self.pause;
+        let entries = self.log.read(group, range, max_bytes);
+        let read_delay = self.read_delay;
         Box::pin(async move {
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(read_delay).await;
             entries.await
         })
     }
 
-    fn health(&self) -> Health {
+    fn health(&self) -> StoreHealth {
         self.log.health()
     }
 

@@ -6,9 +6,9 @@ use std::{
 };
 
 use heliograph_contracts::{
-    Deposit, RelayError,
-    admin::{DiskUse, Host},
-    entities::{EntityId, EntityKind, Rows, Stop},
+    QuotaCheck, RelayError,
+    admin::{DiskUsage, Host},
+    entities::{EntityId, EntityKind, Transaction, TxnError},
     model::{DeviceId, Priority},
 };
 use heliograph_transport::NodeId;
@@ -20,49 +20,49 @@ use crate::{
 };
 
 /// Longer than three rounds of balancing leaders, and forty beats.
-const ROUNDS: Duration = Duration::from_secs(20);
+const REBALANCE_WAIT: Duration = Duration::from_secs(20);
 
 /// How much is free on a simulated disk.
 #[derive(Debug)]
-pub(crate) struct Space {
+pub(crate) struct FakeDiskSpace {
     free_bytes: AtomicU64,
     total_bytes: AtomicU64,
 }
 
-impl Default for Space {
+impl Default for FakeDiskSpace {
     fn default() -> Self {
-        let free_bytes = AtomicU64::new(Self::PLENTY);
+        let free_bytes = AtomicU64::new(Self::DEFAULT_FREE_BYTES);
         Self { free_bytes, total_bytes: AtomicU64::new(0) }
     }
 }
 
-impl Space {
-    pub(crate) const FREE_MIN: u64 = 1 << 30;
-    const PLENTY: u64 = 4 * Self::FREE_MIN;
+impl FakeDiskSpace {
+    pub(crate) const MIN_FREE_BYTES: u64 = 1 << 30;
+    const DEFAULT_FREE_BYTES: u64 = 4 * Self::MIN_FREE_BYTES;
 
-    fn run_short(&self) {
-        self.free_bytes.store(Self::FREE_MIN - 1, Ordering::Relaxed);
+    fn set_full(&self) {
+        self.free_bytes.store(Self::MIN_FREE_BYTES - 1, Ordering::Relaxed);
     }
 
     /// There is enough for messages, and not for blobs.
-    fn run_low(&self) {
-        self.free_bytes.store(2 * Self::FREE_MIN, Ordering::Relaxed);
+    fn set_low(&self) {
+        self.free_bytes.store(2 * Self::MIN_FREE_BYTES, Ordering::Relaxed);
     }
 
-    fn come_back(&self) {
-        self.free_bytes.store(Self::PLENTY, Ordering::Relaxed);
+    fn reset(&self) {
+        self.free_bytes.store(Self::DEFAULT_FREE_BYTES, Ordering::Relaxed);
     }
 }
 
-impl Host for Space {
+impl Host for FakeDiskSpace {
     fn version(&self) -> &str {
         "simulated"
     }
 
-    fn disk(&self) -> Option<DiskUse> {
+    fn disk_usage(&self) -> Option<DiskUsage> {
         let free_bytes = self.free_bytes.load(Ordering::Relaxed);
         let total_bytes = self.total_bytes.load(Ordering::Relaxed);
-        Some(DiskUse { free_bytes, total_bytes, ..DiskUse::default() })
+        Some(DiskUsage { free_bytes, total_bytes, ..DiskUsage::default() })
     }
 }
 
@@ -73,59 +73,59 @@ fn terms(cluster: &Cluster) -> Vec<u64> {
 }
 
 #[test]
-fn sim_a_node_short_of_space_leads_nothing_until_it_has_some() {
+fn sim_node_with_full_disk_leads_nothing_until_space_is_freed() {
     simulate(51, |seed| async move {
-        let cluster = Cluster::start_latest(seed).await;
+        let cluster = Cluster::start_with_all_features(seed).await;
         let alice = Device::register(&cluster, 0, "alice").await;
         let bob = Device::register(&cluster, 0, "bob").await;
-        let led = || cluster.led_by(NodeId(2));
+        let led = || cluster.count_led_by(NodeId(2));
         eventually("leaders are balanced", || led() > 0).await;
-        cluster.space[1].run_short();
-        let began = tokio::time::Instant::now();
+        cluster.disk_space[1].set_full();
+        let started = tokio::time::Instant::now();
         eventually("nothing is led", || led() == 0).await;
-        assert!(began.elapsed() < Duration::from_secs(3), "{:?}", began.elapsed());
+        assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
         let before = terms(&cluster);
-        tokio::time::sleep(ROUNDS).await;
+        tokio::time::sleep(REBALANCE_WAIT).await;
         assert_eq!((led(), terms(&cluster)), (0, before), "nothing is handed back");
         alice.send(&cluster, 1, &bob, "m").await.unwrap();
-        cluster.space[1].come_back();
+        cluster.disk_space[1].reset();
         eventually("it leads again", || led() > 0).await;
     });
 }
 
 #[test]
-fn sim_where_all_are_short_leaderships_stay_and_what_makes_room_is_done() {
+fn sim_all_disks_full_keeps_leaders_stable_and_allows_acks() {
     simulate(52, |seed| async move {
-        let cluster = Cluster::start_latest(seed).await;
+        let cluster = Cluster::start_with_all_features(seed).await;
         let alice = Device::register(&cluster, 0, "alice").await;
         let bob = Device::register(&cluster, 0, "bob").await;
         alice.send(&cluster, 0, &bob, "m0").await.unwrap();
-        for space in &cluster.space {
-            space.run_short();
+        for space in &cluster.disk_space {
+            space.set_full();
         }
-        tokio::time::sleep(ROUNDS).await;
+        tokio::time::sleep(REBALANCE_WAIT).await;
         let before = terms(&cluster);
-        tokio::time::sleep(ROUNDS).await;
+        tokio::time::sleep(REBALANCE_WAIT).await;
         assert_eq!(terms(&cluster), before, "leaderships go round");
-        for at in 0..NODES {
-            let refused = alice.send(&cluster, at, &bob, "m1").await;
-            assert_eq!(refused, Err(RelayError::Overloaded));
-            assert_eq!(ids(&bob.receive(&cluster, at, Duration::ZERO).await), ["m0"]);
+        for node in 0..NODES {
+            let rejected = alice.send(&cluster, node, &bob, "m1").await;
+            assert_eq!(rejected, Err(RelayError::Overloaded));
+            assert_eq!(ids(&bob.receive(&cluster, node, Duration::ZERO).await), ["m0"]);
         }
         bob.acknowledge(&cluster, 1, &["m0"]).await;
-        for space in &cluster.space {
-            space.come_back();
+        for space in &cluster.disk_space {
+            space.reset();
         }
-        tokio::time::sleep(ROUNDS).await;
+        tokio::time::sleep(REBALANCE_WAIT).await;
         alice.send(&cluster, 2, &bob, "m2").await.unwrap();
         assert_eq!(ids(&bob.receive(&cluster, 0, Duration::ZERO).await), ["m2"]);
     });
 }
 
 #[test]
-fn sim_a_disk_that_fills_refuses_large_messages_long_before_others() {
+fn sim_low_disk_space_rejects_large_messages_first() {
     simulate(53, |seed| async move {
-        let cluster = Cluster::start_latest(seed).await;
+        let cluster = Cluster::start_with_all_features(seed).await;
         let alice = Device::register(&cluster, 0, "alice").await;
         let bob = Device::register(&cluster, 0, "bob").await;
         let send = async |id: &str| {
@@ -133,80 +133,87 @@ fn sim_a_disk_that_fills_refuses_large_messages_long_before_others() {
             message.content = vec![7; 100_000].into();
             cluster.relay(0).send(message, deadline()).await.map(|accepted| accepted.seq)
         };
-        cluster.space[1].run_low();
-        tokio::time::sleep(ROUNDS).await;
+        cluster.disk_space[1].set_low();
+        tokio::time::sleep(REBALANCE_WAIT).await;
         assert_eq!(send("1").await, Ok(1), "the others are enough");
-        cluster.space[2].run_low();
-        tokio::time::sleep(ROUNDS).await;
+        cluster.disk_space[2].set_low();
+        tokio::time::sleep(REBALANCE_WAIT).await;
         assert_eq!(send("2").await, Err(RelayError::NoSpace));
         assert_eq!(alice.send(&cluster, 0, &bob, "small").await, Ok(2));
         assert_eq!(bob.receive(&cluster, 1, Duration::ZERO).await.len(), 2);
-        cluster.space[2].come_back();
-        tokio::time::sleep(ROUNDS).await;
+        cluster.disk_space[2].reset();
+        tokio::time::sleep(REBALANCE_WAIT).await;
         assert_eq!(send("2").await, Ok(3));
     });
 }
 
 #[test]
-fn sim_new_devices_fill_half_a_tenth_with_files_and_leave_the_rest_to_others() {
+fn sim_files_of_new_devices_are_limited_to_five_percent() {
     simulate(54, |seed| async move {
-        const PART: u64 = 1 << 20;
-        let cluster = Cluster::start_latest(seed).await;
+        const FILE_BYTES: u64 = 1 << 20;
+        let cluster = Cluster::start_with_all_features(seed).await;
         let bob = Device::register(&cluster, 0, "bob").await;
-        for space in &cluster.space {
-            space.total_bytes.store(100 * PART, Ordering::Relaxed);
+        for space in &cluster.disk_space {
+            space.total_bytes.store(100 * FILE_BYTES, Ordering::Relaxed);
         }
         let (blobs, entities) = (cluster.node(1).blobs(), cluster.node(1).entities());
         // As a door keeps a file: it asks, and a row of an entity holds what was written.
-        let keep = async |stranger: usize, is_newcomer: bool| {
-            let name = format!("stranger-{stranger}");
+        let upload_file = async |sender_index: usize, is_new_device: bool| {
+            let name = format!("stranger-{sender_index}");
             let album = EntityId::new(EntityKind(1), &name).unwrap();
-            let deposit = Deposit {
+            let check = QuotaCheck {
                 sender: DeviceId::new(&name).unwrap(),
-                is_newcomer,
+                is_new_device,
                 recipient: Some(bob.id.clone()),
-                bytes: PART,
+                bytes: FILE_BYTES,
             };
-            cluster.relay(1).may_keep(deposit, deadline()).await?;
-            let upload = blobs.begin(&album).unwrap();
-            let part = vec![7; PART as usize].into();
-            blobs.write(&album, &upload, 0, part, deadline()).await.unwrap();
-            let mut uploaded = blobs.finish(&album, &upload, PART, deadline()).await.unwrap();
-            uploaded.of_newcomer = is_newcomer;
-            let hold = |rows: &mut Rows<'_>| -> Result<(), Stop> {
+            cluster.relay(1).check_quota(check, deadline()).await?;
+            let upload = blobs.start_upload(&album).unwrap();
+            let content = vec![7; FILE_BYTES as usize].into();
+            blobs.write_chunk(&album, &upload, 0, content, deadline()).await.unwrap();
+            let mut uploaded =
+                blobs.finish_upload(&album, &upload, FILE_BYTES, deadline()).await.unwrap();
+            uploaded.from_new_device = is_new_device;
+            let attach = |rows: &mut Transaction<'_>| -> Result<(), TxnError> {
                 rows.put_blob("file", &uploaded, |blob| blob);
                 Ok(())
             };
-            entities.change(&album, entities.once(), deadline(), hold).await.unwrap();
+            entities
+                .transact(&album, entities.new_idempotency_key(), deadline(), attach)
+                .await
+                .unwrap();
             // Leaders tell each other once a second.
             tokio::time::sleep(Duration::from_secs(3)).await;
             Ok::<_, RelayError>(album)
         };
-        let mut kept = Vec::new();
-        let refusal = loop {
-            match keep(kept.len(), true).await {
-                Ok(album) => kept.push(album),
-                Err(refusal) => break refusal,
+        let mut stored = Vec::new();
+        let rejection = loop {
+            match upload_file(stored.len(), true).await {
+                Ok(album) => stored.push(album),
+                Err(rejection) => break rejection,
             }
         };
-        assert_eq!(refusal, RelayError::NoSpace);
-        assert_eq!(kept.len(), 5, "of a hundred");
-        let text = Deposit {
+        assert_eq!(rejection, RelayError::NoSpace);
+        assert_eq!(stored.len(), 5, "of a hundred");
+        let text = QuotaCheck {
             sender: DeviceId::new("stranger-98").unwrap(),
-            is_newcomer: true,
+            is_new_device: true,
             recipient: Some(bob.id.clone()),
             bytes: 100,
         };
-        cluster.relay(1).may_keep(text, deadline()).await.unwrap();
-        keep(99, false).await.unwrap();
-        for album in kept {
-            let delete = |rows: &mut Rows<'_>| -> Result<(), Stop> {
+        cluster.relay(1).check_quota(text, deadline()).await.unwrap();
+        upload_file(99, false).await.unwrap();
+        for album in stored {
+            let delete = |rows: &mut Transaction<'_>| -> Result<(), TxnError> {
                 rows.delete("file");
                 Ok(())
             };
-            entities.change(&album, entities.once(), deadline(), delete).await.unwrap();
+            entities
+                .transact(&album, entities.new_idempotency_key(), deadline(), delete)
+                .await
+                .unwrap();
         }
         tokio::time::sleep(Duration::from_secs(3)).await;
-        keep(100, true).await.unwrap();
+        upload_file(100, true).await.unwrap();
     });
 }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use heliograph_cluster::Tracer;
-use heliograph_contracts::{Fact, Part, Span, TraceSink};
+use heliograph_contracts::{AttributeValue, Span, TraceSink, TraceStage};
 use parking_lot::Mutex;
 
 use crate::{
@@ -18,100 +18,108 @@ use crate::{
 
 /// What each node told.
 #[derive(Default)]
-pub(crate) struct Told(Mutex<Vec<(usize, Span)>>);
+pub(crate) struct SpanRecorder(Mutex<Vec<(usize, Span)>>);
 
-struct Node(usize, Arc<Told>);
+struct NodeSink(usize, Arc<SpanRecorder>);
 
-impl TraceSink for Node {
-    fn take(&self, span: Span) {
+impl TraceSink for NodeSink {
+    fn record(&self, span: Span) {
         self.1.0.lock().push((self.0, span));
     }
 }
 
-impl Told {
+impl SpanRecorder {
     /// Follows that share of all messages on a node.
     pub(crate) fn tracer(self: &Arc<Self>, node: usize, ratio: f64) -> Tracer {
-        Tracer::new(ratio, Arc::new(Node(node, Arc::clone(self))))
+        Tracer::new(ratio, Arc::new(NodeSink(node, Arc::clone(self))))
     }
 
     /// By message: what was told, and by which node.
-    fn traces(&self) -> BTreeMap<u128, Vec<(Part, usize)>> {
+    fn traces(&self) -> BTreeMap<u128, Vec<(TraceStage, usize)>> {
         let mut traces = BTreeMap::<_, Vec<_>>::new();
         for (node, span) in &*self.0.lock() {
-            traces.entry(span.trace).or_default().push((span.part, *node));
+            traces.entry(span.trace_id).or_default().push((span.stage, *node));
         }
         traces.values_mut().for_each(|parts| parts.sort_unstable());
         traces
     }
 }
 
-async fn followed(seed: u64, ratio: f64) -> (Cluster, Arc<Told>) {
+async fn start_traced_cluster(seed: u64, ratio: f64) -> (Cluster, Arc<SpanRecorder>) {
     let mut cluster = Cluster::start(seed).await;
-    let told = Arc::new(Told::default());
-    cluster.follows = Some((ratio, Arc::clone(&told)));
+    let recorder = Arc::new(SpanRecorder::default());
+    cluster.tracing = Some((ratio, Arc::clone(&recorder)));
     for index in 0..NODES {
         cluster.stop(index).await;
-        cluster.boot(index).await;
-        cluster.ready().await;
+        cluster.start_node(index).await;
+        cluster.wait_until_ready().await;
     }
-    (cluster, told)
+    (cluster, recorder)
 }
 
 #[test]
-fn sim_a_message_has_one_trace_over_all_nodes() {
+fn sim_message_has_one_trace_across_all_nodes() {
     simulate(1, |seed| async move {
-        let (cluster, told) = followed(seed, 1.0).await;
+        let (cluster, recorder) = start_traced_cluster(seed, 1.0).await;
         let alice = Device::register(&cluster, 0, "alice").await;
         let bob = Device::register(&cluster, 0, "bob").await;
         let mut connection = bob.connect(&cluster, 2, WINDOW).await;
         alice.send(&cluster, 0, &bob, "m1").await.unwrap();
         alice.send(&cluster, 1, &bob, "m1").await.unwrap();
-        connection.read_to(1).await;
+        connection.wait_for_messages(1).await;
         connection.session.acknowledge(&[by_id("m1")]);
-        let leader = cluster.leader_of(&bob.id).await;
-        let mut whole = vec![(Part::Accept, 0), (Part::Repeat, 1), (Part::Store, leader)];
+        let leader = cluster.wait_for_leader(&bob.id).await;
+        let mut expected =
+            vec![(TraceStage::Accept, 0), (TraceStage::Duplicate, 1), (TraceStage::Store, leader)];
         // Its leader was asked twice; the second time it was there already.
-        whole.push((Part::Store, leader));
-        whole.extend((0..NODES).flat_map(|node| [(Part::Disk, node); 2]));
-        whole.extend([(Part::Deliver, 2), (Part::Acknowledge, 2)]);
+        expected.push((TraceStage::Store, leader));
+        expected.extend((0..NODES).flat_map(|node| [(TraceStage::Disk, node); 2]));
+        expected.extend([(TraceStage::Deliver, 2), (TraceStage::Acknowledge, 2)]);
         eventually("all of its way is told", || {
-            told.traces().into_values().collect::<Vec<_>>() == [whole.clone()]
+            recorder.traces().into_values().collect::<Vec<_>>() == [expected.clone()]
         })
         .await;
-        let spans = told.0.lock();
-        let took = |part| spans.iter().find(|(_, span)| span.part == part).unwrap().1.took;
-        assert!(took(Part::Accept) >= took(Part::Store), "{spans:?}");
+        let spans = recorder.0.lock();
+        let duration = |part| spans.iter().find(|(_, span)| span.stage == part).unwrap().1.duration;
+        assert!(duration(TraceStage::Accept) >= duration(TraceStage::Store), "{spans:?}");
         assert!(
-            took(Part::Disk) >= Duration::from_micros(500),
+            duration(TraceStage::Disk) >= Duration::from_micros(500),
             "a sync takes that long: {spans:?}"
         );
-        let words = spans.iter().flat_map(|(_, span)| &span.facts);
-        let words = words.filter_map(|(_, fact)| match fact {
-            Fact::Word(word) => Some(word.as_str()),
-            Fact::Number(_) => None,
+        let strings = spans.iter().flat_map(|(_, span)| &span.attributes);
+        let strings = strings.filter_map(|(_, fact)| match fact {
+            AttributeValue::Text(string) => Some(string.as_str()),
+            AttributeValue::Number(_) => None,
         });
-        let words: BTreeSet<&str> = words.collect();
-        assert_eq!(words.len(), 2, "two pseudonyms, and nothing of anybody: {words:?}");
-        assert!(words.iter().all(|word| word.len() == 16), "{words:?}");
+        let strings: BTreeSet<&str> = strings.collect();
+        assert_eq!(strings.len(), 2, "two pseudonyms, and nothing of anybody: {strings:?}");
+        assert!(strings.iter().all(|string| string.len() == 16), "{strings:?}");
     });
 }
 
 #[test]
-fn sim_all_nodes_follow_the_same_share() {
+fn sim_all_nodes_sample_same_messages() {
     simulate(2, |seed| async move {
-        let (cluster, told) = followed(seed, 0.25).await;
+        let (cluster, recorder) = start_traced_cluster(seed, 0.25).await;
         let alice = Device::register(&cluster, 0, "alice").await;
         let bob = Device::register(&cluster, 0, "bob").await;
         for number in 0..100 {
             alice.send(&cluster, number % NODES, &bob, &format!("m{number}")).await.unwrap();
         }
         tokio::time::sleep(Duration::from_secs(2)).await;
-        let traces = told.traces();
+        let traces = recorder.traces();
         assert!((10..45).contains(&traces.len()), "{} of 100", traces.len());
-        let parts =
-            |parts: &Vec<(Part, usize)>| parts.iter().map(|(part, _)| *part).collect::<Vec<_>>();
-        let whole = [Part::Accept, Part::Store, Part::Disk, Part::Disk, Part::Disk];
-        let others: Vec<_> = traces.values().filter(|found| parts(found) != whole).collect();
-        assert!(others.is_empty(), "{others:?}");
+        let parts = |parts: &Vec<(TraceStage, usize)>| {
+            parts.iter().map(|(part, _)| *part).collect::<Vec<_>>()
+        };
+        let expected = [
+            TraceStage::Accept,
+            TraceStage::Store,
+            TraceStage::Disk,
+            TraceStage::Disk,
+            TraceStage::Disk,
+        ];
+        let unexpected: Vec<_> = traces.values().filter(|found| parts(found) != expected).collect();
+        assert!(unexpected.is_empty(), "{unexpected:?}");
     });
 }

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use heliograph_cluster::model::ShardId;
 use heliograph_contracts::{
-    Fetch, Outgoing,
+    FetchOptions, NewMessage,
     admin::{AdminError, ClockAction},
     model::{MessageId, Priority},
 };
@@ -30,23 +30,23 @@ fn deadline() -> Instant {
 }
 
 /// Waits for the first entry of every shard. Until then, a shard has no time to compare with.
-async fn with_first_entries(world: World) -> World {
+async fn wait_for_first_entries(world: World) -> World {
     sleep(Duration::from_secs(3)).await;
     world
 }
 
 /// Sends a message that is large enough to need a blob, and checks that the wall clock dates it.
 async fn send(world: &World, id: &str, ttl: Duration) -> u64 {
-    let message = Outgoing {
+    let message = NewMessage {
         sender: device(1),
-        is_newcomer: false,
-        notes_contacts: false,
+        is_new_device: false,
+        auto_approves_contacts: false,
         recipient: device(0),
         message_id: MessageId::new(id).unwrap(),
         priority: Priority::Normal,
         ttl: Some(ttl),
         content: vec![7; if world.features()[0] == 0 { 7 } else { 70_000 }].into(),
-        annex_bytes: 0,
+        metadata_bytes: 0,
         receipt: None,
     };
     let accepted = world.running_node(0).relay().send(message, deadline()).await.unwrap();
@@ -56,17 +56,24 @@ async fn send(world: &World, id: &str, ttl: Duration) -> u64 {
 }
 
 /// Returns the ids and dates of the waiting messages, after due messages have had time to expire.
-async fn waiting(world: &World) -> (Vec<String>, Vec<u64>) {
+async fn pending_messages(world: &World) -> (Vec<String>, Vec<u64>) {
     sleep(Duration::from_secs(3)).await;
     let relay = world.running_node(1).relay();
     let messages = relay
-        .receive(&device(0), Fetch { limit: 9, wait: Duration::ZERO, after: None }, deadline())
+        .receive(
+            &device(0),
+            FetchOptions { limit: 9, wait: Duration::ZERO, after: None },
+            deadline(),
+        )
         .await
         .unwrap();
-    messages.iter().map(|one| (one.message_id.as_str().to_owned(), one.accepted_ms)).unzip()
+    messages
+        .iter()
+        .map(|message| (message.message_id.as_str().to_owned(), message.accepted_ms))
+        .unzip()
 }
 
-async fn adjust(world: &World, action: ClockAction) -> Result<u64, AdminError> {
+async fn adjust_clock(world: &World, action: ClockAction) -> Result<u64, AdminError> {
     world.running_node(2).admin().adjust_clock(action, deadline()).await
 }
 
@@ -75,17 +82,17 @@ async fn restart_with_clocks(world: &mut World, offset_ms: i64) {
     (0..NODES).for_each(|index| world.crash(index));
     world.set_clocks(offset_ms);
     for index in 0..NODES {
-        world.boot(index).await;
+        world.start_node(index).await;
     }
-    world.all_ready().await;
-    world.balanced().await;
+    world.wait_until_ready().await;
+    world.wait_until_balanced().await;
 }
 
 #[test]
 fn sim_accepted_messages_survive_clock_jumps_among_other_faults() {
     for_each_seed(seeds_or(0..3), |seed| {
         simulate(seed, |seed| async move {
-            let mut world = with_first_entries(World::start(seed).await).await;
+            let mut world = wait_for_first_entries(World::start(seed).await).await;
             world.jump_clocks_for(Duration::from_secs(10));
             world.run_with_faults(Duration::from_secs(10)).await;
             world.heal_and_settle().await;
@@ -96,10 +103,10 @@ fn sim_accepted_messages_survive_clock_jumps_among_other_faults() {
 }
 
 #[test]
-fn sim_clock_jump_that_is_undone_changes_nothing() {
+fn sim_reverted_clock_jump_preserves_messages_and_dates() {
     for (at_startup, jump_ms) in [(false, YEAR_MS), (true, YEAR_MS), (true, -YEAR_MS)] {
         simulate(1, |seed| async move {
-            let mut world = with_first_entries(World::start(seed).await).await;
+            let mut world = wait_for_first_entries(World::start(seed).await).await;
             let before_ms = send(&world, "before", HOUR).await;
             match at_startup {
                 true => restart_with_clocks(&mut world, jump_ms).await,
@@ -108,12 +115,12 @@ fn sim_clock_jump_that_is_undone_changes_nothing() {
             world.wait_for_clock_alarms(true).await;
             send(&world, "during", HOUR).await;
             send(&world, "brief", Duration::from_secs(1)).await;
-            assert_eq!(waiting(&world).await.0, ["before", "during"]);
+            assert_eq!(pending_messages(&world).await.0, ["before", "during"]);
 
             world.set_clocks(0);
             world.wait_for_clock_alarms(false).await;
             let after_ms = send(&world, "after", HOUR).await;
-            let (ids, dates) = waiting(&world).await;
+            let (ids, dates) = pending_messages(&world).await;
             assert_eq!(ids, ["before", "during", "after"]);
             assert!(
                 dates.is_sorted() && dates[0] == before_ms && dates[2] == after_ms,
@@ -124,51 +131,51 @@ fn sim_clock_jump_that_is_undone_changes_nothing() {
 }
 
 #[test]
-fn sim_operator_confirms_a_clock_jump_and_later_resets_it() {
+fn sim_operator_confirms_clock_jump_and_later_resets_it() {
     simulate(2, |seed| async move {
-        let mut world = with_first_entries(World::start(seed).await).await;
+        let mut world = wait_for_first_entries(World::start(seed).await).await;
         send(&world, "short", HOUR).await;
         let long_ms = send(&world, "long", 72 * HOUR).await;
         restart_with_clocks(&mut world, 2 * DAY_MS).await;
         world.wait_for_clock_alarms(true).await;
         let during_ms = send(&world, "during", HOUR).await;
-        assert_eq!(adjust(&world, ClockAction::Reset).await, Ok(0));
-        assert_eq!(waiting(&world).await.0, ["short", "long", "during"]);
+        assert_eq!(adjust_clock(&world, ClockAction::Reset).await, Ok(0));
+        assert_eq!(pending_messages(&world).await.0, ["short", "long", "during"]);
 
-        assert_eq!(adjust(&world, ClockAction::Confirm).await, Ok(4));
+        assert_eq!(adjust_clock(&world, ClockAction::Confirm).await, Ok(4));
         world.wait_for_clock_alarms(false).await;
-        let (ids, dates) = waiting(&world).await;
+        let (ids, dates) = pending_messages(&world).await;
         assert_eq!(ids, ["long", "during"]);
         assert!(dates[0] == long_ms && dates[1].abs_diff(during_ms) < 60_000, "{dates:?}");
 
         restart_with_clocks(&mut world, 0).await;
         world.wait_for_clock_alarms(true).await;
         send(&world, "brief", Duration::from_secs(30)).await;
-        assert_eq!(adjust(&world, ClockAction::Confirm).await, Ok(0));
-        assert_eq!(adjust(&world, ClockAction::Reset).await, Ok(4));
+        assert_eq!(adjust_clock(&world, ClockAction::Confirm).await, Ok(0));
+        assert_eq!(adjust_clock(&world, ClockAction::Reset).await, Ok(4));
         world.wait_for_clock_alarms(false).await;
-        let (ids, dates) = waiting(&world).await;
+        let (ids, dates) = pending_messages(&world).await;
         assert_eq!(ids, ["long", "during", "brief"]);
         assert!(dates.is_sorted() && dates[2] < world.wall_ms() + 60_000, "{dates:?}");
         sleep(Duration::from_secs(30)).await;
-        assert_eq!(waiting(&world).await.0, ["long", "during"]);
+        assert_eq!(pending_messages(&world).await.0, ["long", "during"]);
     });
 }
 
 #[test]
-fn sim_clock_jump_is_confirmed_after_it_has_held_across_a_restart() {
+fn sim_clock_jump_is_confirmed_after_persisting_across_restart() {
     simulate(3, |seed| async move {
-        let mut world = with_first_entries(World::start(seed).await).await;
+        let mut world = wait_for_first_entries(World::start(seed).await).await;
         send(&world, "before", HOUR).await;
         world.set_clocks(YEAR_MS);
-        let jumped = Instant::now();
+        let jumped_at = Instant::now();
         sleep(JUMP_HOLD / 2).await;
         send(&world, "during", HOUR).await;
         restart_with_clocks(&mut world, YEAR_MS).await;
-        sleep_until(jumped + JUMP_HOLD - Duration::from_secs(5)).await;
-        assert_eq!(waiting(&world).await.0, ["before", "during"]);
-        sleep_until(jumped + JUMP_HOLD + Duration::from_secs(15)).await;
-        assert_eq!(waiting(&world).await.0, ["during"]);
+        sleep_until(jumped_at + JUMP_HOLD - Duration::from_secs(5)).await;
+        assert_eq!(pending_messages(&world).await.0, ["before", "during"]);
+        sleep_until(jumped_at + JUMP_HOLD + Duration::from_secs(15)).await;
+        assert_eq!(pending_messages(&world).await.0, ["during"]);
         world.wait_for_clock_alarms(false).await;
     });
 }
@@ -177,7 +184,7 @@ fn sim_clock_jump_is_confirmed_after_it_has_held_across_a_restart() {
 #[test]
 fn sim_idle_shards_record_their_time() {
     simulate(5, |seed| async move {
-        let world = with_first_entries(World::start(seed).await).await;
+        let world = wait_for_first_entries(World::start(seed).await).await;
         sleep(Duration::from_secs(310)).await;
         for shard in world.running_node(0).shards().all() {
             assert!(world.wall_ms().abs_diff(shard.time_ms()) < 60_000, "{shard:?}");
@@ -189,12 +196,16 @@ fn sim_idle_shards_record_their_time() {
 fn sim_clock_jump_deletes_nothing_before_all_nodes_are_upgraded() {
     simulate(4, |seed| async move {
         let world =
-            with_first_entries(World::start_with_older(seed, BTreeSet::from([0])).await).await;
+            wait_for_first_entries(World::start_with_old_nodes(seed, BTreeSet::from([0])).await)
+                .await;
         send(&world, "before", HOUR).await;
         world.set_clocks(YEAR_MS);
         world.wait_for_clock_alarms(true).await;
-        assert_eq!(adjust(&world, ClockAction::Confirm).await, Err(AdminError::OldNodes));
-        assert_eq!(waiting(&world).await.0, ["before"]);
+        assert_eq!(
+            adjust_clock(&world, ClockAction::Confirm).await,
+            Err(AdminError::SettingUnsupported)
+        );
+        assert_eq!(pending_messages(&world).await.0, ["before"]);
         let shard = world.running_node(0).shards().get(ShardId(0)).unwrap();
         assert_eq!(shard.calendar(), Default::default(), "release 0.2 cannot read clock commands");
     });

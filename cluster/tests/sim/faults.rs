@@ -12,7 +12,7 @@ pub(crate) enum Fault {
     /// Two nodes do not hear each other.
     Partition(usize, usize),
     /// One node does not hear another.
-    OneWay(usize, usize),
+    OneWayPartition(usize, usize),
     /// A node hears nobody.
     Isolate(usize),
     /// All partitions end.
@@ -26,7 +26,7 @@ pub(crate) enum Fault {
     /// All nodes die at once.
     CrashAll,
     /// A dead node comes back on its disk.
-    Boot(usize),
+    Start(usize),
 }
 
 impl Fault {
@@ -35,43 +35,43 @@ impl Fault {
         let other = (node + rng.random_range(1..nodes)) % nodes;
         match rng.random_range(0..20) {
             0..2 => Self::Partition(node, other),
-            2..4 => Self::OneWay(node, other),
+            2..4 => Self::OneWayPartition(node, other),
             4..6 => Self::Isolate(node),
             6..10 => Self::Heal,
             10..12 => Self::Crash(node),
             12 => Self::Stop(node),
             13 => Self::CrashAll,
-            _ => Self::Boot(node),
+            _ => Self::Start(node),
         }
     }
 }
 
 /// Installs `fault`; one that makes no sense now (a crash of a dead node) does nothing.
-pub(crate) async fn install(world: &mut World, fault: Fault) {
+pub(crate) async fn inject(world: &mut World, fault: Fault) {
     tracing::debug!(?fault, "a fault is installed");
     match fault {
         Fault::Partition(a, b) => world.fabric.partition(node_id(a), node_id(b)),
-        Fault::OneWay(a, b) => world.fabric.partition_one_way(node_id(a), node_id(b)),
+        Fault::OneWayPartition(a, b) => world.fabric.partition_one_way(node_id(a), node_id(b)),
         Fault::Isolate(node) => world.fabric.isolate(node_id(node)),
         Fault::Heal => world.fabric.heal(),
         Fault::Crash(node) => world.crash(node),
-        Fault::StallDisk(node, span) => world.stall_disk(node, span),
+        Fault::StallDisk(node, duration) => world.stall_disk(node, duration),
         Fault::Stop(node) => world.stop(node).await,
         Fault::CrashAll => {
-            for node in 0..world.nodes() {
+            for node in 0..world.node_count() {
                 world.crash(node);
             }
-            let pause = Duration::from_millis(world.rng.random_range(0..1000));
-            tokio::time::sleep(pause).await;
-            for node in 0..world.nodes() {
+            let delay = Duration::from_millis(world.rng.random_range(0..1000));
+            tokio::time::sleep(delay).await;
+            for node in 0..world.node_count() {
                 if !world.is_lost(node) {
-                    world.boot(node).await;
+                    world.start_node(node).await;
                 }
             }
         }
-        Fault::Boot(node) => {
+        Fault::Start(node) => {
             if !world.is_up(node) && !world.is_lost(node) {
-                world.boot(node).await;
+                world.start_node(node).await;
             }
         }
     }

@@ -13,16 +13,16 @@ const SEEDS: std::ops::Range<u64> = 0..3;
 const BACKUP_SEEDS: std::ops::Range<u64> = 21..24;
 
 #[test]
-fn sim_a_fourth_node_joins_and_takes_the_place_of_one_that_leaves() {
+fn sim_new_node_joins_and_replaces_leaving_node() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
-            world.grow().await;
-            world.send_away(0).await;
+            world.add_node().await;
+            world.start_removal(0).await;
             world.run_with_faults(Duration::from_secs(10)).await;
             world.heal_and_settle().await;
-            world.forget(0).await;
-            world.whole_again().await;
+            world.finish_removal(0).await;
+            world.wait_until_replicated().await;
             world.check().await;
         });
     });
@@ -31,17 +31,20 @@ fn sim_a_fourth_node_joins_and_takes_the_place_of_one_that_leaves() {
 /// A zone's only other node takes all replicas, two at a time: of 256 shards, each second that a move waits for
 /// somebody's next look makes two minutes.
 #[test]
-fn sim_replicas_with_little_data_move_within_moments() {
+fn sim_small_replicas_move_within_seconds() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
-            world.all_features().await;
-            world.grow().await;
-            world.send_away(0).await;
-            let began = tokio::time::Instant::now();
-            while world.holds_something(0) {
-                let took = began.elapsed();
-                assert!(took < Duration::from_secs(4), "seed {seed}: five moves take {took:?}");
+            world.wait_for_features().await;
+            world.add_node().await;
+            world.start_removal(0).await;
+            let start = tokio::time::Instant::now();
+            while world.has_replicas(0) {
+                let elapsed = start.elapsed();
+                assert!(
+                    elapsed < Duration::from_secs(4),
+                    "seed {seed}: five moves take {elapsed:?}"
+                );
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         });
@@ -49,28 +52,28 @@ fn sim_replicas_with_little_data_move_within_moments() {
 }
 
 /// The node loses its disk: empty, it is refused; replaced, it takes its place again.
-async fn is_refused_until_replaced(world: &mut World, index: usize, seed: u64) {
+async fn assert_rejected_until_replaced(world: &mut World, index: usize, seed: u64) {
     world.crash(index);
-    world.lose_disk(index);
-    world.boot(index).await;
-    let failure = world.failure(index).await;
+    world.wipe_disk(index);
+    world.start_node(index).await;
+    let failure = world.wait_for_failure(index).await;
     assert_eq!(failure, NodeFailure::DiskLost, "seed {seed}");
     world.crash(index);
-    world.replace(index).await;
-    world.lose_disk(index);
-    world.boot(index).await;
-    world.all_ready().await;
-    world.whole_again().await;
+    world.replace_node(index).await;
+    world.wipe_disk(index);
+    world.start_node(index).await;
+    world.wait_until_ready().await;
+    world.wait_until_replicated().await;
 }
 
 #[test]
-fn sim_a_lost_disk_is_refused_until_the_node_is_replaced() {
+fn sim_node_with_lost_disk_is_rejected_until_replaced() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
             world.run_with_faults(Duration::from_secs(3)).await;
             world.heal_and_settle().await;
-            is_refused_until_replaced(&mut world, 1, seed).await;
+            assert_rejected_until_replaced(&mut world, 1, seed).await;
             world.check().await;
         });
     });
@@ -78,18 +81,18 @@ fn sim_a_lost_disk_is_refused_until_the_node_is_replaced() {
 
 /// Its replicas were to begin anew there, and never will.
 #[test]
-fn sim_a_node_that_was_to_be_replaced_is_removed_instead() {
+fn sim_node_awaiting_replacement_can_be_removed() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
-            world.grow().await;
+            world.add_node().await;
             world.run(Duration::from_secs(3)).await;
             world.heal_and_settle().await;
             world.crash(1);
-            world.replace(1).await;
-            world.send_away(1).await;
-            world.forget(1).await;
-            world.whole_again().await;
+            world.replace_node(1).await;
+            world.start_removal(1).await;
+            world.finish_removal(1).await;
+            world.wait_until_replicated().await;
             world.check().await;
         });
     });
@@ -97,41 +100,41 @@ fn sim_a_node_that_was_to_be_replaced_is_removed_instead() {
 
 /// Whoever lost its disk knows the first members alone, and not a leader that came later.
 #[test]
-fn sim_a_lost_disk_is_refused_where_a_later_node_may_lead_the_registry() {
+fn sim_node_with_lost_disk_is_rejected_after_membership_change() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
-            world.grow().await;
-            world.send_away(0).await;
+            world.add_node().await;
+            world.start_removal(0).await;
             world.run_with_faults(Duration::from_secs(3)).await;
             world.heal_and_settle().await;
-            world.forget(0).await;
-            world.whole_again().await;
-            is_refused_until_replaced(&mut world, 1, seed).await;
+            world.finish_removal(0).await;
+            world.wait_until_replicated().await;
+            assert_rejected_until_replaced(&mut world, 1, seed).await;
             world.check().await;
         });
     });
 }
 
 /// Node 2 loses what its log held of shard 0, and is ready again.
-async fn comes_back_without_a_log(world: &mut World) {
+async fn restart_without_log(world: &mut World) {
     world.crash(2);
-    world.lose_log_of(2, ShardId(0));
-    world.boot(2).await;
-    world.all_ready().await;
+    world.delete_shard_log(2, ShardId(0));
+    world.start_node(2).await;
+    world.wait_until_ready().await;
 }
 
 #[test]
-fn sim_a_damaged_replica_begins_anew() {
+fn sim_corrupt_replica_is_reseeded() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
             // Long enough for checkpoints.
             world.run_with_faults(Duration::from_secs(6)).await;
             world.heal_and_settle().await;
-            comes_back_without_a_log(&mut world).await;
-            world.renewed(ShardId(0), 2).await;
-            world.whole_again().await;
+            restart_without_log(&mut world).await;
+            world.wait_for_reseed(ShardId(0), 2).await;
+            world.wait_until_replicated().await;
             world.check().await;
         });
     });
@@ -139,17 +142,17 @@ fn sim_a_damaged_replica_begins_anew() {
 
 /// Whoever meets the damage says so, and often: what has begun anew meanwhile is not meant.
 #[test]
-fn sim_damage_under_a_running_node_mends_each_time() {
+fn sim_repeated_corruption_on_running_node_is_repaired() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
             world.run_with_faults(Duration::from_secs(3)).await;
             world.heal_and_settle().await;
             for _ in 0..10 {
-                world.find_damage(2);
+                world.inject_log_corruption(2);
                 tokio::time::sleep(Duration::from_secs(2)).await;
-                world.whole_again().await;
-                world.all_ready().await;
+                world.wait_until_replicated().await;
+                world.wait_until_ready().await;
             }
             world.check().await;
         });
@@ -158,15 +161,15 @@ fn sim_damage_under_a_running_node_mends_each_time() {
 
 /// Ready means that the cluster can do without another node: not before the new replica has a vote.
 #[test]
-fn sim_a_node_whose_replica_begins_anew_is_ready_once_that_votes() {
+fn sim_node_is_ready_only_after_reseeded_replica_votes() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
             world.run_with_faults(Duration::from_secs(3)).await;
             world.heal_and_settle().await;
-            comes_back_without_a_log(&mut world).await;
+            restart_without_log(&mut world).await;
             world.crash(usize::try_from(seed % 2).unwrap());
-            world.led_again().await;
+            world.wait_for_leaders().await;
             world.heal_and_settle().await;
             world.check().await;
         });
@@ -176,7 +179,7 @@ fn sim_a_node_whose_replica_begins_anew_is_ready_once_that_votes() {
 /// Two nodes accept while the third is away; both die, and one of them loses the end of its log. Whoever
 /// comes back first, nothing accepted is lost: the others wait for the one that has it.
 #[test]
-fn sim_who_lost_the_end_of_its_log_decides_nothing() {
+fn sim_replica_with_truncated_log_does_not_vote() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
@@ -184,13 +187,13 @@ fn sim_who_lost_the_end_of_its_log_decides_nothing() {
             world.run(Duration::from_secs(4)).await;
             world.crash(0);
             world.crash(1);
-            world.lose_end_of_log(1);
-            world.boot(1).await;
-            world.boot(2).await;
-            world.waits(Duration::from_secs(20)).await;
+            world.corrupt_log_tail(1);
+            world.start_node(1).await;
+            world.start_node(2).await;
+            world.assert_unavailable_for(Duration::from_secs(20)).await;
             world.heal_and_settle().await;
-            world.whole_again().await;
-            world.renewed(ShardId(0), 1).await;
+            world.wait_until_replicated().await;
+            world.wait_for_reseed(ShardId(0), 1).await;
             world.check().await;
         });
     });
@@ -198,20 +201,20 @@ fn sim_who_lost_the_end_of_its_log_decides_nothing() {
 
 /// A disk that lied about its syncs: the node finds nothing wrong, but its leaders know what it had.
 #[test]
-fn sim_a_replica_that_lacks_what_it_confirmed_begins_anew() {
+fn sim_replica_that_lost_acknowledged_entries_is_reseeded() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
             world.run(Duration::from_secs(3)).await;
-            world.balanced().await;
+            world.wait_until_balanced().await;
             // Who leads goes on leading.
-            let follower = (world.leader_of(ShardId(0)) + 1) % world.nodes();
+            let follower = (world.leader_of(ShardId(0)) + 1) % world.node_count();
             world.crash(follower);
-            world.lose_entries_of(follower, ShardId(0), 2);
-            world.boot(follower).await;
+            world.truncate_log_silently(follower, ShardId(0), 2);
+            world.start_node(follower).await;
             world.heal_and_settle().await;
-            world.whole_again().await;
-            world.renewed(ShardId(0), follower).await;
+            world.wait_until_replicated().await;
+            world.wait_for_reseed(ShardId(0), follower).await;
             world.check().await;
         });
     });
@@ -220,20 +223,20 @@ fn sim_a_replica_that_lacks_what_it_confirmed_begins_anew() {
 /// What entities of different shards tell each other while a backup is taken is in it once: as told, or as
 /// still to be told. A cluster that is made of it goes on from there.
 #[test]
-fn sim_a_backup_is_one_cut() {
+fn sim_backup_is_consistent_across_shards() {
     for_each_seed(seeds_or(BACKUP_SEEDS), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
-            world.all_features().await;
+            world.wait_for_features().await;
             let backup = world.back_up().await;
-            world.adds_up().await;
-            for index in 0..world.nodes() {
+            world.check_balances().await;
+            for index in 0..world.node_count() {
                 world.crash(index);
             }
-            let mut restored = World::restored(seed, &backup).await;
-            restored.adds_up().await;
-            restored.give(Duration::from_secs(2)).await;
-            restored.adds_up().await;
+            let mut restored = World::from_backup(seed, &backup).await;
+            restored.check_balances().await;
+            restored.run_transfers(Duration::from_secs(2)).await;
+            restored.check_balances().await;
         });
     });
 }

@@ -23,7 +23,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_cluster::{FEATURES_KNOWN, NodeFailure};
+use heliograph_cluster::{NodeFailure, SUPPORTED_FEATURES};
 use seeds::seeds_or;
 use tracing_subscriber::{
     Layer as _, filter::Targets, layer::SubscriberExt as _, util::SubscriberInitExt as _,
@@ -42,7 +42,7 @@ struct SimulatedTime;
 
 thread_local! {
     /// Each scenario runs on a thread of its own at a time.
-    static BEGAN: std::cell::Cell<Option<tokio::time::Instant>> = const { std::cell::Cell::new(None) };
+    static START_TIME: std::cell::Cell<Option<tokio::time::Instant>> = const { std::cell::Cell::new(None) };
 }
 
 impl tracing_subscriber::fmt::time::FormatTime for SimulatedTime {
@@ -50,26 +50,26 @@ impl tracing_subscriber::fmt::time::FormatTime for SimulatedTime {
         &self,
         writer: &mut tracing_subscriber::fmt::format::Writer<'_>,
     ) -> std::fmt::Result {
-        match BEGAN.get() {
-            Some(began) => write!(writer, "{:9.3}", began.elapsed().as_secs_f64()),
+        match START_TIME.get() {
+            Some(start) => write!(writer, "{:9.3}", start.elapsed().as_secs_f64()),
             None => Ok(()),
         }
     }
 }
 
 /// Shows the nodes' logs where `SIM_LOG` asks for them.
-fn log_if_asked() {
+fn init_logging() {
     if let Ok(filter) = std::env::var("SIM_LOG") {
         let filter: Targets = filter.parse().expect("SIM_LOG is a filter");
-        let lines = tracing_subscriber::fmt::layer().with_timer(SimulatedTime);
+        let layer = tracing_subscriber::fmt::layer().with_timer(SimulatedTime);
         // A second scenario of the same process finds it set up.
-        let _ = tracing_subscriber::registry().with(lines.with_filter(filter)).try_init();
+        let _ = tracing_subscriber::registry().with(layer.with_filter(filter)).try_init();
     }
 }
 
 /// Runs `scenario` for `seed` in a runtime of its own.
 fn simulate<F: Future<Output = T>, T>(seed: u64, scenario: impl FnOnce(u64) -> F) -> T {
-    log_if_asked();
+    init_logging();
     heliograph_cluster::simulation::seed_raft(seed);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
@@ -77,9 +77,9 @@ fn simulate<F: Future<Output = T>, T>(seed: u64, scenario: impl FnOnce(u64) -> F
         .build()
         .unwrap();
     runtime.block_on(async {
-        BEGAN.set(Some(tokio::time::Instant::now()));
+        START_TIME.set(Some(tokio::time::Instant::now()));
         let outcome = scenario(seed).await;
-        BEGAN.set(None);
+        START_TIME.set(None);
         outcome
     })
 }
@@ -114,7 +114,7 @@ fn sim_accepted_messages_survive_partitions_and_crashes() {
             world.run_with_faults(Duration::from_secs(10)).await;
             world.heal_and_settle().await;
             world.check().await;
-            world.check_nobody_began_anew();
+            world.assert_no_reseeds();
         });
     });
 }
@@ -126,7 +126,7 @@ fn sim_deleted_blobs_are_repaired_during_partitions_and_crashes() {
             let mut world = World::start(seed).await;
             world.store_unread_blobs().await;
             let stored = world.blob_ids();
-            world.lose_blobs_for(Duration::from_secs(8));
+            world.delete_blobs_for(Duration::from_secs(8));
             world.run_with_faults(Duration::from_secs(8)).await;
             world.heal_and_settle().await;
             world.check().await;
@@ -136,53 +136,56 @@ fn sim_deleted_blobs_are_repaired_during_partitions_and_crashes() {
 }
 
 /// What happened in a run of `seed`, as a number.
-fn history(seed: u64) -> u64 {
+fn run_and_hash_history(seed: u64) -> u64 {
     simulate(seed, |seed| async move {
         let mut world = World::start(seed).await;
         world.run_with_faults(Duration::from_secs(10)).await;
         world.heal_and_settle().await;
         world.check().await;
-        world.history()
+        world.history_hash()
     })
 }
 
 /// The name under which this process starts itself to run one seed.
-const ONE_HISTORY: &str = "SIM_HISTORY_OF";
+const HISTORY_SEED_ENV: &str = "SIM_HISTORY_OF";
 
 #[test]
-fn sim_a_seed_repeats_itself() {
-    if let Ok(seed) = std::env::var(ONE_HISTORY) {
-        println!("history {:016x}", history(seed.parse().unwrap()));
+fn sim_same_seed_gives_same_history() {
+    if let Ok(seed) = std::env::var(HISTORY_SEED_ENV) {
+        println!("history {:016x}", run_and_hash_history(seed.parse().unwrap()));
         return;
     }
     for_each_seed(seeds_or(REPEATED_SEEDS), |seed| {
-        let first = history(seed);
-        assert_eq!(history(seed), first, "seed {seed}: twice in one process");
-        let itself = std::env::current_exe().unwrap();
-        let output = std::process::Command::new(itself)
-            .args(["--exact", "sim_a_seed_repeats_itself", "--nocapture"])
-            .env(ONE_HISTORY, seed.to_string())
+        let first = run_and_hash_history(seed);
+        assert_eq!(run_and_hash_history(seed), first, "seed {seed}: twice in one process");
+        let exe = std::env::current_exe().unwrap();
+        let output = std::process::Command::new(exe)
+            .args(["--exact", "sim_same_seed_gives_same_history", "--nocapture"])
+            .env(HISTORY_SEED_ENV, seed.to_string())
             .output()
             .unwrap();
-        let said = String::from_utf8_lossy(&output.stdout);
-        let same = format!("history {first:016x}");
-        assert!(said.contains(&same), "seed {seed}: not {same} in another process, but {said}");
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        let expected = format!("history {first:016x}");
+        assert!(
+            stdout.contains(&expected),
+            "seed {seed}: not {expected} in another process, but {stdout}"
+        );
     });
 }
 
 #[test]
-fn sim_a_dead_leaders_shards_are_led_again_within_a_second() {
+fn sim_shards_of_crashed_leader_fail_over_within_one_second() {
     for_each_seed(0..10, |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
-            world.balanced().await;
+            world.wait_until_balanced().await;
             for index in 0..world::NODES {
                 world.crash(index);
-                let gap = world.led_again().await;
+                let gap = world.wait_for_leaders().await;
                 assert!(gap < Duration::from_secs(1), "seed {seed}: {gap:?} without a leader");
-                world.boot(index).await;
-                world.all_ready().await;
-                world.balanced().await;
+                world.start_node(index).await;
+                world.wait_until_ready().await;
+                world.wait_until_balanced().await;
             }
         });
     });
@@ -191,22 +194,22 @@ fn sim_a_dead_leaders_shards_are_led_again_within_a_second() {
 /// Delivery of one mailbox is never in two hands: a leader that nobody answers any more has lost its
 /// licence before another one gets it, though it still takes itself for the leader.
 #[test]
-fn sim_a_leader_that_is_cut_off_acts_no_more_when_another_does() {
+fn sim_isolated_leader_loses_lease_before_successor_gains_it() {
     for_each_seed(0..10, |seed| {
         simulate(seed, |seed| async move {
             let world = World::start(seed).await;
-            world.balanced().await;
+            world.wait_until_balanced().await;
             world.fabric.isolate(world::node_id(0));
-            world.check_licences(Duration::from_secs(8)).await;
+            world.check_leases_exclusive(Duration::from_secs(8)).await;
             // The others did take over: there was something to be seen.
-            world.led_again().await;
-            world.check_single_leaders();
+            world.wait_for_leaders().await;
+            world.check_one_leader_per_term();
         });
     });
 }
 
 #[test]
-fn sim_a_cluster_comes_back_from_a_crash_of_all_nodes() {
+fn sim_cluster_recovers_from_crash_of_all_nodes() {
     for_each_seed(0..10, |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
@@ -214,13 +217,13 @@ fn sim_a_cluster_comes_back_from_a_crash_of_all_nodes() {
                 world.crash(index);
             }
             for index in 0..world::NODES {
-                world.boot(index).await;
+                world.start_node(index).await;
             }
-            let gap = world.led_again().await;
+            let gap = world.wait_for_leaders().await;
             // Twice the pause after a start: first for meta, which tells what shards there are.
             // Raft's own timeouts would take twice 2 to 4 s.
             assert!(gap < Duration::from_secs(3), "seed {seed}: {gap:?} without leaders");
-            world.all_ready().await;
+            world.wait_until_ready().await;
         });
     });
 }
@@ -228,7 +231,7 @@ fn sim_a_cluster_comes_back_from_a_crash_of_all_nodes() {
 /// What nodes know when they start may be older than what they had told clients: nothing is refused for good by
 /// that.
 #[test]
-fn sim_a_cluster_that_comes_back_refuses_nothing_for_good() {
+fn sim_restarted_cluster_returns_no_permanent_errors() {
     for_each_seed(seeds_or(0..5), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
@@ -236,7 +239,7 @@ fn sim_a_cluster_that_comes_back_refuses_nothing_for_good() {
                 world.crash(index);
             }
             for index in 0..world::NODES {
-                world.boot(index).await;
+                world.start_node(index).await;
             }
             world.run(Duration::from_secs(3)).await;
             world.heal_and_settle().await;
@@ -246,27 +249,27 @@ fn sim_a_cluster_that_comes_back_refuses_nothing_for_good() {
 }
 
 #[test]
-fn sim_releases_form_one_cluster_and_features_come_with_the_last_node() {
+fn sim_mixed_release_cluster_activates_features_after_last_upgrade() {
     // Each node is the older one once.
     for_each_seed(seeds_or(0..3), |seed| {
         simulate(seed, |seed| async move {
             let older = (seed % 3) as usize;
-            let mut world = World::start_with_older(seed, BTreeSet::from([older])).await;
+            let mut world = World::start_with_old_nodes(seed, BTreeSet::from([older])).await;
             world.run_with_faults(Duration::from_secs(8)).await;
             world.heal_and_settle().await;
             world.check().await;
             assert_eq!(world.features(), [0; 3], "seed {seed}: not all know them");
             world.crash(older);
-            world.install(older, Release::Current);
-            world.boot(older).await;
-            world.all_ready().await;
-            world.all_features().await;
+            world.set_release(older, Release::Current);
+            world.start_node(older).await;
+            world.wait_until_ready().await;
+            world.wait_for_features().await;
             // There is no way back: who does not know what is on cannot take part.
             world.crash(older);
-            world.install(older, Release::Older);
-            world.boot(older).await;
-            let failure = world.failure(older).await;
-            assert_eq!(failure, NodeFailure::FeaturesMissing { missing: FEATURES_KNOWN });
+            world.set_release(older, Release::Previous);
+            world.start_node(older).await;
+            let failure = world.wait_for_failure(older).await;
+            assert_eq!(failure, NodeFailure::FeaturesMissing { missing: SUPPORTED_FEATURES });
         });
     });
 }

@@ -11,10 +11,10 @@ use std::{
 };
 
 use heliograph_contracts::{
-    Fetch, Relay,
+    FetchOptions, Relay,
     entities::{
-        ChangeError, Domain, Entities, EntityId, EntityKind, Failure, Message, Notice, Row, Rows,
-        Stop,
+        ChangeError, Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError,
+        MailboxMessage, Row, Transaction, TxnError,
     },
     model::{DeviceId, MessageId, Priority},
 };
@@ -22,115 +22,127 @@ use rand::{Rng, rngs::SmallRng};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
-const PURSE: EntityKind = EntityKind(1);
-pub(crate) const PURSES: usize = 6;
+const ACCOUNT: EntityKind = EntityKind(1);
+pub(crate) const ACCOUNTS: usize = 6;
 /// What each begins with.
-const OPENING: u64 = 100;
+const OPENING_BALANCE: u64 = 100;
 /// How long one attempt may take.
-const ATTEMPT: Duration = Duration::from_secs(3);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a gift is noted.
-const NOTED: Duration = Duration::from_millis(700);
+const RECORD_TTL: Duration = Duration::from_millis(700);
 
 /// The nodes' entities, and which life of the node it is; none where a node is down.
-pub(crate) type Doors = Rc<RefCell<Vec<Option<(u64, Entities)>>>>;
+pub(crate) type EntityClients = Rc<RefCell<Vec<Option<(u64, Entities)>>>>;
 /// What those who watch saw last, by purse.
-pub(crate) type Seen = Rc<RefCell<BTreeMap<usize, Balance>>>;
+pub(crate) type ObservedBalances = Rc<RefCell<BTreeMap<usize, Balance>>>;
 
 /// What was answered to those who gave.
 #[derive(Clone, Debug, Default, Hash)]
-pub(crate) struct Gifts {
+pub(crate) struct TransferStats {
     /// By purse, how often it gave.
-    given: BTreeMap<usize, u64>,
-    refused: u64,
+    committed: BTreeMap<usize, u64>,
+    rejected: u64,
     /// Gifts of which nobody knows yet what became.
-    open: usize,
+    in_flight: usize,
 }
 
-impl Gifts {
+impl TransferStats {
     /// Somebody learnt whether a gift from this purse was given.
-    fn answered(&mut self, from: usize, given: bool) {
-        self.open -= 1;
-        match given {
-            true => *self.given.entry(from).or_default() += 1,
-            false => self.refused += 1,
+    fn record_outcome(&mut self, from: usize, is_committed: bool) {
+        self.in_flight -= 1;
+        match is_committed {
+            true => *self.committed.entry(from).or_default() += 1,
+            false => self.rejected += 1,
         }
     }
 }
 
-pub(crate) type SharedGifts = Rc<RefCell<Gifts>>;
+pub(crate) type SharedTransferStats = Rc<RefCell<TransferStats>>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Balance {
-    free: u64,
+    amount: u64,
     /// How often it gave and was given.
-    given: u64,
-    taken: u64,
+    #[serde(rename = "given")]
+    sent: u64,
+    #[serde(rename = "taken")]
+    received: u64,
 }
 impl Row for Balance {}
 
-const FULL: Balance = Balance { free: OPENING, given: 0, taken: 0 };
+const INITIAL_BALANCE: Balance = Balance { amount: OPENING_BALANCE, sent: 0, received: 0 };
 
 /// What a purse is told.
 #[derive(Debug, Serialize, Deserialize)]
-enum Told {
-    Gift(u64),
+enum AccountMessage {
+    #[serde(rename = "Gift")]
+    Credit(u64),
     /// The note of this gift is to go.
-    Forget([u8; 16]),
+    #[serde(rename = "Forget")]
+    ExpireRecord([u8; 16]),
 }
-impl Row for Told {}
+impl Row for AccountMessage {}
 
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-enum Refusal {
+enum TransferError {
     #[error("too little")]
-    TooLittle,
+    InsufficientFunds,
     #[error(transparent)]
-    Stop(#[from] Stop),
+    Txn(#[from] TxnError),
 }
 
-fn purse(index: usize) -> EntityId {
-    EntityId::new(PURSE, &format!("purse-{index}")).unwrap()
+fn account(index: usize) -> EntityId {
+    EntityId::new(ACCOUNT, &format!("purse-{index}")).unwrap()
 }
 
-fn witness() -> DeviceId {
+fn auditor() -> DeviceId {
     DeviceId::new("witness").unwrap()
 }
 
-fn give(rows: &mut Rows<'_>, to: &EntityId, units: u64) -> Result<[u8; 16], Refusal> {
-    let mut balance: Balance = rows.get("")?.unwrap_or(FULL);
-    balance.free = balance.free.checked_sub(units).ok_or(Refusal::TooLittle)?;
-    balance.given += 1;
-    rows.put("", &balance);
-    let gift = rows.fresh_id();
-    rows.put(gift, &i64::try_from(units).unwrap());
-    rows.later(gift, NOTED, &Told::Forget(gift));
-    rows.post(to, &Told::Gift(units));
-    Ok(gift)
+fn transfer(
+    txn: &mut Transaction<'_>,
+    to: &EntityId,
+    amount: u64,
+) -> Result<[u8; 16], TransferError> {
+    let mut balance: Balance = txn.get("")?.unwrap_or(INITIAL_BALANCE);
+    balance.amount = balance.amount.checked_sub(amount).ok_or(TransferError::InsufficientFunds)?;
+    balance.sent += 1;
+    txn.put("", &balance);
+    let transfer_id = txn.generate_id();
+    txn.put(transfer_id, &i64::try_from(amount).unwrap());
+    txn.set_timer(transfer_id, RECORD_TTL, &AccountMessage::ExpireRecord(transfer_id));
+    txn.send_to_entity(to, &AccountMessage::Credit(amount));
+    Ok(transfer_id)
 }
 
 /// The purses' rules for what they are told.
-pub(crate) struct Purses;
+pub(crate) struct AccountHandler;
 
-impl Domain for Purses {
+impl EntityHandler for AccountHandler {
     fn kind(&self) -> EntityKind {
-        PURSE
+        ACCOUNT
     }
 
-    fn receive(&self, rows: &mut Rows<'_>, message: &Message) -> Result<(), Failure> {
-        match message.read()? {
-            Told::Forget(gift) => rows.delete(gift),
-            Told::Gift(units) => {
-                let mut balance: Balance = rows.get("")?.unwrap_or(FULL);
-                balance.free += units;
-                balance.taken += 1;
-                rows.put("", &balance);
-                let id = rows.fresh_id().map(|byte| format!("{byte:02x}")).concat();
-                rows.send(Notice {
-                    recipient: witness(),
+    fn on_message(
+        &self,
+        txn: &mut Transaction<'_>,
+        message: &EntityMessage,
+    ) -> Result<(), HandlerError> {
+        match message.decode()? {
+            AccountMessage::ExpireRecord(transfer_id) => txn.delete(transfer_id),
+            AccountMessage::Credit(amount) => {
+                let mut balance: Balance = txn.get("")?.unwrap_or(INITIAL_BALANCE);
+                balance.amount += amount;
+                balance.received += 1;
+                txn.put("", &balance);
+                let id = txn.generate_id().map(|byte| format!("{byte:02x}")).concat();
+                txn.send_to_mailbox(MailboxMessage {
+                    recipient: auditor(),
                     sender: DeviceId::new(message.from.key.as_str())?,
                     message_id: MessageId::new(&id)?,
                     priority: Priority::Normal,
                     ttl: None,
-                    content: units.to_string().into(),
+                    content: amount.to_string().into(),
                 });
             }
         }
@@ -138,65 +150,78 @@ impl Domain for Purses {
     }
 }
 
-fn any_door(doors: &Doors, rng: &mut SmallRng) -> Option<(u64, Entities)> {
-    let doors = doors.borrow();
-    let open: Vec<_> = doors.iter().flatten().collect();
-    (!open.is_empty()).then(|| open[rng.random_range(0..open.len())].clone())
+fn random_client(clients: &EntityClients, rng: &mut SmallRng) -> Option<(u64, Entities)> {
+    let clients = clients.borrow();
+    let available: Vec<_> = clients.iter().flatten().collect();
+    (!available.is_empty()).then(|| available[rng.random_range(0..available.len())].clone())
 }
 
 /// Gives from random purses to others until `ends`; each gift is asked for until its outcome is known.
-pub(crate) async fn giver(
-    doors: Doors,
-    gifts: SharedGifts,
+pub(crate) async fn run_transfers(
+    clients: EntityClients,
+    transfers: SharedTransferStats,
     mut rng: SmallRng,
-    ends: Rc<Cell<bool>>,
+    stop: Rc<Cell<bool>>,
 ) {
-    while !ends.get() {
-        let from = rng.random_range(0..PURSES);
-        let to = purse((from + rng.random_range(1..PURSES)) % PURSES);
-        let units = rng.random_range(1..60);
-        gifts.borrow_mut().open += 1;
-        let once = heliograph_contracts::entities::Once(rng.random());
-        let given = loop {
-            let Some((_, entities)) = any_door(&doors, &mut rng) else {
+    while !stop.get() {
+        let from = rng.random_range(0..ACCOUNTS);
+        let to = account((from + rng.random_range(1..ACCOUNTS)) % ACCOUNTS);
+        let amount = rng.random_range(1..60);
+        transfers.borrow_mut().in_flight += 1;
+        let idempotency_key = heliograph_contracts::entities::IdempotencyKey(rng.random());
+        let is_committed = loop {
+            let Some((_, entities)) = random_client(&clients, &mut rng) else {
                 tokio::time::sleep(Duration::from_millis(200)).await;
                 continue;
             };
-            let code = |rows: &mut Rows<'_>| give(rows, &to, units);
-            let deadline = Instant::now() + ATTEMPT;
-            match entities.hostile().change(&purse(from), once, deadline, code).await {
+            let body = |txn: &mut Transaction<'_>| transfer(txn, &to, amount);
+            let deadline = Instant::now() + ATTEMPT_TIMEOUT;
+            match entities
+                .with_flaky_backend()
+                .transact(&account(from), idempotency_key, deadline, body)
+                .await
+            {
                 Ok(_) => break true,
-                Err(ChangeError::Refused(Refusal::TooLittle)) => break false,
+                Err(ChangeError::Rejected(TransferError::InsufficientFunds)) => break false,
                 Err(ChangeError::Failed(error)) if error.is_retryable() => {
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
                 Err(error) => panic!("{error:?}"),
             }
         };
-        gifts.borrow_mut().answered(from, given);
+        transfers.borrow_mut().record_outcome(from, is_committed);
         tokio::time::sleep(Duration::from_millis(rng.random_range(1..150))).await;
     }
 }
 
 /// Looks at a purse whenever it is said to have changed, through one node as long as that lives.
-pub(crate) async fn watcher(doors: Doors, seen: Seen, index: usize, mut rng: SmallRng) {
+pub(crate) async fn run_watcher(
+    clients: EntityClients,
+    observed: ObservedBalances,
+    index: usize,
+    mut rng: SmallRng,
+) {
     /// How often it is looked whether the node still lives.
-    const GLANCE: Duration = Duration::from_millis(500);
-    let is_open = |life: u64| doors.borrow().iter().flatten().any(|(open, _)| *open == life);
+    const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+    let is_running =
+        |boot_id: u64| clients.borrow().iter().flatten().any(|(current, _)| *current == boot_id);
     loop {
         tokio::time::sleep(Duration::from_millis(rng.random_range(1..300))).await;
-        let Some((life, entities)) = any_door(&doors, &mut rng) else { continue };
+        let Some((boot_id, entities)) = random_client(&clients, &mut rng) else { continue };
         // There may be no cluster yet.
-        let Ok(mut watch) = entities.watch(&purse(index)) else { continue };
-        let mut is_news = false;
-        while is_open(life) {
-            is_news |= timeout(GLANCE, watch.changed()).await.is_ok();
-            if is_news {
-                let read = |rows: &mut Rows<'_>| Ok::<_, Stop>(rows.get("")?.unwrap_or(FULL));
-                let read = entities.read(&purse(index), Instant::now() + ATTEMPT, read).await;
+        let Ok(mut watch) = entities.watch(&account(index)) else { continue };
+        let mut is_changed = false;
+        while is_running(boot_id) {
+            is_changed |= timeout(LIVENESS_CHECK_INTERVAL, watch.changed()).await.is_ok();
+            if is_changed {
+                let read = |txn: &mut Transaction<'_>| {
+                    Ok::<_, TxnError>(txn.get("")?.unwrap_or(INITIAL_BALANCE))
+                };
+                let read =
+                    entities.read(&account(index), Instant::now() + ATTEMPT_TIMEOUT, read).await;
                 if let Ok(balance) = read {
-                    seen.borrow_mut().insert(index, balance);
-                    is_news = false;
+                    observed.borrow_mut().insert(index, balance);
+                    is_changed = false;
                 }
             }
         }
@@ -204,60 +229,68 @@ pub(crate) async fn watcher(doors: Doors, seen: Seen, index: usize, mut rng: Sma
 }
 
 /// Waits until everybody who watches has seen the last change.
-pub(crate) async fn all_seen(doors: &Doors, seen: &Seen, patience: Duration) {
-    let deadline = Instant::now() + patience;
+pub(crate) async fn wait_for_watchers(
+    clients: &EntityClients,
+    observed: &ObservedBalances,
+    max_wait: Duration,
+) {
+    let deadline = Instant::now() + max_wait;
     loop {
-        let door = doors.borrow().iter().flatten().next().cloned();
-        let (_, entities) = door.expect("a node is up");
-        let purses = look_at_all(&entities).await.into_iter().map(|(balance, _)| balance);
-        let purses = purses.enumerate().collect::<BTreeMap<_, _>>();
-        if *seen.borrow() == purses {
+        let client = clients.borrow().iter().flatten().next().cloned();
+        let (_, entities) = client.expect("a node is up");
+        let accounts = read_accounts(&entities).await.into_iter().map(|(balance, _)| balance);
+        let accounts = accounts.enumerate().collect::<BTreeMap<_, _>>();
+        if *observed.borrow() == accounts {
             return;
         }
-        assert!(Instant::now() < deadline, "{:?} was seen of {purses:?}", seen.borrow());
+        assert!(Instant::now() < deadline, "{:?} was seen of {accounts:?}", observed.borrow());
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
 
 /// Whether somebody still waits for an answer.
-pub(crate) fn is_busy(gifts: &SharedGifts) -> bool {
-    gifts.borrow().open > 0
+pub(crate) fn has_pending_transfers(transfers: &SharedTransferStats) -> bool {
+    transfers.borrow().in_flight > 0
 }
 
 /// What a purse says, and how many rows it has.
-async fn look(entities: &Entities, index: usize) -> (Balance, usize) {
-    let read = |rows: &mut Rows<'_>| {
-        let balance = rows.get("")?.unwrap_or(FULL);
-        Ok::<_, Stop>((balance, rows.scan::<i64>("\0", [0xff; 17], usize::MAX)?.len()))
+async fn read_account(entities: &Entities, index: usize) -> (Balance, usize) {
+    let read = |txn: &mut Transaction<'_>| {
+        let balance = txn.get("")?.unwrap_or(INITIAL_BALANCE);
+        Ok::<_, TxnError>((balance, txn.scan::<i64>("\0", [0xff; 17], usize::MAX)?.len()))
     };
     let deadline = Instant::now() + Duration::from_secs(30);
-    entities.read(&purse(index), deadline, read).await.unwrap()
+    entities.read(&account(index), deadline, read).await.unwrap()
 }
 
-async fn look_at_all(entities: &Entities) -> Vec<(Balance, usize)> {
-    let mut purses = Vec::new();
-    for index in 0..PURSES {
-        purses.push(look(entities, index).await);
+async fn read_accounts(entities: &Entities) -> Vec<(Balance, usize)> {
+    let mut accounts = Vec::new();
+    for index in 0..ACCOUNTS {
+        accounts.push(read_account(entities, index).await);
     }
-    purses
+    accounts
 }
 
 /// Waits until all that was given has arrived, and checks that it adds up.
-pub(crate) async fn add_up(entities: &Entities, patience: Duration) {
-    let deadline = Instant::now() + patience;
+pub(crate) async fn check_balances(entities: &Entities, max_wait: Duration) {
+    let deadline = Instant::now() + max_wait;
     loop {
-        let purses = look_at_all(entities).await;
-        let sum = |of: fn(&Balance) -> u64| purses.iter().map(|(balance, _)| of(balance)).sum();
-        let (free, given, taken): (u64, u64, u64) =
-            (sum(|one| one.free), sum(|one| one.given), sum(|one| one.taken));
-        let notes: usize = purses.iter().map(|(_, notes)| notes).sum();
-        assert!(taken <= given, "{taken} gifts arrived of {given}");
-        if (taken, notes) == (given, 0) {
-            assert!(given > 0, "nobody gave anything");
-            assert_eq!(free, OPENING * PURSES as u64, "what all purses have");
+        let accounts = read_accounts(entities).await;
+        let sum =
+            |field: fn(&Balance) -> u64| accounts.iter().map(|(balance, _)| field(balance)).sum();
+        let (total, sent, received): (u64, u64, u64) = (
+            sum(|balance| balance.amount),
+            sum(|balance| balance.sent),
+            sum(|balance| balance.received),
+        );
+        let records: usize = accounts.iter().map(|(_, records)| records).sum();
+        assert!(received <= sent, "{received} gifts arrived of {sent}");
+        if (received, records) == (sent, 0) {
+            assert!(sent > 0, "nobody gave anything");
+            assert_eq!(total, OPENING_BALANCE * ACCOUNTS as u64, "what all purses have");
             return;
         }
-        assert!(Instant::now() < deadline, "{taken} arrived of {given}, {notes} notes left");
+        assert!(Instant::now() < deadline, "{received} arrived of {sent}, {records} notes left");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
@@ -267,33 +300,41 @@ pub(crate) async fn add_up(entities: &Entities, patience: Duration) {
 pub(crate) async fn check(
     entities: &Entities,
     relay: &dyn Relay,
-    gifts: &Gifts,
-    patience: Duration,
+    transfers: &TransferStats,
+    max_wait: Duration,
 ) {
-    assert_eq!(gifts.open, 0, "somebody still waits for an answer");
-    let given: u64 = gifts.given.values().sum();
-    assert!(given > 0, "nobody gave anything");
-    let deadline = Instant::now() + patience;
+    assert_eq!(transfers.in_flight, 0, "somebody still waits for an answer");
+    let sent: u64 = transfers.committed.values().sum();
+    assert!(sent > 0, "nobody gave anything");
+    let deadline = Instant::now() + max_wait;
     loop {
         // Before the purses: what they say is never older.
-        let fetch = Fetch { limit: 1000, wait: Duration::ZERO, after: None };
-        let mail = relay.receive(&witness(), fetch, Instant::now() + patience).await.unwrap().len();
-        let purses = look_at_all(entities).await;
-        for (index, (balance, _)) in purses.iter().enumerate() {
-            let known = gifts.given.get(&index).copied().unwrap_or_default();
-            assert_eq!(balance.given, known, "purse {index} gave as often as was answered");
+        let fetch = FetchOptions { limit: 1000, wait: Duration::ZERO, after: None };
+        let notifications =
+            relay.receive(&auditor(), fetch, Instant::now() + max_wait).await.unwrap().len();
+        let accounts = read_accounts(entities).await;
+        for (index, (balance, _)) in accounts.iter().enumerate() {
+            let expected = transfers.committed.get(&index).copied().unwrap_or_default();
+            assert_eq!(balance.sent, expected, "purse {index} gave as often as was answered");
         }
-        let sum = |of: fn(&Balance) -> u64| purses.iter().map(|(balance, _)| of(balance)).sum();
-        let (free, taken): (u64, u64) = (sum(|one| one.free), sum(|one| one.taken));
-        assert!(taken <= given, "{taken} gifts arrived of {given}");
-        let notes: usize = purses.iter().map(|(_, notes)| notes).sum();
-        assert!(mail as u64 <= taken, "{mail} arrivals were told of {taken}");
-        if (taken, notes, mail as u64) == (given, 0, given.min(1000)) {
-            assert_eq!(free, OPENING * PURSES as u64, "what all purses have");
+        let sum =
+            |field: fn(&Balance) -> u64| accounts.iter().map(|(balance, _)| field(balance)).sum();
+        let (total, received): (u64, u64) =
+            (sum(|balance| balance.amount), sum(|balance| balance.received));
+        assert!(received <= sent, "{received} gifts arrived of {sent}");
+        let records: usize = accounts.iter().map(|(_, records)| records).sum();
+        assert!(
+            notifications as u64 <= received,
+            "{notifications} arrivals were told of {received}"
+        );
+        if (received, records, notifications as u64) == (sent, 0, sent.min(1000)) {
+            assert_eq!(total, OPENING_BALANCE * ACCOUNTS as u64, "what all purses have");
             return;
         }
-        let stuck = format!("{taken} arrived and {mail} were told of {given}, {notes} notes left");
-        assert!(Instant::now() < deadline, "{stuck}");
+        let summary = format!(
+            "{received} arrived and {notifications} were told of {sent}, {records} notes left"
+        );
+        assert!(Instant::now() < deadline, "{summary}");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }

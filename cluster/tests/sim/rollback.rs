@@ -23,7 +23,7 @@ fn numbers(count: usize) -> Vec<usize> {
 
 /// Nodes 0 and 1 accept messages 3 to 29 while node 2 is down. Node 1 is then rolled back, and
 /// accepts messages 30 to 41 with node 2, which cannot know of the rollback. Node 0 stays down.
-async fn fork(seed: u64) -> World {
+async fn start_forked_cluster(seed: u64) -> World {
     let mut world = World::start(seed).await;
     world.send_all(0, 0..3).await;
     sleep(Duration::from_secs(1)).await;
@@ -34,7 +34,7 @@ async fn fork(seed: u64) -> World {
     }
     world.crash(1);
     let snapshot = world.snapshot_disk(1);
-    world.boot(1).await;
+    world.start_node(1).await;
     world.send_all(0, 3..30).await;
     if seed.is_multiple_of(3) {
         // The messages reach a checkpoint instead of being only in the log.
@@ -43,22 +43,22 @@ async fn fork(seed: u64) -> World {
     world.crash(0);
     world.crash(1);
     world.restore_disk(1, snapshot);
-    world.boot(1).await;
-    world.boot(2).await;
+    world.start_node(1).await;
+    world.start_node(2).await;
     world.send_all(1, 30..42).await;
     world
 }
 
-/// Starts node 0 after [`fork`], and waits until it is re-seeded.
-async fn return_diverged(world: &mut World) {
-    world.boot(0).await;
+/// Starts node 0 after [`start_forked_cluster`], and waits until it is re-seeded.
+async fn rejoin_diverged_node(world: &mut World) {
+    world.start_node(0).await;
     world.wait_for_alarm(0, ReplicaDiverged).await;
     world.wait_until_reseeded().await;
     assert_eq!(world.health().await, ClusterHealth::Degraded);
 }
 
 /// Salvages node 0, and checks that exactly the 42 messages are delivered.
-async fn salvage_everything(world: &World) {
+async fn salvage_and_verify(world: &World) {
     let report = world.salvage(0, Replay).await.unwrap();
     assert_eq!((report.salvaged, report.rejected), (27, 0), "{report:?}");
     assert_eq!(world.receive_all(2).await, numbers(42));
@@ -70,33 +70,33 @@ async fn salvage_everything(world: &World) {
 }
 
 #[test]
-fn sim_rolled_back_node_does_not_vote_if_a_peer_remembers_its_counter() {
+fn sim_rolled_back_node_does_not_vote_if_peer_remembers_counter() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
             world.stop(1).await;
             let snapshot = world.snapshot_disk(1);
-            world.boot(1).await;
-            world.all_ready().await;
+            world.start_node(1).await;
+            world.wait_until_ready().await;
             world.stop(2).await;
             world.send_all(0, 0..30).await;
             world.crash(0);
             world.crash(1);
             world.restore_disk(1, snapshot);
-            world.boot(1).await;
-            world.boot(2).await;
+            world.start_node(1).await;
+            world.start_node(2).await;
             world.wait_for_alarm(1, DiskRollback).await;
             assert!(world.try_send(2, 30).await.is_err(), "seed {seed}");
             // A restart does not end the quarantine.
             world.crash(1);
-            world.boot(1).await;
-            world.waits(Duration::from_secs(10)).await;
+            world.start_node(1).await;
+            world.assert_unavailable_for(Duration::from_secs(10)).await;
             assert!(world.has_alarm(1, DiskRollback), "seed {seed}");
 
-            world.boot(0).await;
+            world.start_node(0).await;
             world.send_all(2, 30..42).await;
             world.wait_until_reseeded().await;
-            world.renewed(ShardId(0), 1).await;
+            world.wait_for_reseed(ShardId(0), 1).await;
             assert_eq!(world.receive_all(1).await, numbers(42), "seed {seed}");
             assert_eq!(world.health().await, ClusterHealth::Healthy, "seed {seed}");
             world.check_all_replicas().await;
@@ -106,23 +106,23 @@ fn sim_rolled_back_node_does_not_vote_if_a_peer_remembers_its_counter() {
 
 /// Without writes, both sides of the fork have the same log but different leaders in one term.
 #[test]
-fn sim_replica_that_accepted_another_leader_for_the_term_catches_up() {
+fn sim_replica_that_accepted_another_leader_for_term_catches_up() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
             sleep(Duration::from_secs(1)).await;
             (0..3).for_each(|index| world.crash(index));
             let snapshot = world.snapshot_disk(0);
-            world.boot(0).await;
-            world.boot(1).await;
+            world.start_node(0).await;
+            world.start_node(1).await;
             sleep(Duration::from_secs(10)).await;
             world.crash(0);
             world.crash(1);
             world.restore_disk(0, snapshot);
-            world.boot(0).await;
-            world.boot(2).await;
+            world.start_node(0).await;
+            world.start_node(2).await;
             sleep(Duration::from_secs(10)).await;
-            world.boot(1).await;
+            world.start_node(1).await;
             world.wait_until_reseeded().await;
             world.check_all_replicas().await;
         });
@@ -130,35 +130,35 @@ fn sim_replica_that_accepted_another_leader_for_the_term_catches_up() {
 }
 
 #[test]
-fn sim_messages_of_a_diverged_replica_are_salvaged() {
+fn sim_messages_of_diverged_replica_are_salvaged() {
     for_each_seed(seeds_or(0..4), |seed| {
         simulate(seed, |seed| async move {
-            let mut world = fork(seed).await;
-            return_diverged(&mut world).await;
+            let mut world = start_forked_cluster(seed).await;
+            rejoin_diverged_node(&mut world).await;
             // The copy and its alarm survive a restart.
             world.crash(0);
-            return_diverged(&mut world).await;
+            rejoin_diverged_node(&mut world).await;
             let premature = world.salvage(0, Discard).await;
             assert!(matches!(premature, Err(AdminError::SalvageFailed { .. })), "{premature:?}");
-            salvage_everything(&world).await;
+            salvage_and_verify(&world).await;
             assert_eq!(world.health().await, ClusterHealth::Healthy, "seed {seed}");
         });
     });
 }
 
 #[test]
-fn sim_divergence_is_detected_after_log_purges_and_a_restart_of_all_nodes() {
+fn sim_divergence_is_detected_after_log_purges_and_full_restart() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
-            let mut world = fork(seed).await;
+            let mut world = start_forked_cluster(seed).await;
             // Key rotation purges the logs every six seconds.
             sleep(Duration::from_secs(20)).await;
             for index in [1, 2] {
                 world.crash(index);
-                world.boot(index).await;
+                world.start_node(index).await;
             }
-            return_diverged(&mut world).await;
-            salvage_everything(&world).await;
+            rejoin_diverged_node(&mut world).await;
+            salvage_and_verify(&world).await;
         });
     });
 }
@@ -167,17 +167,17 @@ fn sim_divergence_is_detected_after_log_purges_and_a_restart_of_all_nodes() {
 fn sim_diverged_replica_that_was_replaced_meanwhile_is_quarantined() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
-            let mut world = fork(seed).await;
-            world.grow().await;
-            world.send_away(0).await;
+            let mut world = start_forked_cluster(seed).await;
+            world.add_node().await;
+            world.start_removal(0).await;
             for _ in 0..100 {
-                if world.holds_something(0) {
+                if world.has_replicas(0) {
                     sleep(Duration::from_secs(1)).await;
                 }
             }
-            assert!(!world.holds_something(0), "seed {seed}");
-            return_diverged(&mut world).await;
-            salvage_everything(&world).await;
+            assert!(!world.has_replicas(0), "seed {seed}");
+            rejoin_diverged_node(&mut world).await;
+            salvage_and_verify(&world).await;
         });
     });
 }
@@ -197,7 +197,7 @@ fn sim_cluster_with_most_nodes_rolled_back_waits_for_recovery() {
                 world.restore_disk(index, snapshot);
             }
             for index in [1, 2] {
-                world.boot(index).await;
+                world.start_node(index).await;
                 world.wait_for_alarm(index, DiskRollback).await;
             }
             assert!(world.try_send(1, 10).await.is_err(), "seed {seed}");
@@ -205,10 +205,10 @@ fn sim_cluster_with_most_nodes_rolled_back_waits_for_recovery() {
             // Recovery accepts either the current disk or a rolled-back one.
             let (survivor, messages) = if seed.is_multiple_of(2) { (0, 10) } else { (1, 0) };
             world.recover_from(survivor).await;
-            world.boot(survivor).await;
+            world.start_node(survivor).await;
             sleep(Duration::from_millis(1)).await;
             assert!(!world.has_alarm(survivor, DiskRollback), "seed {seed}");
-            world.all_ready().await;
+            world.wait_until_ready().await;
             let mut received = world.receive_all(survivor).await;
             // The send that timed out may have reached the survivor's log.
             received.retain(|number| *number != 10);
@@ -218,10 +218,10 @@ fn sim_cluster_with_most_nodes_rolled_back_waits_for_recovery() {
 }
 
 #[test]
-fn sim_forced_discard_clears_the_alarm_without_salvage() {
+fn sim_forced_discard_clears_alarm_without_salvage() {
     simulate(1, |seed| async move {
-        let mut world = fork(seed).await;
-        return_diverged(&mut world).await;
+        let mut world = start_forked_cluster(seed).await;
+        rejoin_diverged_node(&mut world).await;
         assert!(world.salvage(0, ForceDiscard).await.unwrap().copies > 0);
         assert_eq!(world.health().await, ClusterHealth::Healthy);
         assert_eq!(world.receive_all(0).await.len(), 15);
@@ -229,7 +229,7 @@ fn sim_forced_discard_clears_the_alarm_without_salvage() {
 }
 
 #[test]
-fn sim_replica_with_a_different_digest_is_quarantined_and_reseeded() {
+fn sim_replica_with_different_digest_is_quarantined_and_reseeded() {
     // With seed 11, the replica applies its last entry right after the restart and then stays idle.
     for_each_seed(seeds_or([0, 11]), |seed| {
         simulate(seed, |seed| async move {
@@ -237,8 +237,8 @@ fn sim_replica_with_a_different_digest_is_quarantined_and_reseeded() {
             world.send_all(0, 0..10).await;
             world.stop(0).await;
             world.add_stray_row(0, ShardId(1));
-            return_diverged(&mut world).await;
-            world.renewed(ShardId(1), 0).await;
+            rejoin_diverged_node(&mut world).await;
+            world.wait_for_reseed(ShardId(1), 0).await;
             let report = world.salvage(0, Replay).await.unwrap();
             assert_eq!((report.copies, report.salvaged), (1, 0), "seed {seed}");
             world.salvage(0, Discard).await.unwrap();
@@ -254,7 +254,7 @@ fn sim_rollback_of_one_node_under_traffic_and_faults_loses_nothing() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
-            let index = world.rng.random_range(0..world.nodes());
+            let index = world.rng.random_range(0..world.node_count());
             let snapshot = world.snapshot_disk(index);
             // The peers see the counter grow before any fault can cut them off.
             sleep(Duration::from_secs(1)).await;
@@ -262,21 +262,21 @@ fn sim_rollback_of_one_node_under_traffic_and_faults_loses_nothing() {
             world.crash(index);
             world.restore_disk(index, snapshot);
             world.heal_and_settle().await;
-            world.whole_again().await;
-            world.renewed(ShardId(0), index).await;
+            world.wait_until_replicated().await;
+            world.wait_for_reseed(ShardId(0), index).await;
             world.check().await;
-            assert!(!world.any_alarm(ReplicaDiverged), "seed {seed}");
+            assert!(!world.has_alarm_on_any_node(ReplicaDiverged), "seed {seed}");
         });
     });
 }
 
 #[test]
-fn sim_salvage_does_not_expire_messages_by_a_wrong_clock() {
+fn sim_salvage_after_clock_jump_does_not_expire_messages() {
     simulate(1, |seed| async move {
-        let mut world = fork(seed).await;
-        return_diverged(&mut world).await;
+        let mut world = start_forked_cluster(seed).await;
+        rejoin_diverged_node(&mut world).await;
         world.set_clocks(365 * 24 * 60 * 60 * 1000);
         world.wait_for_clock_alarms(true).await;
-        salvage_everything(&world).await;
+        salvage_and_verify(&world).await;
     });
 }

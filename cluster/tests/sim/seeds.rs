@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 /// The seeds that `SIM_SEEDS` asks for, as `0..200`; else the usual ones.
-pub(crate) fn seeds_or(usual: impl IntoIterator<Item = u64>) -> Vec<u64> {
-    let Ok(text) = std::env::var("SIM_SEEDS") else { return usual.into_iter().collect() };
+pub(crate) fn seeds_or(default: impl IntoIterator<Item = u64>) -> Vec<u64> {
+    let Ok(text) = std::env::var("SIM_SEEDS") else { return default.into_iter().collect() };
     let range: Option<Range<u64>> =
         text.split_once("..").and_then(|(from, to)| Some(from.parse().ok()?..to.parse().ok()?));
     range.unwrap_or_else(|| panic!("SIM_SEEDS must look like 0..200, not {text:?}")).collect()

@@ -19,18 +19,18 @@ use std::{
 };
 
 use heliograph_cluster::{
-    Config, FEATURES_KNOWN, FirstMember, Node, NodeFailure, Role, ShardHandle, Storages,
+    Config, InitialMember, Node, NodeFailure, Role, SUPPORTED_FEATURES, ShardHandle, Stores,
     model::ShardId,
 };
 use heliograph_contracts::{
-    Clock, Entropy, JoinToken, Principal, Surroundings,
-    entities::{Domain, Domains},
+    Clock, Entropy, Env, JoinToken, Principal,
+    entities::{EntityHandler, HandlerRegistry},
 };
 use heliograph_storage::{
-    Keyring, MemoryBlobDisk, MemoryBlobs, MemoryDisk, MemoryKeyDisk, MemoryLog, MemorySnapshotDisk,
-    MemorySnapshots, MemoryStateDisk, MemoryStore,
+    Keyring, MemoryBlobDisk, MemoryBlobStore, MemoryKeyDisk, MemoryLog, MemoryLogDisk,
+    MemorySnapshotDisk, MemorySnapshots, MemoryStateDisk, MemoryStore,
 };
-use heliograph_transport::{Announcement, NodeId, Protocols, SimFabric};
+use heliograph_transport::{Capabilities, NodeId, ProtocolRange, SimFabric};
 use parking_lot::Mutex;
 use rand::{Rng, RngCore, SeedableRng, rngs::SmallRng};
 use tokio::{
@@ -40,9 +40,9 @@ use tokio::{
 };
 
 use crate::{
-    clients::{self, Relays, SharedLedger},
-    ledger::Ledger,
-    purses::{self, Doors, Purses, Seen, SharedGifts},
+    clients::{self, Relays, SharedChecker},
+    ledger::DeliveryChecker,
+    purses::{self, AccountHandler, EntityClients, ObservedBalances, SharedTransferStats},
 };
 
 /// Nodes of a simulated cluster, where its shape says nothing else.
@@ -55,38 +55,38 @@ const REPLICAS: usize = 3;
 const MAILBOXES: usize = 5;
 const SENDERS: usize = 3;
 /// Those who let entities give each other something.
-const GIVERS: usize = 2;
+const TRANSFER_CLIENTS: usize = 2;
 /// How long a healed cluster may take to answer everybody, in simulated time.
-const PATIENCE: Duration = Duration::from_secs(120);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// What a simulated cluster is formed of.
 #[derive(Clone, Copy)]
-pub(crate) struct Shape {
+pub(crate) struct ClusterSpec {
     /// The nodes' zones.
     pub(crate) zones: &'static [&'static str],
     /// How long a node may be silent before its replicas are made anew.
     pub(crate) replace_after: Duration,
 }
 
-impl Shape {
+impl ClusterSpec {
     /// Three nodes whose replicas never move.
-    pub(crate) const THREE: Self =
+    pub(crate) const THREE_NODES: Self =
         Self { zones: &["", "", ""], replace_after: Duration::from_secs(600) };
     /// Five nodes in three zones, of which each can be lost.
-    pub(crate) const FIVE: Self =
+    pub(crate) const FIVE_NODES: Self =
         Self { zones: &["a", "b", "c", "a", "b"], replace_after: Duration::from_secs(10) };
 }
 
 /// Which release a node runs.
 #[derive(Clone, Copy)]
 pub(crate) enum Release {
-    Older,
+    Previous,
     Current,
 }
 
 /// What survives a node's death.
 struct Disk {
-    log: Arc<MemoryDisk>,
+    log: Arc<MemoryLogDisk>,
     state: MemoryStateDisk,
     snapshots: MemorySnapshotDisk,
     blobs: MemoryBlobDisk,
@@ -94,13 +94,13 @@ struct Disk {
 }
 
 /// A running node.
-struct Live {
+struct RunningNode {
     node: Node,
     log: Arc<MemoryLog>,
     state: Arc<MemoryStore>,
     snapshots: Arc<MemorySnapshots>,
-    blobs: Arc<MemoryBlobs>,
-    syncing: JoinHandle<()>,
+    blobs: Arc<MemoryBlobStore>,
+    sync_task: JoinHandle<()>,
     /// No sync completes before this time.
     stalled_until: Arc<Mutex<Instant>>,
 }
@@ -132,8 +132,8 @@ impl Entropy for SimEntropy {
 pub(crate) struct World {
     seed: u64,
     /// The cluster's.
-    id: [u8; 16],
-    shape: Shape,
+    cluster_id: [u8; 16],
+    spec: ClusterSpec,
     /// Nodes that were asked to go.
     leaving: BTreeSet<usize>,
     /// Nodes that never come back.
@@ -144,29 +144,29 @@ pub(crate) struct World {
     clock_jump_ms: Arc<Mutex<i64>>,
     pub(crate) fabric: SimFabric,
     disks: Vec<Disk>,
-    live: Vec<Option<Live>>,
-    ending: Vec<JoinHandle<()>>,
+    running: Vec<Option<RunningNode>>,
+    shutdown_tasks: Vec<JoinHandle<()>>,
     relays: Relays,
-    ledger: SharedLedger,
-    doors: Doors,
-    gifts: SharedGifts,
-    seen: Seen,
+    checker: SharedChecker,
+    entity_clients: EntityClients,
+    transfers: SharedTransferStats,
+    observed_balances: ObservedBalances,
     clients: LocalSet,
     /// How many senders are at work.
-    senders: Rc<Cell<usize>>,
+    active_senders: Rc<Cell<usize>>,
     /// The device of each mailbox, registered.
     principals: Vec<Principal>,
-    lives: u64,
+    boot_count: u64,
     /// Nodes that run the release before: it announces nothing and knows no features.
-    older: BTreeSet<usize>,
+    old_release_nodes: BTreeSet<usize>,
     /// What nodes were given to join with.
-    tokens: BTreeMap<usize, JoinToken>,
+    join_tokens: BTreeMap<usize, JoinToken>,
 }
 
 /// An empty disk.
-fn disk() -> Disk {
+fn empty_disk() -> Disk {
     Disk {
-        log: MemoryDisk::new(),
+        log: MemoryLogDisk::new(),
         state: MemoryStateDisk::new(),
         snapshots: MemorySnapshotDisk::new(),
         blobs: MemoryBlobDisk::new(),
@@ -181,70 +181,73 @@ pub(crate) fn node_id(index: usize) -> NodeId {
 impl World {
     /// A cluster of three nodes that is ready.
     pub(crate) async fn start(seed: u64) -> Self {
-        Self::start_as(seed, Shape::THREE).await
+        Self::start_with_spec(seed, ClusterSpec::THREE_NODES).await
     }
 
     /// A cluster of this shape that is ready.
-    pub(crate) async fn start_as(seed: u64, shape: Shape) -> Self {
-        Self::start_with(seed, shape, BTreeSet::new()).await
+    pub(crate) async fn start_with_spec(seed: u64, spec: ClusterSpec) -> Self {
+        Self::start_with(seed, spec, BTreeSet::new()).await
     }
 
     /// A cluster of three nodes of which some run the release before.
-    pub(crate) async fn start_with_older(seed: u64, older: BTreeSet<usize>) -> Self {
-        Self::start_with(seed, Shape::THREE, older).await
+    pub(crate) async fn start_with_old_nodes(
+        seed: u64,
+        old_release_nodes: BTreeSet<usize>,
+    ) -> Self {
+        Self::start_with(seed, ClusterSpec::THREE_NODES, old_release_nodes).await
     }
 
     /// Nodes that never ran.
-    fn empty(seed: u64, shape: Shape, id: [u8; 16]) -> Self {
-        let nodes = shape.zones.len();
+    fn new(seed: u64, spec: ClusterSpec, cluster_id: [u8; 16]) -> Self {
+        let node_count = spec.zones.len();
         Self {
             seed,
-            id,
-            shape,
+            cluster_id,
+            spec,
             leaving: BTreeSet::new(),
             lost: BTreeSet::new(),
             rng: SmallRng::seed_from_u64(seed),
             origin: Instant::now(),
             clock_jump_ms: Arc::default(),
             fabric: SimFabric::new(seed),
-            disks: (0..nodes).map(|_| disk()).collect(),
-            live: (0..nodes).map(|_| None).collect(),
-            ending: Vec::new(),
-            relays: Rc::new(RefCell::new((0..nodes).map(|_| None).collect())),
-            ledger: Rc::new(RefCell::new(Ledger::default())),
-            doors: Rc::new(RefCell::new((0..nodes).map(|_| None).collect())),
-            gifts: SharedGifts::default(),
-            seen: Seen::default(),
+            disks: (0..node_count).map(|_| empty_disk()).collect(),
+            running: (0..node_count).map(|_| None).collect(),
+            shutdown_tasks: Vec::new(),
+            relays: Rc::new(RefCell::new((0..node_count).map(|_| None).collect())),
+            checker: Rc::new(RefCell::new(DeliveryChecker::default())),
+            entity_clients: Rc::new(RefCell::new((0..node_count).map(|_| None).collect())),
+            transfers: SharedTransferStats::default(),
+            observed_balances: ObservedBalances::default(),
             clients: LocalSet::new(),
-            senders: Rc::default(),
+            active_senders: Rc::default(),
             principals: Vec::new(),
-            lives: 0,
-            older: BTreeSet::new(),
-            tokens: BTreeMap::new(),
+            boot_count: 0,
+            old_release_nodes: BTreeSet::new(),
+            join_tokens: BTreeMap::new(),
         }
     }
 
-    async fn start_with(seed: u64, shape: Shape, older: BTreeSet<usize>) -> Self {
-        let nodes = shape.zones.len();
-        let mut world = Self::empty(seed, shape, [7; 16]);
-        world.older = older;
-        for index in 0..nodes {
-            world.boot(index).await;
+    async fn start_with(seed: u64, spec: ClusterSpec, old_release_nodes: BTreeSet<usize>) -> Self {
+        let node_count = spec.zones.len();
+        let mut world = Self::new(seed, spec, [7; 16]);
+        world.old_release_nodes = old_release_nodes;
+        for index in 0..node_count {
+            world.start_node(index).await;
         }
-        world.all_ready().await;
-        match world.older.is_empty() {
-            true => world.all_features().await,
-            false => world.ledger.borrow_mut().may_refuse_large = true,
+        world.wait_until_ready().await;
+        match world.old_release_nodes.is_empty() {
+            true => world.wait_for_features().await,
+            false => world.checker.borrow_mut().may_reject_large = true,
         }
         for mailbox in 0..MAILBOXES {
-            let relay = world.relays.borrow()[mailbox % nodes].clone();
+            let relay = world.relays.borrow()[mailbox % node_count].clone();
             let principal = clients::register(relay.unwrap().as_ref(), mailbox).await;
             world.principals.push(principal);
         }
         world
     }
 
-    pub(crate) fn nodes(&self) -> usize {
+    pub(crate) fn node_count(&self) -> usize {
         self.disks.len()
     }
 
@@ -253,36 +256,36 @@ impl World {
     }
 
     /// Ends the node for good.
-    pub(crate) fn lose(&mut self, index: usize) {
+    pub(crate) fn kill_permanently(&mut self, index: usize) {
         self.crash(index);
         self.lost.insert(index);
     }
 
     pub(crate) fn is_up(&self, index: usize) -> bool {
-        self.live[index].is_some()
+        self.running[index].is_some()
     }
 
     fn config(&self, index: usize) -> Config {
-        let members = self.shape.zones.iter().enumerate().map(|(index, zone)| FirstMember {
+        let members = self.spec.zones.iter().enumerate().map(|(index, zone)| InitialMember {
             zone: (*zone).to_owned(),
-            ..FirstMember::new(node_id(index), format!("node-{index}:1"))
+            ..InitialMember::new(node_id(index), format!("node-{index}:1"))
         });
-        let mut config = Config::new(node_id(index), self.id, members.collect());
+        let mut config = Config::new(node_id(index), self.cluster_id, members.collect());
         config.shards = SHARDS;
-        config.replace_after = self.shape.replace_after;
-        config.join_token = self.tokens.get(&index).cloned();
+        config.replace_after = self.spec.replace_after;
+        config.join_token = self.join_tokens.get(&index).cloned();
         // Small bounds bring checkpoints, snapshots and purges into every run.
-        config.checkpoint.age_max = Duration::from_secs(2);
-        config.checkpoint.snapshot_age_max = Duration::from_secs(7);
+        config.checkpoint.max_age = Duration::from_secs(2);
+        config.checkpoint.max_snapshot_age = Duration::from_secs(7);
         // Short, so that keys end in the middle of trouble.
         config.key_epoch = Duration::from_secs(6);
-        config.clock_jump_hold = crate::clocks::JUMP_HOLD;
+        config.clock_jump_confirm_delay = crate::clocks::JUMP_HOLD;
         config
     }
 
     /// Starts the node on its disk.
-    pub(crate) async fn boot(&mut self, index: usize) {
-        self.lives += 1;
+    pub(crate) async fn start_node(&mut self, index: usize) {
+        self.boot_count += 1;
         let skew_ms = self.rng.random_range(0..2000);
         let disk = &self.disks[index];
         let queued = Arc::new(Notify::new());
@@ -290,98 +293,103 @@ impl World {
         let log =
             Arc::new(MemoryLog::new(Arc::clone(&disk.log), Box::new(move || wake.notify_one())));
         let state = Arc::new(MemoryStore::open(&disk.state));
-        let rng = SmallRng::seed_from_u64(self.seed ^ self.lives << 32);
+        let rng = SmallRng::seed_from_u64(self.seed ^ self.boot_count << 32);
         let clock = SimClock { origin: self.origin, skew_ms, jump_ms: self.clock_jump_ms.clone() };
         let entropy = SimEntropy(Mutex::new(rng.clone()));
         let entropy = Box::new(move |bytes: &mut [u8]| entropy.fill(bytes));
         let keys = Keyring::open_memory(&disk.keys, entropy, clock.wall_ms()).unwrap();
-        let snapshots = MemorySnapshots::open_sealed(&disk.snapshots, keys.clone()).unwrap();
+        let snapshots = MemorySnapshots::open_encrypted(&disk.snapshots, keys.clone()).unwrap();
         let snapshots = Arc::new(snapshots);
         let stalled_until = Arc::new(Mutex::new(Instant::now()));
-        let syncing =
-            tokio::spawn(sync(Arc::clone(&log), queued, Arc::clone(&stalled_until), rng.clone()));
+        let sync_task = tokio::spawn(run_disk_sync(
+            Arc::clone(&log),
+            queued,
+            Arc::clone(&stalled_until),
+            rng.clone(),
+        ));
         let mut config = self.config(index);
-        let surroundings =
-            Surroundings { clock: Arc::new(clock), entropy: Arc::new(SimEntropy(Mutex::new(rng))) };
-        let blobs = Arc::new(MemoryBlobs::open(&disk.blobs));
-        let storages = Storages {
+        let env = Env { clock: Arc::new(clock), entropy: Arc::new(SimEntropy(Mutex::new(rng))) };
+        let blobs = Arc::new(MemoryBlobStore::open(&disk.blobs));
+        let storages = Stores {
             log: log.clone(),
             state: state.clone(),
             snapshots: snapshots.clone(),
             blobs: blobs.clone(),
             keys,
         };
-        let mut announced = Announcement::new(self.lives, FEATURES_KNOWN);
-        if self.older.contains(&index) {
-            announced = Announcement { protocols: Protocols::FIRST, ..Announcement::new(0, 0) };
+        let mut announcement = Capabilities::new(self.boot_count, SUPPORTED_FEATURES);
+        if self.old_release_nodes.contains(&index) {
+            announcement = Capabilities { protocols: ProtocolRange::V1, ..Capabilities::new(0, 0) };
         }
-        config.features = announced.features;
-        config.domains = Domains::new([Arc::new(Purses) as Arc<dyn Domain>]).unwrap();
-        let network = self.fabric.node_announcing(node_id(index), announced);
-        let started = Node::start(config, storages, network, surroundings).await;
+        config.features = announcement.features;
+        config.entity_handlers =
+            HandlerRegistry::new([Arc::new(AccountHandler) as Arc<dyn EntityHandler>]).unwrap();
+        let network = self.fabric.start_node_with(node_id(index), announcement);
+        let started = Node::start(config, storages, network, env).await;
         let node = started.unwrap_or_else(|error| panic!("node {index}: {error}"));
         self.relays.borrow_mut()[index] = Some(node.relay());
-        self.doors.borrow_mut()[index] = Some((self.lives, node.entities()));
-        self.live[index] =
-            Some(Live { node, log, state, snapshots, blobs, syncing, stalled_until });
+        self.entity_clients.borrow_mut()[index] = Some((self.boot_count, node.entities()));
+        self.running[index] =
+            Some(RunningNode { node, log, state, snapshots, blobs, sync_task, stalled_until });
     }
 
     /// Ends the node as `kill -9` and a power cut would: what was not synced is lost, but for a
     /// random part that the disk happened to write.
     pub(crate) fn crash(&mut self, index: usize) {
-        let Some(live) = self.live[index].take() else { return };
+        let Some(running) = self.running[index].take() else { return };
         self.relays.borrow_mut()[index] = None;
-        self.doors.borrow_mut()[index] = None;
+        self.entity_clients.borrow_mut()[index] = None;
         self.fabric.crash(node_id(index));
-        let kept = self.rng.random_range(0..=live.log.pending());
-        live.log.crash(kept);
-        live.state.crash();
-        live.snapshots.crash();
-        live.blobs.crash();
-        self.disks[index].keys = self.disks[index].keys.unplug();
-        live.syncing.abort();
+        let persisted = self.rng.random_range(0..=running.log.pending());
+        running.log.crash(persisted);
+        running.state.crash();
+        running.snapshots.crash();
+        running.blobs.crash();
+        self.disks[index].keys = self.disks[index].keys.detach();
+        running.sync_task.abort();
         // The tasks of the dead end; network and disks take nothing from them any more.
-        self.ending.push(tokio::spawn(live.node.shutdown(Duration::ZERO)));
+        self.shutdown_tasks.push(tokio::spawn(running.node.shutdown(Duration::ZERO)));
     }
 
     /// Puts another release on a node that is down.
-    pub(crate) fn install(&mut self, index: usize, release: Release) {
+    pub(crate) fn set_release(&mut self, index: usize, release: Release) {
         assert!(!self.is_up(index));
         match release {
-            Release::Older => self.older.insert(index),
-            Release::Current => self.older.remove(&index),
+            Release::Previous => self.old_release_nodes.insert(index),
+            Release::Current => self.old_release_nodes.remove(&index),
         };
     }
 
     /// What each running node has switched on, as far as it has heard.
     pub(crate) fn features(&self) -> Vec<u64> {
-        let topologies = self.live.iter().flatten().filter_map(|live| live.node.topology());
+        let topologies =
+            self.running.iter().flatten().filter_map(|running| running.node.topology());
         topologies.map(|topology| topology.features).collect()
     }
 
     /// Waits until all that this release knows is on, on every running node.
-    pub(crate) async fn all_features(&self) {
-        let deadline = Instant::now() + PATIENCE;
-        while self.features().iter().any(|on| *on != FEATURES_KNOWN) {
+    pub(crate) async fn wait_for_features(&self) {
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        while self.features().iter().any(|features| *features != SUPPORTED_FEATURES) {
             assert!(Instant::now() < deadline, "seed {}: {:?}", self.seed, self.features());
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
     /// Waits until a node gives up, and answers why.
-    pub(crate) async fn failure(&self, index: usize) -> NodeFailure {
-        let live = self.live[index].as_ref().unwrap();
-        tokio::time::timeout(PATIENCE, live.node.failed()).await.expect("it fails")
+    pub(crate) async fn wait_for_failure(&self, index: usize) -> NodeFailure {
+        let running = self.running[index].as_ref().unwrap();
+        tokio::time::timeout(SETTLE_TIMEOUT, running.node.failed()).await.expect("it fails")
     }
 
-    pub(crate) async fn all_ready(&mut self) {
-        for (index, live) in self.live.iter().enumerate() {
-            let Some(live) = live else { continue };
+    pub(crate) async fn wait_until_ready(&mut self) {
+        for (index, running) in self.running.iter().enumerate() {
+            let Some(running) = running else { continue };
             if self.leaving.contains(&index) {
                 continue;
             }
-            let ready = tokio::time::timeout(PATIENCE, live.node.ready()).await;
-            let reason = live.node.not_ready_reason();
+            let ready = tokio::time::timeout(SETTLE_TIMEOUT, running.node.ready()).await;
+            let reason = running.node.not_ready_reason();
             ready
                 .unwrap_or_else(|_| panic!("node {index} is not ready: {reason:?}"))
                 .unwrap_or_else(|failure| panic!("node {index} failed: {failure}"));
@@ -389,38 +397,44 @@ impl World {
     }
 
     /// Waits until leaders are spread evenly.
-    pub(crate) async fn balanced(&self) {
-        let deadline = Instant::now() + PATIENCE;
+    pub(crate) async fn wait_until_balanced(&self) {
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
         loop {
-            let led: Vec<usize> = (0..self.nodes()).map(|index| self.led_by(index)).collect();
-            let (least, most) = (led.iter().min().unwrap(), led.iter().max().unwrap());
-            if led.iter().sum::<usize>() == usize::from(SHARDS) && most - least <= 1 {
+            let leader_counts: Vec<usize> =
+                (0..self.node_count()).map(|index| self.leader_count(index)).collect();
+            let (min, max) =
+                (leader_counts.iter().min().unwrap(), leader_counts.iter().max().unwrap());
+            if leader_counts.iter().sum::<usize>() == usize::from(SHARDS) && max - min <= 1 {
                 return;
             }
-            assert!(Instant::now() < deadline, "seed {}: leaders {led:?}", self.seed);
+            assert!(Instant::now() < deadline, "seed {}: leaders {leader_counts:?}", self.seed);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
     /// The node that leads and acts; there must be one.
     pub(crate) fn leader_of(&self, shard: ShardId) -> usize {
-        let acts = |live: &Live| live.node.shards().get(shard).is_some_and(|s| s.fence().is_some());
-        let leader = self.live.iter().position(|live| live.as_ref().is_some_and(acts));
+        let has_lease = |running: &RunningNode| {
+            running.node.shards().get(shard).is_some_and(|s| s.fence().is_some())
+        };
+        let leader =
+            self.running.iter().position(|running| running.as_ref().is_some_and(has_lease));
         leader.expect("somebody leads")
     }
 
-    fn led_by(&self, index: usize) -> usize {
-        let Some(live) = &self.live[index] else { return 0 };
-        let all = live.node.shards().all();
-        all.iter().filter(|shard| shard.fence().is_some()).count()
+    fn leader_count(&self, index: usize) -> usize {
+        let Some(running) = &self.running[index] else { return 0 };
+        let shards = running.node.shards().all();
+        shards.iter().filter(|shard| shard.fence().is_some()).count()
     }
 
     /// Waits until every shard has a leader that may act; answers how long that took.
-    pub(crate) async fn led_again(&self) -> Duration {
+    pub(crate) async fn wait_for_leaders(&self) -> Duration {
         let start = Instant::now();
-        while (0..self.nodes()).map(|index| self.led_by(index)).sum::<usize>() < usize::from(SHARDS)
+        while (0..self.node_count()).map(|index| self.leader_count(index)).sum::<usize>()
+            < usize::from(SHARDS)
         {
-            assert!(start.elapsed() < PATIENCE, "seed {}: no leaders", self.seed);
+            assert!(start.elapsed() < SETTLE_TIMEOUT, "seed {}: no leaders", self.seed);
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         start.elapsed()
@@ -428,23 +442,24 @@ impl World {
 
     /// A number that two runs share if the same happened in them: the same frames at the same
     /// times, the same promises to the same clients.
-    pub(crate) fn history(&self) -> u64 {
+    pub(crate) fn history_hash(&self) -> u64 {
         // Its keys are fixed, unlike those of `RandomState`.
-        let mut history = std::hash::DefaultHasher::new();
-        self.fabric.trace().hash(&mut history);
-        self.origin.elapsed().hash(&mut history);
-        self.ledger.borrow().hash(&mut history);
-        self.gifts.borrow().hash(&mut history);
-        history.finish()
+        let mut hasher = std::hash::DefaultHasher::new();
+        self.fabric.trace_hash().hash(&mut hasher);
+        self.origin.elapsed().hash(&mut hasher);
+        self.checker.borrow().hash(&mut hasher);
+        self.transfers.borrow().hash(&mut hasher);
+        hasher.finish()
     }
 
     /// Checks the promises to clients and the equality of replicas.
     pub(crate) async fn check(&mut self) {
-        self.check_ledger();
-        if self.knows_entities() {
-            let node = &self.live.iter().flatten().next().expect("a node is up").node;
-            let gifts = self.gifts.borrow().clone();
-            purses::check(&node.entities(), node.relay().as_ref(), &gifts, PATIENCE).await;
+        self.check_deliveries();
+        if self.supports_entities() {
+            let node = &self.running.iter().flatten().next().expect("a node is up").node;
+            let transfers = self.transfers.borrow().clone();
+            purses::check(&node.entities(), node.relay().as_ref(), &transfers, SETTLE_TIMEOUT)
+                .await;
         }
         for shard in (0..SHARDS).map(ShardId) {
             self.check_replicas(shard).await;
@@ -452,25 +467,33 @@ impl World {
     }
 
     /// Whether all nodes do: the release before does not.
-    fn knows_entities(&self) -> bool {
-        self.older.is_empty()
+    fn supports_entities(&self) -> bool {
+        self.old_release_nodes.is_empty()
     }
 
-    fn check_ledger(&self) {
-        let ledger = self.ledger.borrow();
-        ledger.check().unwrap_or_else(|broken| panic!("seed {}: {broken}", self.seed));
-        assert!(ledger.accepted_count(|_| true) > 0, "seed {}: nothing was accepted", self.seed);
-        let large = ledger.accepted_count(clients::is_large);
-        assert!(large > 0 || !self.older.is_empty(), "seed {}: nothing large was", self.seed);
+    fn check_deliveries(&self) {
+        let checker = self.checker.borrow();
+        checker.check().unwrap_or_else(|violation| panic!("seed {}: {violation}", self.seed));
+        assert!(checker.accepted_count(|_| true) > 0, "seed {}: nothing was accepted", self.seed);
+        let large = checker.accepted_count(clients::is_large);
+        assert!(
+            large > 0 || !self.old_release_nodes.is_empty(),
+            "seed {}: nothing large was",
+            self.seed
+        );
     }
 
     fn replicas(&self, shard: ShardId) -> Vec<ShardHandle> {
-        self.live.iter().flatten().filter_map(|live| live.node.shards().get(shard)).collect()
+        self.running
+            .iter()
+            .flatten()
+            .filter_map(|running| running.node.shards().get(shard))
+            .collect()
     }
 
     /// Replicas that have applied the same entries hold the same rows.
     async fn check_replicas(&self, shard: ShardId) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
         loop {
             // A node that just lost its replica may still be letting go of it.
             let replicas = self.replicas(shard);
@@ -496,30 +519,36 @@ impl World {
     }
 
     /// For `span`, at no moment have two nodes the licence to act for one shard.
-    pub(crate) async fn check_licences(&self, span: Duration) {
-        let end = Instant::now() + span;
+    pub(crate) async fn check_leases_exclusive(&self, duration: Duration) {
+        let end = Instant::now() + duration;
         while Instant::now() < end {
             for shard in (0..SHARDS).map(ShardId) {
                 let replicas = self.replicas(shard);
-                let licensed = replicas.iter().filter(|replica| replica.fence().is_some()).count();
-                assert!(licensed <= 1, "seed {}: {licensed} act for {shard:?}", self.seed);
+                let lease_holders =
+                    replicas.iter().filter(|replica| replica.fence().is_some()).count();
+                assert!(
+                    lease_holders <= 1,
+                    "seed {}: {lease_holders} act for {shard:?}",
+                    self.seed
+                );
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 
     /// At most one node acts for a shard in a term.
-    pub(crate) fn check_single_leaders(&self) {
+    pub(crate) fn check_one_leader_per_term(&self) {
         for shard in (0..SHARDS).map(ShardId) {
-            let mut acting = std::collections::BTreeMap::new();
-            for (index, live) in self.live.iter().enumerate() {
-                let Some(handle) = live.as_ref().and_then(|live| live.node.shards().get(shard))
+            let mut leaders = std::collections::BTreeMap::new();
+            for (index, running) in self.running.iter().enumerate() {
+                let Some(handle) =
+                    running.as_ref().and_then(|running| running.node.shards().get(shard))
                 else {
                     continue;
                 };
                 let leadership = *handle.leadership().borrow();
-                if leadership.role == Role::Acting {
-                    let other = acting.insert(leadership.term, index);
+                if leadership.role == Role::Leader {
+                    let other = leaders.insert(leadership.term, index);
                     assert_eq!(other, None, "two leaders of {shard:?} in {}", leadership.term);
                 }
             }
@@ -530,13 +559,13 @@ impl World {
 impl Drop for World {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("seed {}: the history until then is {:016x}", self.seed, self.history());
+            eprintln!("seed {}: the history until then is {:016x}", self.seed, self.history_hash());
         }
     }
 }
 
 /// The disk: syncs what is queued after a while, now and then after a long while.
-async fn sync(
+async fn run_disk_sync(
     log: Arc<MemoryLog>,
     queued: Arc<Notify>,
     stalled_until: Arc<Mutex<Instant>>,

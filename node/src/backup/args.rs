@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::{cluster::AdminArgs, console::Output};
+use crate::{cluster::AdminArgs, console::OutputFormat};
 
 /// Arguments of `backup`.
 #[derive(Debug, Args)]
@@ -57,6 +57,6 @@ pub(crate) struct RestoreArgs {
     #[arg(long, value_name = "FILE")]
     pub(crate) config: PathBuf,
     /// A report for people, or one JSON object
-    #[arg(long, value_enum, default_value_t = Output::Text)]
-    pub(crate) output: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
+    pub(crate) output: OutputFormat,
 }

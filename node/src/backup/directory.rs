@@ -9,42 +9,42 @@ use std::{
 
 use anyhow::Context as _;
 use heliograph_cluster::backup::{BACKUP_FORMAT, Manifest};
-use heliograph_storage::{FileBlobs, FileSnapshots, Keyring};
+use heliograph_storage::{FileBlobStore, FileSnapshots, Keyring};
 use serde::Deserialize;
 use tempfile::TempDir;
 
 use crate::{
-    exit::{Failure, OrExit as _, Reason},
-    files::{self, Access},
+    exit::{ExitError, ExitReason, OrExit as _},
+    files::{self, FileMode},
 };
 
-pub(super) const MANIFEST: &str = "manifest.json";
+pub(super) const MANIFEST_FILE: &str = "manifest.json";
 /// Beside the keys: the hash of the manifest, which has those of all groups. Who can write where the backup is, and has
 /// no keys, makes no other one of it.
-const SEAL: &str = "manifest.blake3";
-const GROUPS: &str = "groups";
-const KEYS: &str = "keys";
+const MANIFEST_DIGEST_FILE: &str = "manifest.blake3";
+const GROUPS_DIR: &str = "groups";
+const KEYS_DIR: &str = "keys";
 /// What the rows of the groups say is beside them.
-const BLOBS: &str = "blobs";
+const BLOBS_DIR: &str = "blobs";
 
 /// Why a directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-enum DirectoryError {
+enum BackupDirError {
     /// There is something in it.
     #[error("{0} is not empty: name a directory that is empty or not there")]
     NotEmpty(PathBuf),
     /// It has no manifest.
     #[error("{0} is no whole backup: it has no manifest.json, which is written last")]
-    NotWhole(PathBuf),
+    Incomplete(PathBuf),
     /// Somebody changed it, or these are another one's keys.
     #[error("{0} is not the backup that these keys belong to, or was changed since it was taken")]
-    Changed(PathBuf),
+    DigestMismatch(PathBuf),
     /// Its manifest is of another release's making.
     #[error(
         "the backup {path} has format {found}, this release reads format {BACKUP_FORMAT}: use the release that wrote it, or a newer one"
     )]
-    Format {
+    UnsupportedFormat {
         /// Where.
         path: PathBuf,
         /// Its format.
@@ -54,115 +54,122 @@ enum DirectoryError {
 
 /// The format alone, to tell a newer one from damage.
 #[derive(Deserialize)]
-struct FormatOnly {
+struct FormatHeader {
     format: u32,
 }
 
 /// A backup that is being written.
-pub(super) struct NewBackup {
+pub(super) struct BackupWriter {
     dir: PathBuf,
-    keys: PathBuf,
+    keys_dir: PathBuf,
     /// Its groups.
-    pub(super) groups: FileSnapshots,
+    pub(super) snapshots: FileSnapshots,
     /// The blobs that their rows name.
-    pub(super) blobs: FileBlobs,
+    pub(super) blobs: FileBlobStore,
 }
 
-impl NewBackup {
+impl BackupWriter {
     /// Makes the directories, which only their owner may enter, and draws a key.
-    pub(super) fn create(dir: &Path, keys: Option<&Path>) -> Result<Self, Failure> {
-        let made = |path: &Path| {
-            empty_dir(path)
+    pub(super) fn create(dir: &Path, keys_dir: Option<&Path>) -> Result<Self, ExitError> {
+        let create_dir = |path: &Path| {
+            create_empty_dir(path)
                 .with_context(|| format!("cannot use {}", path.display()))
-                .or_exit(Reason::Configuration)
+                .or_exit(ExitReason::Configuration)
         };
-        made(dir)?;
-        let keys = keys.map_or_else(|| dir.join(KEYS), Path::to_owned);
-        made(&keys)?;
-        let keyring = crate::serve::keyring(&keys)?;
-        let groups = groups(dir, keyring)?;
-        let blobs = opened(FileBlobs::open(&dir.join(BLOBS)))?;
-        Ok(Self { dir: dir.to_owned(), keys, groups, blobs })
+        create_dir(dir)?;
+        let keys_dir = keys_dir.map_or_else(|| dir.join(KEYS_DIR), Path::to_owned);
+        create_dir(&keys_dir)?;
+        let keyring = crate::serve::open_keyring(&keys_dir)?;
+        let snapshots = open_snapshots(dir, keyring)?;
+        let blobs = map_blobs_error(FileBlobStore::open(&dir.join(BLOBS_DIR)))?;
+        Ok(Self { dir: dir.to_owned(), keys_dir, snapshots, blobs })
     }
 
     /// Makes it whole.
-    pub(super) fn finish(&self, manifest: &Manifest) -> Result<(), Failure> {
+    pub(super) fn finish(&self, manifest: &Manifest) -> Result<(), ExitError> {
         let mut bytes = serde_json::to_vec_pretty(manifest).context("cannot write JSON")?;
         bytes.push(b'\n');
         let write = |path: &Path, bytes: &[u8]| {
-            files::replace(path, bytes, Access::Private)
+            files::write_atomic(path, bytes, FileMode::Private)
                 .with_context(|| format!("cannot write {}", path.display()))
-                .or_exit(Reason::DataDirectory)
+                .or_exit(ExitReason::DataDirectory)
         };
-        write(&self.keys.join(SEAL), blake3::hash(&bytes).to_hex().as_bytes())?;
-        write(&self.dir.join(MANIFEST), &bytes)
+        write(&self.keys_dir.join(MANIFEST_DIGEST_FILE), blake3::hash(&bytes).to_hex().as_bytes())?;
+        write(&self.dir.join(MANIFEST_FILE), &bytes)
     }
 }
 
 /// A directory for a backup on its way from or to an object store; it goes with what is returned.
-pub(super) fn scratch(within: Option<&Path>) -> Result<TempDir, Failure> {
+pub(super) fn create_scratch_dir(parent: Option<&Path>) -> Result<TempDir, ExitError> {
     let mut dir = tempfile::Builder::new();
     let dir = dir.prefix("heliograph-backup-");
-    within
-        .map_or_else(|| dir.tempdir(), |within| dir.tempdir_in(within))
+    parent
+        .map_or_else(|| dir.tempdir(), |parent| dir.tempdir_in(parent))
         .context("`--scratch`: cannot make a directory for the backup")
-        .or_exit(Reason::DataDirectory)
+        .or_exit(ExitReason::DataDirectory)
 }
 
 /// Opens a backup, to read: one without blobs may be of an earlier release.
 pub(super) fn open(
     dir: &Path,
-    keys: Option<&Path>,
-) -> Result<(Manifest, FileSnapshots, Option<FileBlobs>), Failure> {
-    let keys = keys.map_or_else(|| dir.join(KEYS), Path::to_owned);
+    keys_dir: Option<&Path>,
+) -> Result<(Manifest, FileSnapshots, Option<FileBlobStore>), ExitError> {
+    let keys_dir = keys_dir.map_or_else(|| dir.join(KEYS_DIR), Path::to_owned);
     // Earlier releases noted none.
-    let seal = fs::read_to_string(keys.join(SEAL)).ok();
-    let manifest = read_manifest(dir, seal.as_deref())?;
-    let keyring = crate::serve::keyring_read_only(&keys)?;
-    let blobs = dir.join(BLOBS);
-    let blobs = blobs.exists().then(|| opened(FileBlobs::open_to_read(&blobs))).transpose()?;
-    Ok((manifest, groups(dir, keyring)?, blobs))
+    let expected_digest = fs::read_to_string(keys_dir.join(MANIFEST_DIGEST_FILE)).ok();
+    let manifest = read_manifest(dir, expected_digest.as_deref())?;
+    let keyring = crate::serve::open_keyring_read_only(&keys_dir)?;
+    let blobs = dir.join(BLOBS_DIR);
+    let blobs = blobs
+        .exists()
+        .then(|| map_blobs_error(FileBlobStore::open_read_only(&blobs)))
+        .transpose()?;
+    Ok((manifest, open_snapshots(dir, keyring)?, blobs))
 }
 
-fn opened(blobs: Result<FileBlobs, heliograph_storage::Error>) -> Result<FileBlobs, Failure> {
-    blobs.context("cannot open the backup's blobs").or_exit(Reason::DataDirectory)
+fn map_blobs_error(
+    result: Result<FileBlobStore, heliograph_storage::Error>,
+) -> Result<FileBlobStore, ExitError> {
+    result.context("cannot open the backup's blobs").or_exit(ExitReason::DataDirectory)
 }
 
-fn groups(dir: &Path, keyring: Keyring) -> Result<FileSnapshots, Failure> {
-    FileSnapshots::open_sealed(&dir.join(GROUPS), keyring)
+fn open_snapshots(dir: &Path, keyring: Keyring) -> Result<FileSnapshots, ExitError> {
+    FileSnapshots::open_encrypted(&dir.join(GROUPS_DIR), keyring)
         .context("cannot open the backup's groups")
-        .or_exit(Reason::DataDirectory)
+        .or_exit(ExitReason::DataDirectory)
 }
 
-fn read_manifest(dir: &Path, seal: Option<&str>) -> Result<Manifest, Failure> {
-    let path = dir.join(MANIFEST);
+fn read_manifest(dir: &Path, expected_digest: Option<&str>) -> Result<Manifest, ExitError> {
+    let path = dir.join(MANIFEST_FILE);
     let bytes = match fs::read(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let error = DirectoryError::NotWhole(dir.to_owned());
-            return Err(Failure::new(Reason::Configuration, error));
+            let error = BackupDirError::Incomplete(dir.to_owned());
+            return Err(ExitError::new(ExitReason::Configuration, error));
         }
-        read => read
+        result => result
             .with_context(|| format!("cannot read {}", path.display()))
-            .or_exit(Reason::Configuration)?,
+            .or_exit(ExitReason::Configuration)?,
     };
-    if seal.is_some_and(|seal| seal != blake3::hash(&bytes).to_hex().as_str()) {
-        let error = DirectoryError::Changed(dir.to_owned());
-        return Err(Failure::new(Reason::Configuration, error));
+    if expected_digest
+        .is_some_and(|expected_digest| expected_digest != blake3::hash(&bytes).to_hex().as_str())
+    {
+        let error = BackupDirError::DigestMismatch(dir.to_owned());
+        return Err(ExitError::new(ExitReason::Configuration, error));
     }
-    let damaged = || format!("{} is damaged", path.display());
-    let FormatOnly { format: found } =
-        serde_json::from_slice(&bytes).with_context(damaged).or_exit(Reason::Configuration)?;
+    let context = || format!("{} is damaged", path.display());
+    let FormatHeader { format: found } =
+        serde_json::from_slice(&bytes).with_context(context).or_exit(ExitReason::Configuration)?;
     if found != BACKUP_FORMAT {
-        let error = DirectoryError::Format { path: dir.to_owned(), found };
-        return Err(Failure::new(Reason::Configuration, error));
+        let error = BackupDirError::UnsupportedFormat { path: dir.to_owned(), found };
+        return Err(ExitError::new(ExitReason::Configuration, error));
     }
-    serde_json::from_slice(&bytes).with_context(damaged).or_exit(Reason::Configuration)
+    serde_json::from_slice(&bytes).with_context(context).or_exit(ExitReason::Configuration)
 }
 
-fn empty_dir(path: &Path) -> anyhow::Result<()> {
-    files::private_dir(path)?;
+fn create_empty_dir(path: &Path) -> anyhow::Result<()> {
+    files::create_private_dir(path)?;
     match fs::read_dir(path)?.next() {
         None => Ok(()),
-        Some(_) => Err(DirectoryError::NotEmpty(path.to_owned()).into()),
+        Some(_) => Err(BackupDirError::NotEmpty(path.to_owned()).into()),
     }
 }

@@ -3,131 +3,135 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::anyhow;
-use heliograph_cluster::backup::{self, Manifest, RestoreError, Restored};
+use heliograph_cluster::backup::{self, Manifest, RestoreError, RestoreSummary};
 use heliograph_storage::BlobStore;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::{args::RestoreArgs, bucket::Bucket, directory, series::Series};
+use super::{args::RestoreArgs, bucket::S3Location, directory, series::BackupRepository};
 use crate::{
     cluster::block_on,
     config::Config,
-    console::{self, Output, say},
-    exit::{Failure, OrExit as _, Reason},
+    console::{self, OutputFormat, outln},
+    exit::{ExitError, ExitReason, OrExit as _},
     serve,
 };
 
 /// Runs the command.
-pub(crate) fn run(args: &RestoreArgs) -> Result<(), Failure> {
+pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
     let config = serve::load_config(&args.config)?;
-    serve::check(&config)?;
-    let brought = bring(args)?;
-    let from = brought.as_ref().map_or(args.from.as_path(), TempDir::path);
-    let (manifest, store, blobs) = directory::open(from, args.keys.as_deref())?;
+    serve::validate_files(&config)?;
+    let download_dir = download_if_remote(args)?;
+    let backup_dir = download_dir.as_ref().map_or(args.from.as_path(), TempDir::path);
+    let (manifest, store, blobs) = directory::open(backup_dir, args.keys.as_deref())?;
     let cluster = serve::cluster_config(&config)?;
-    backup::check(&manifest, &cluster).map_err(failure)?;
-    let dir = serve::data_dir(&config)?;
-    dir.begin_restore().or_exit(Reason::DataDirectory)?;
-    let storages = serve::storages(&config.storage, &dir)?;
+    backup::validate_restore(&manifest, &cluster).map_err(to_exit_error)?;
+    let dir = serve::open_data_dir(&config)?;
+    dir.start_restore().or_exit(ExitReason::DataDirectory)?;
+    let stores = serve::open_stores(&config.storage, &dir)?;
     let bar = console::progress_bar(
         "{spinner} {bar:30} {pos} of {len} groups {msg}",
         manifest.groups.len() as u64,
     );
     let blobs = blobs.as_ref().map(|blobs| blobs as &dyn BlobStore);
-    let restored = block_on(async {
+    let summary = block_on(async {
         let progress = |group: &str| {
             bar.set_message(group.to_owned());
             bar.inc(1);
         };
-        let restored =
-            backup::restore(&manifest, &store, blobs, &cluster, &storages, progress).await;
-        storages.log.close();
-        restored.map_err(failure)
+        let summary = backup::restore(&manifest, &store, blobs, &cluster, &stores, progress).await;
+        stores.log.close();
+        summary.map_err(to_exit_error)
     })?;
     bar.finish_and_clear();
-    dir.end_restore().or_exit(Reason::DataDirectory)?;
+    dir.finish_restore().or_exit(ExitReason::DataDirectory)?;
     match args.output {
-        Output::Text => say!("{}", describe(&manifest, &restored, &config)),
-        Output::Json => say!("{}", report(&manifest, &restored, &config)),
+        OutputFormat::Text => outln!("{}", text_report(&manifest, &summary, &config)),
+        OutputFormat::Json => outln!("{}", json_report(&manifest, &summary, &config)),
     }
     Ok(())
 }
 
 /// Brings a backup here that is in an object store.
-fn bring(args: &RestoreArgs) -> Result<Option<TempDir>, Failure> {
-    let Some(bucket) = Bucket::find(&args.from)? else { return Ok(None) };
+fn download_if_remote(args: &RestoreArgs) -> Result<Option<TempDir>, ExitError> {
+    let Some(bucket) = S3Location::parse(&args.from)? else { return Ok(None) };
     if args.keys.is_none() {
         let error = anyhow!("`--keys`: name the directory with the keys of this backup");
-        return Err(Failure::new(Reason::Configuration, error));
+        return Err(ExitError::new(ExitReason::Configuration, error));
     }
-    let scratch = directory::scratch(args.scratch.as_deref())?;
+    let scratch = directory::create_scratch_dir(args.scratch.as_deref())?;
     block_on(async {
-        if bucket.is_whole().await? {
+        if bucket.has_manifest().await? {
             return bucket.download(scratch.path()).await;
         }
-        let whole = Series::Bucket(bucket.clone()).all().await?.into_iter();
-        let names: Vec<_> = whole.filter_map(|(name, is_whole)| is_whole.then_some(name)).collect();
-        let found = match names.is_empty() {
+        let backups = BackupRepository::S3(bucket.clone()).list().await?.into_iter();
+        let names: Vec<_> =
+            backups.filter_map(|(name, is_complete)| is_complete.then_some(name)).collect();
+        let hint = match names.is_empty() {
             true => "and there is none below it".to_owned(),
             false => format!("name one of those below it: {}", names.join(", ")),
         };
-        Err(Failure::new(Reason::Configuration, anyhow!("{bucket} is no whole backup; {found}")))
+        Err(ExitError::new(
+            ExitReason::Configuration,
+            anyhow!("{bucket} is no whole backup; {hint}"),
+        ))
     })?;
     Ok(Some(scratch))
 }
 
-fn failure(error: RestoreError) -> Failure {
+fn to_exit_error(error: RestoreError) -> ExitError {
     let reason = match &error {
-        RestoreError::Storage { .. } => Reason::DataDirectory,
-        _ => Reason::Configuration,
+        RestoreError::Storage { .. } => ExitReason::DataDirectory,
+        _ => ExitReason::Configuration,
     };
-    Failure::new(reason, error)
+    ExitError::new(reason, error)
 }
 
-fn time(unix_ms: u64) -> String {
+fn format_timestamp(unix_ms: u64) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(unix_ms)).to_string()
 }
 
-fn report(manifest: &Manifest, restored: &Restored, config: &Config) -> Value {
+fn json_report(manifest: &Manifest, summary: &RestoreSummary, config: &Config) -> Value {
     let total = manifest.total;
     json!({
-        "node": restored.node,
+        "node": summary.node,
         "cluster_id": config.cluster.id,
         "backup_id": manifest.backup_id,
         "taken_from": manifest.cluster_id,
-        "begun_ms": manifest.begun_ms,
-        "ended_ms": manifest.ended_ms,
+        "begun_ms": manifest.started_ms,
+        "ended_ms": manifest.finished_ms,
         "shards": manifest.shards,
-        "groups_here": restored.groups,
-        "messages_here": restored.messages_here,
+        "groups_here": summary.groups,
+        "messages_here": summary.local_messages,
         "messages": total.messages,
         "devices": total.devices,
         "may_be_delivered_again_max": total.messages,
         "api_keys_valid_again_max": total.api_keys,
-        "accepted_after_ms_is_missing": manifest.begun_ms,
+        "accepted_after_ms_is_missing": manifest.started_ms,
     })
 }
 
-fn describe(manifest: &Manifest, restored: &Restored, config: &Config) -> String {
+fn text_report(manifest: &Manifest, summary: &RestoreSummary, config: &Config) -> String {
     let members = config.cluster.members.iter().map(|member| member.id.to_string());
     let members: Vec<String> = members.collect();
     let total = manifest.total;
-    let (begun, ended) = (time(manifest.begun_ms), time(manifest.ended_ms));
+    let (started, finished) =
+        (format_timestamp(manifest.started_ms), format_timestamp(manifest.finished_ms));
     format!(
         "node {} of cluster {} holds {} groups of backup {}, taken from cluster {}\n\
-         at {begun}: {} messages here, {} in all {} shards.\n\n\
-         MAY BE DELIVERED AGAIN: at most {} messages: those that were acknowledged after {begun}.\n\
-         MISSING: what was accepted after {ended}, and what was registered; some of what came\n\
+         at {started}: {} messages here, {} in all {} shards.\n\n\
+         MAY BE DELIVERED AGAIN: at most {} messages: those that were acknowledged after {started}.\n\
+         MISSING: what was accepted after {finished}, and what was registered; some of what came\n\
          between the two times. Senders that were answered \"accepted\" do not send again.\n\
-         VALID AGAIN: at most {} API keys: those that were revoked after {begun}.\n\n\
+         VALID AGAIN: at most {} API keys: those that were revoked after {started}.\n\n\
          Restore every first member from this backup (nodes {}), then start them all. The nodes of\n\
          the old cluster must not serve the same clients any more.",
-        restored.node,
+        summary.node,
         config.cluster.id,
-        restored.groups,
+        summary.groups,
         manifest.backup_id,
         manifest.cluster_id,
-        restored.messages_here,
+        summary.local_messages,
         total.messages,
         manifest.shards,
         total.messages,

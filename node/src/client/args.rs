@@ -6,13 +6,13 @@ use anyhow::Context as _;
 use clap::{Args, Subcommand, ValueEnum};
 use heliograph_client::DeviceKey;
 use heliograph_contracts::{
-    Accepts,
+    AcceptPolicy,
     model::{DeviceId, Priority},
 };
 
 use crate::{
-    console::Output,
-    exit::{Failure, OrExit as _, Reason},
+    console::OutputFormat,
+    exit::{ExitError, ExitReason, OrExit as _},
 };
 
 /// Which device.
@@ -28,17 +28,17 @@ pub(crate) struct DeviceArgs {
 
 impl DeviceArgs {
     /// Its id.
-    pub(crate) fn id(&self) -> Result<DeviceId, Failure> {
+    pub(crate) fn id(&self) -> Result<DeviceId, ExitError> {
         DeviceId::new(&self.device)
             .with_context(|| format!("--device {:?}", self.device))
-            .or_exit(Reason::Configuration)
+            .or_exit(ExitReason::Configuration)
     }
 
     /// Its key.
-    pub(crate) fn key(&self) -> Result<DeviceKey, Failure> {
+    pub(crate) fn load_key(&self) -> Result<DeviceKey, ExitError> {
         DeviceKey::load_or_generate(&self.key_file)
             .with_context(|| format!("--key-file {}", self.key_file.display()))
-            .or_exit(Reason::Configuration)
+            .or_exit(ExitReason::Configuration)
     }
 }
 
@@ -64,8 +64,8 @@ pub(crate) struct GatewayArgs {
     #[arg(long, value_name = "HOST")]
     pub(crate) gateway_name: Option<String>,
     /// Lines for people, or one JSON object a line
-    #[arg(long, value_enum, default_value_t = Output::Text)]
-    pub(crate) output: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
+    pub(crate) output: OutputFormat,
 }
 
 /// Arguments of `send`.
@@ -89,8 +89,8 @@ pub(crate) struct SendArgs {
     #[arg(long, value_name = "FILE")]
     pub(crate) file: Option<PathBuf>,
     /// Its priority
-    #[arg(long, value_enum, default_value_t = Urgency::Normal)]
-    pub(crate) priority: Urgency,
+    #[arg(long, value_enum, default_value_t = PriorityArg::Normal)]
+    pub(crate) priority: PriorityArg,
     /// Its id, which makes it safe to send again; a fresh one when left out
     #[arg(long, value_name = "ID")]
     pub(crate) message_id: Option<String>,
@@ -129,7 +129,7 @@ pub(crate) struct ReceiveArgs {
 
 /// A message's priority on the command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Urgency {
+pub(crate) enum PriorityArg {
     /// Delivered last.
     Low,
     /// The usual.
@@ -140,13 +140,13 @@ pub(crate) enum Urgency {
     Urgent,
 }
 
-impl From<Urgency> for Priority {
-    fn from(urgency: Urgency) -> Self {
-        match urgency {
-            Urgency::Low => Self::Low,
-            Urgency::Normal => Self::Normal,
-            Urgency::High => Self::High,
-            Urgency::Urgent => Self::Urgent,
+impl From<PriorityArg> for Priority {
+    fn from(priority: PriorityArg) -> Self {
+        match priority {
+            PriorityArg::Low => Self::Low,
+            PriorityArg::Normal => Self::Normal,
+            PriorityArg::High => Self::High,
+            PriorityArg::Urgent => Self::Urgent,
         }
     }
 }
@@ -208,13 +208,13 @@ pub(crate) enum ContactCommand {
     Show {
         /// Which device.
         #[command(flatten)]
-        who: ContactWho,
+        who: LocalDeviceArgs,
     },
     /// Know somebody from now on
     Add {
         /// Which device.
         #[command(flatten)]
-        who: ContactWho,
+        who: LocalDeviceArgs,
         /// What their `contact show` printed, or a file with it
         #[arg(value_name = "LINK")]
         contact: String,
@@ -223,7 +223,7 @@ pub(crate) enum ContactCommand {
     List {
         /// Which device.
         #[command(flatten)]
-        who: ContactWho,
+        who: LocalDeviceArgs,
     },
     /// Say from whom the device takes messages, files and calls
     Policy {
@@ -232,7 +232,7 @@ pub(crate) enum ContactCommand {
         gateway: GatewayArgs,
         /// Whom
         #[arg(value_enum)]
-        accept: Whom,
+        accept: SenderPolicyArg,
     },
     /// Let somebody write to the device, whatever its policy is
     Approve {
@@ -265,7 +265,7 @@ pub(crate) enum ContactCommand {
 
 /// From whom a device takes messages, beside those it approved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Whom {
+pub(crate) enum SenderPolicyArg {
     /// From everybody
     Everybody,
     /// From whom it writes to from now on
@@ -274,25 +274,25 @@ pub(crate) enum Whom {
     Listed,
 }
 
-impl From<Whom> for Accepts {
-    fn from(whom: Whom) -> Self {
-        match whom {
-            Whom::Everybody => Self::Everybody,
-            Whom::Known => Self::Known,
-            Whom::Listed => Self::Listed,
+impl From<SenderPolicyArg> for AcceptPolicy {
+    fn from(policy: SenderPolicyArg) -> Self {
+        match policy {
+            SenderPolicyArg::Everybody => Self::Everyone,
+            SenderPolicyArg::Known => Self::Contacted,
+            SenderPolicyArg::Listed => Self::Listed,
         }
     }
 }
 
 /// Whose contacts.
 #[derive(Debug, Args)]
-pub(crate) struct ContactWho {
+pub(crate) struct LocalDeviceArgs {
     /// Which device.
     #[command(flatten)]
     pub(crate) device: DeviceArgs,
     /// Lines for people, or one JSON object a line
-    #[arg(long, value_enum, default_value_t = Output::Text)]
-    pub(crate) output: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
+    pub(crate) output: OutputFormat,
 }
 
 /// Arguments of `file get`.

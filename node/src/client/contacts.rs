@@ -10,81 +10,89 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
-use heliograph_client::{Client, ClientError, Contact, DeviceKey, SealingKey};
+use heliograph_client::{Client, ClientError, Contact, DeviceEncryptionKey, DeviceKey};
 use heliograph_contracts::{ContactState, model::DeviceId};
 use qrcodegen::{QrCode, QrCodeEcc};
 use serde_json::json;
 
 use super::{
-    args::{ContactArgs, ContactCommand, ContactWho, GatewayArgs},
+    args::{ContactArgs, ContactCommand, GatewayArgs, LocalDeviceArgs},
     block_on, linked,
-    session::{Session, asked},
+    session::{DeviceSession, call_with_retry},
 };
 use crate::{
-    console::{Output, done, say},
-    exit::{Failure, OrExit as _, Reason},
-    files::{self, Access},
+    console::{OutputFormat, outln, print_done},
+    exit::{ExitError, ExitReason, OrExit as _},
+    files::{self, FileMode},
 };
 
 /// What names of these files end with.
-const ENDING: &str = "contact";
+const EXTENSION: &str = "contact";
 /// How long the gateway may take to know something.
-const TELLING: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whom a device knows.
 #[derive(Debug, Clone)]
-pub(super) struct Contacts {
+pub(super) struct ContactStore {
     dir: PathBuf,
     /// The device's own.
-    own: PathBuf,
+    own_path: PathBuf,
     key_file: PathBuf,
 }
 
-impl Contacts {
+impl ContactStore {
     /// Those beside a key file.
-    pub(super) fn beside(key_file: &Path) -> anyhow::Result<Self> {
-        let own = key_file.with_extension(ENDING);
-        if own == key_file {
+    pub(super) fn for_key_file(key_file: &Path) -> anyhow::Result<Self> {
+        let own_path = key_file.with_extension(EXTENSION);
+        if own_path == key_file {
             bail!(
-                "{}: names that end with .{ENDING} are for contacts; call the key otherwise",
-                own.display()
+                "{}: names that end with .{EXTENSION} are for contacts; call the key otherwise",
+                own_path.display()
             );
         }
         let dir = key_file.parent().filter(|dir| !dir.as_os_str().is_empty());
         let dir = dir.unwrap_or(Path::new(".")).to_owned();
-        Ok(Self { dir, own, key_file: key_file.to_owned() })
+        Ok(Self { dir, own_path, key_file: key_file.to_owned() })
     }
 
     /// What opens copies of messages that were for a linked device.
-    pub(super) fn key_of_linked(&self, device: &DeviceId) -> Result<SealingKey, String> {
-        linked::key_of(&self.key_file, device)
+    pub(super) fn linked_device_key(
+        &self,
+        device: &DeviceId,
+    ) -> Result<DeviceEncryptionKey, String> {
+        linked::load_linked_key(&self.key_file, device)
     }
 
     /// Notes how the device itself is written to, where no other's contact is.
-    pub(super) fn note_own(&self, own: &Contact) {
-        let is_to_be_noted = match read(&self.own) {
-            Ok(Some(known)) => known.device == own.device && known != *own,
+    pub(super) fn save_own(&self, contact: &Contact) {
+        let should_write = match read_contact(&self.own_path) {
+            Ok(Some(existing)) => existing.device == contact.device && existing != *contact,
             Ok(None) => true,
             Err(_) => false,
         };
-        if is_to_be_noted {
+        if should_write {
             // Where nothing can be written, `contact show` still tells it.
-            let _ = files::replace(&self.own, format!("{own}\n").as_bytes(), Access::Public);
+            let _ = files::write_atomic(
+                &self.own_path,
+                format!("{contact}\n").as_bytes(),
+                FileMode::Public,
+            );
         }
     }
 
     /// All of them, with their files, by name.
-    fn all(&self) -> anyhow::Result<Vec<(PathBuf, Contact)>> {
-        let list = || -> io::Result<Vec<PathBuf>> {
+    fn list(&self) -> anyhow::Result<Vec<(PathBuf, Contact)>> {
+        let list_paths = || -> io::Result<Vec<PathBuf>> {
             fs::read_dir(&self.dir)?.map(|entry| entry.map(|entry| entry.path())).collect()
         };
-        let paths = list().with_context(|| format!("cannot read {}", self.dir.display()))?;
-        let mut all = Vec::new();
-        for path in paths.into_iter().filter(|path| path.extension() == Some(OsStr::new(ENDING))) {
-            all.extend(read(&path)?.map(|contact| (path, contact)));
+        let paths = list_paths().with_context(|| format!("cannot read {}", self.dir.display()))?;
+        let mut contacts = Vec::new();
+        for path in paths.into_iter().filter(|path| path.extension() == Some(OsStr::new(EXTENSION)))
+        {
+            contacts.extend(read_contact(&path)?.map(|contact| (path, contact)));
         }
-        all.sort_by(|(_, one), (_, other)| one.device.cmp(&other.device));
-        Ok(all)
+        contacts.sort_by(|(_, a), (_, b)| a.device.cmp(&b.device));
+        Ok(contacts)
     }
 
     /// The one of this name.
@@ -97,9 +105,11 @@ impl Contacts {
 
     fn find_file(&self, device: &DeviceId) -> anyhow::Result<Option<(PathBuf, Contact)>> {
         let mut found: Option<(PathBuf, Contact)> = None;
-        for (path, contact) in self.all()?.into_iter().filter(|(_, one)| one.device == *device) {
-            if let Some((other, known)) = &found
-                && known.key != contact.key
+        for (path, contact) in
+            self.list()?.into_iter().filter(|(_, contact)| contact.device == *device)
+        {
+            if let Some((other, existing)) = &found
+                && existing.key != contact.key
             {
                 bail!(
                     "{} and {} name different keys of {:?}: ask them which is theirs, and remove the other",
@@ -114,8 +124,8 @@ impl Contacts {
     }
 
     fn add(&self, contact: &Contact) -> anyhow::Result<()> {
-        if let Some((file, known)) = self.find_file(&contact.device)? {
-            if known == *contact {
+        if let Some((file, existing)) = self.find_file(&contact.device)? {
+            if existing == *contact {
                 return Ok(());
             }
             bail!(
@@ -124,24 +134,20 @@ impl Contacts {
                 contact.device.as_str()
             );
         }
-        let is_plain = |character: char| character.is_alphanumeric() || "-_+.".contains(character);
-        let name: String = contact
-            .device
-            .as_str()
-            .chars()
-            .map(|one| if is_plain(one) { one } else { '_' })
-            .collect();
+        let is_safe = |character: char| character.is_alphanumeric() || "-_+.".contains(character);
+        let name: String =
+            contact.device.as_str().chars().map(|c| if is_safe(c) { c } else { '_' }).collect();
         let name = match name.trim_start_matches('.') {
             "" => "_",
             name => name,
         };
         for number in 0.. {
             let number = if number == 0 { String::new() } else { format!("-{number}") };
-            let path = self.dir.join(format!("{name}{number}.{ENDING}"));
-            match files::create(&path, format!("{contact}\n").as_bytes(), Access::Public) {
+            let path = self.dir.join(format!("{name}{number}.{EXTENSION}"));
+            match files::create_new(&path, format!("{contact}\n").as_bytes(), FileMode::Public) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                created => {
-                    created.with_context(|| format!("cannot write {}", path.display()))?;
+                result => {
+                    result.with_context(|| format!("cannot write {}", path.display()))?;
                     return Ok(());
                 }
             }
@@ -151,7 +157,7 @@ impl Contacts {
 }
 
 /// The contact in a file; `None` where that has gone.
-fn read(path: &Path) -> anyhow::Result<Option<Contact>> {
+fn read_contact(path: &Path) -> anyhow::Result<Option<Contact>> {
     match fs::read_to_string(path) {
         Ok(text) => text.parse().map(Some).with_context(|| path.display().to_string()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -164,109 +170,115 @@ pub(super) fn open(
     device: &DeviceId,
     key: &DeviceKey,
     key_file: &Path,
-) -> Result<(SealingKey, Contacts), Failure> {
-    let sealing = SealingKey::new(device.clone(), key);
-    let contacts = Contacts::beside(key_file).or_exit(Reason::Configuration)?;
-    Ok((sealing, contacts))
+) -> Result<(DeviceEncryptionKey, ContactStore), ExitError> {
+    let encryption_key = DeviceEncryptionKey::new(device.clone(), key);
+    let contacts = ContactStore::for_key_file(key_file).or_exit(ExitReason::Configuration)?;
+    Ok((encryption_key, contacts))
 }
 
 /// Runs the command.
-pub(crate) fn run(args: &ContactArgs) -> Result<(), Failure> {
+pub(crate) fn run(args: &ContactArgs) -> Result<(), ExitError> {
     match &args.command {
-        ContactCommand::Show { who } => {
-            let (sealing, contacts) = device(who)?;
-            contacts.note_own(&sealing.contact());
-            show(&sealing.contact(), who.output);
+        ContactCommand::Show { who: device_args } => {
+            let (encryption_key, contacts) = open_local(device_args)?;
+            contacts.save_own(&encryption_key.contact());
+            print_contact(&encryption_key.contact(), device_args.output);
         }
-        ContactCommand::Add { who, contact } => {
-            let (_, contacts) = device(who)?;
-            let link = match read(Path::new(contact)) {
+        ContactCommand::Add { who: device_args, contact } => {
+            let (_, contacts) = open_local(device_args)?;
+            let link = match read_contact(Path::new(contact)) {
                 Ok(Some(contact)) => Ok(contact),
                 _ => contact.parse().map_err(anyhow::Error::from),
             };
-            let contact: Contact = link.or_exit(Reason::Configuration)?;
-            contacts.add(&contact).or_exit(Reason::Configuration)?;
-            match who.output {
-                Output::Text => {
-                    say!("{:?} is known: what you send them is sealed", contact.device.as_str());
+            let contact: Contact = link.or_exit(ExitReason::Configuration)?;
+            contacts.add(&contact).or_exit(ExitReason::Configuration)?;
+            match device_args.output {
+                OutputFormat::Text => {
+                    outln!("{:?} is known: what you send them is sealed", contact.device.as_str());
                 }
-                Output::Json => say!("{}", told(&contact)),
+                OutputFormat::Json => outln!("{}", to_json(&contact)),
             }
         }
-        ContactCommand::List { who } => {
-            let (_, contacts) = device(who)?;
-            for (_, contact) in contacts.all().or_exit(Reason::Configuration)? {
-                match who.output {
-                    Output::Text => say!("{contact}"),
-                    Output::Json => say!("{}", told(&contact)),
+        ContactCommand::List { who: device_args } => {
+            let (_, contacts) = open_local(device_args)?;
+            for (_, contact) in contacts.list().or_exit(ExitReason::Configuration)? {
+                match device_args.output {
+                    OutputFormat::Text => outln!("{contact}"),
+                    OutputFormat::Json => outln!("{}", to_json(&contact)),
                 }
             }
         }
         ContactCommand::Policy { gateway, accept } => {
-            let accepts = (*accept).into();
-            return tell(gateway, async |client| client.set_policy(accepts).await);
+            let policy = (*accept).into();
+            return send_update(gateway, async |client| client.set_contact_policy(policy).await);
         }
         ContactCommand::Approve { gateway, id } => {
-            return set(gateway, id, Some(ContactState::Approved));
+            return set_contact_state(gateway, id, Some(ContactState::Approved));
         }
         ContactCommand::Block { gateway, id } => {
-            return set(gateway, id, Some(ContactState::Blocked));
+            return set_contact_state(gateway, id, Some(ContactState::Blocked));
         }
-        ContactCommand::Forget { gateway, id } => return set(gateway, id, None),
+        ContactCommand::Forget { gateway, id } => return set_contact_state(gateway, id, None),
     }
     Ok(())
 }
 
 /// Says something of another device.
-fn set(gateway: &GatewayArgs, id: &str, state: Option<ContactState>) -> Result<(), Failure> {
+fn set_contact_state(
+    gateway: &GatewayArgs,
+    id: &str,
+    state: Option<ContactState>,
+) -> Result<(), ExitError> {
     let other =
-        DeviceId::new(id).with_context(|| format!("{id:?}")).or_exit(Reason::Configuration)?;
-    tell(gateway, async |client| client.set_contact(&other, state).await)
+        DeviceId::new(id).with_context(|| format!("{id:?}")).or_exit(ExitReason::Configuration)?;
+    send_update(gateway, async |client| client.set_contact(&other, state).await)
 }
 
 /// Tells the gateway.
-fn tell(
+fn send_update(
     gateway: &GatewayArgs,
-    what: impl AsyncFn(&Client) -> Result<(), ClientError>,
-) -> Result<(), Failure> {
+    request: impl AsyncFn(&Client) -> Result<(), ClientError>,
+) -> Result<(), ExitError> {
     block_on(async {
-        let mut session = Session::open(gateway).await?;
-        asked(&mut session, TELLING, what).await?;
-        done(gateway.output, "all nodes go by it");
+        let mut session = DeviceSession::open(gateway).await?;
+        call_with_retry(&mut session, REQUEST_TIMEOUT, request).await?;
+        print_done(gateway.output, "all nodes go by it");
         Ok(())
     })
 }
 
-fn device(who: &ContactWho) -> Result<(SealingKey, Contacts), Failure> {
-    let (device, key) = (who.device.id()?, who.device.key()?);
-    open(&device, &key, &who.device.key_file)
+fn open_local(
+    device_args: &LocalDeviceArgs,
+) -> Result<(DeviceEncryptionKey, ContactStore), ExitError> {
+    let (device, key) = (device_args.device.id()?, device_args.device.load_key()?);
+    open(&device, &key, &device_args.device.key_file)
 }
 
-fn told(contact: &Contact) -> serde_json::Value {
+fn to_json(contact: &Contact) -> serde_json::Value {
     json!({ "device_id": contact.device.as_str(), "contact": contact.to_string() })
 }
 
-fn show(contact: &Contact, output: Output) {
-    if output == Output::Json {
-        say!("{}", told(contact));
+fn print_contact(contact: &Contact, output: OutputFormat) {
+    if output == OutputFormat::Json {
+        outln!("{}", to_json(contact));
         return;
     }
-    say!("{contact}");
+    outln!("{contact}");
     if io::stdout().is_terminal()
         && let Ok(code) = QrCode::encode_text(&contact.to_string(), QrCodeEcc::Low)
     {
-        say!("\n{}", drawn(&code));
-        say!(
+        outln!("\n{}", render_qr_code(&code));
+        outln!(
             "Pass it on by hand, or where you know that it is you: who changes it on its way reads along."
         );
     }
 }
 
 /// A QR code of half blocks, dark on light whatever the terminal's colours are.
-pub(super) fn drawn(code: &QrCode) -> String {
+pub(super) fn render_qr_code(code: &QrCode) -> String {
     /// Modules around it that stay light.
-    const QUIET: i32 = 2;
-    let range = || -QUIET..code.size() + QUIET;
+    const QUIET_ZONE: i32 = 2;
+    let range = || -QUIET_ZONE..code.size() + QUIET_ZONE;
     let mut text = String::new();
     for y in range().step_by(2) {
         text.push_str("\u{1b}[30;107m");
@@ -292,12 +304,15 @@ mod tests {
     }
 
     #[test]
-    fn contacts_are_found_by_name_and_never_replaced_in_silence() {
+    fn contacts_are_found_by_id_and_conflicting_keys_fail() {
         let dir = tempfile::tempdir().unwrap();
         let key_file = dir.path().join("alice.key");
-        let contacts = Contacts::beside(&key_file).unwrap();
-        contacts.note_own(&contact("alice", 1));
-        assert_eq!(read(&dir.path().join("alice.contact")).unwrap(), Some(contact("alice", 1)));
+        let contacts = ContactStore::for_key_file(&key_file).unwrap();
+        contacts.save_own(&contact("alice", 1));
+        assert_eq!(
+            read_contact(&dir.path().join("alice.contact")).unwrap(),
+            Some(contact("alice", 1))
+        );
         for name in ["bob", "../bob", "b/ob", "..."] {
             contacts.add(&contact(name, 2)).unwrap();
             contacts.add(&contact(name, 2)).unwrap();
@@ -306,7 +321,7 @@ mod tests {
                 Some(contact(name, 2))
             );
         }
-        assert_eq!(contacts.all().unwrap().len(), 5);
+        assert_eq!(contacts.list().unwrap().len(), 5);
         assert!(
             contacts.add(&contact("bob", 3)).unwrap_err().to_string().contains("another key of")
         );
@@ -316,13 +331,13 @@ mod tests {
     }
 
     #[test]
-    fn a_contact_of_somebody_else_is_not_replaced_by_ones_own() {
+    fn save_own_does_not_overwrite_other_contact() {
         let dir = tempfile::tempdir().unwrap();
         let (file, bob) = (dir.path().join("device.contact"), contact("bob", 2));
         fs::write(&file, bob.to_string()).unwrap();
-        let contacts = Contacts::beside(&dir.path().join("device.key")).unwrap();
-        contacts.note_own(&contact("alice", 1));
+        let contacts = ContactStore::for_key_file(&dir.path().join("device.key")).unwrap();
+        contacts.save_own(&contact("alice", 1));
         assert_eq!(contacts.find(&bob.device).unwrap(), Some(bob));
-        assert!(Contacts::beside(&file).is_err(), "it is no key");
+        assert!(ContactStore::for_key_file(&file).is_err(), "it is no key");
     }
 }

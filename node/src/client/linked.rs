@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
-use heliograph_client::{Client, LinkCode, SealingKey};
+use heliograph_client::{Client, DeviceEncryptionKey, LinkCode};
 use heliograph_contracts::model::DeviceId;
 use qrcodegen::{QrCode, QrCodeEcc};
 use serde_json::json;
@@ -19,21 +19,21 @@ use zeroize::Zeroizing;
 use super::{
     args::GatewayArgs,
     block_on,
-    contacts::drawn,
-    session::{Session, asked},
+    contacts::render_qr_code,
+    session::{DeviceSession, call_with_retry},
 };
 use crate::{
-    console::{Output, done, say},
-    exit::{Failure, OrExit as _, Reason},
-    files::{self, Access},
+    console::{OutputFormat, outln, print_done},
+    exit::{ExitError, ExitReason, OrExit as _},
+    files::{self, FileMode},
 };
 
 /// How long the gateway may take to answer.
-const TIME: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a code counts.
-const SHOWN: Duration = Duration::from_secs(10 * 60);
+const CODE_TTL: Duration = Duration::from_secs(10 * 60);
 /// How often it is asked whether somebody has read it.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Arguments of `link`.
 #[derive(Debug, Args)]
@@ -84,100 +84,115 @@ enum LinkCommand {
 }
 
 /// Runs the command.
-pub(crate) fn run(args: &LinkArgs) -> Result<(), Failure> {
+pub(crate) fn run(args: &LinkArgs) -> Result<(), ExitError> {
     match &args.command {
-        LinkCommand::Show { gateway } => block_on(show(gateway)),
+        LinkCommand::Show { gateway } => block_on(offer_link(gateway)),
         LinkCommand::Read { gateway, code } => {
-            let code = code.parse::<LinkCode>().or_exit(Reason::Configuration)?;
-            block_on(read(gateway, code))
+            let code = code.parse::<LinkCode>().or_exit(ExitReason::Configuration)?;
+            block_on(accept_link(gateway, code))
         }
         LinkCommand::List { gateway } => block_on(list(gateway)),
         LinkCommand::End { gateway, id } => {
             let other = DeviceId::new(id).with_context(|| format!("{id:?}"));
-            block_on(end(gateway, other.or_exit(Reason::Configuration)?))
+            block_on(unlink(gateway, other.or_exit(ExitReason::Configuration)?))
         }
     }
 }
 
-async fn show(gateway: &GatewayArgs) -> Result<(), Failure> {
-    let mut session = Session::open(gateway).await?;
-    let (key, own) = (session.key.clone(), SealingKey::new(session.device.clone(), &session.key));
-    let offer = async |client: &Client| client.offer_link(&key, &own).await;
-    let code = asked(&mut session, TIME, offer).await?;
+async fn offer_link(gateway: &GatewayArgs) -> Result<(), ExitError> {
+    let mut session = DeviceSession::open(gateway).await?;
+    let (key, own_key) =
+        (session.key.clone(), DeviceEncryptionKey::new(session.device.clone(), &session.key));
+    let offer = async |client: &Client| client.offer_link(&key, &own_key).await;
+    let code = call_with_retry(&mut session, REQUEST_TIMEOUT, offer).await?;
     match gateway.output {
-        Output::Text => {
-            say!("{code}");
-            if let Ok(picture) = QrCode::encode_text(&code.to_string(), QrCodeEcc::Low) {
-                say!("\n{}", drawn(&picture));
+        OutputFormat::Text => {
+            outln!("{code}");
+            if let Ok(qr_code) = QrCode::encode_text(&code.to_string(), QrCodeEcc::Low) {
+                outln!("\n{}", render_qr_code(&qr_code));
             }
-            say!("Read it with `heliograph link read` on the other device, within ten minutes.");
+            outln!("Read it with `heliograph link read` on the other device, within ten minutes.");
         }
-        Output::Json => say!("{}", json!({ "code": code.to_string() })),
+        OutputFormat::Json => outln!("{}", json!({ "code": code.to_string() })),
     }
-    let until = Instant::now() + SHOWN;
-    while Instant::now() < until {
-        let look = async |client: &Client| client.link_taken(&code).await;
-        if let Some(theirs) = asked(&mut session, TIME, look).await? {
-            return linked(gateway, &theirs);
+    let deadline = Instant::now() + CODE_TTL;
+    while Instant::now() < deadline {
+        let poll = async |client: &Client| client.poll_link(&code).await;
+        if let Some(peer_key) = call_with_retry(&mut session, REQUEST_TIMEOUT, poll).await? {
+            return save_link(gateway, &peer_key);
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
-    Err(anyhow::anyhow!("nobody has read the code in time")).or_exit(Reason::Remote)
+    Err(anyhow::anyhow!("nobody has read the code in time")).or_exit(ExitReason::Remote)
 }
 
-async fn read(gateway: &GatewayArgs, code: LinkCode) -> Result<(), Failure> {
-    let mut session = Session::open(gateway).await?;
-    let (key, own) = (session.key.clone(), SealingKey::new(session.device.clone(), &session.key));
-    let take = async |client: &Client| client.take_link(&key, &own, &code).await;
-    let theirs = asked(&mut session, TIME, take).await?;
-    let theirs = theirs.context("the devices are linked, and the other one gave no key that fits");
-    linked(gateway, &theirs.or_exit(Reason::Remote)?)
+async fn accept_link(gateway: &GatewayArgs, code: LinkCode) -> Result<(), ExitError> {
+    let mut session = DeviceSession::open(gateway).await?;
+    let (key, own_key) =
+        (session.key.clone(), DeviceEncryptionKey::new(session.device.clone(), &session.key));
+    let accept = async |client: &Client| client.accept_link(&key, &own_key, &code).await;
+    let peer_key = call_with_retry(&mut session, REQUEST_TIMEOUT, accept).await?;
+    let peer_key =
+        peer_key.context("the devices are linked, and the other one gave no key that fits");
+    save_link(gateway, &peer_key.or_exit(ExitReason::Remote)?)
 }
 
 /// Keeps what opens the other device's messages, and says so.
-fn linked(gateway: &GatewayArgs, theirs: &SealingKey) -> Result<(), Failure> {
-    let device = theirs.contact().device;
-    let path = file(&gateway.device.key_file, &device);
-    let text = Zeroizing::new(hex::encode(theirs.private()) + "\n");
-    files::replace(&path, text.as_bytes(), Access::Private)
+fn save_link(gateway: &GatewayArgs, peer_key: &DeviceEncryptionKey) -> Result<(), ExitError> {
+    let device = peer_key.contact().device;
+    let path = linked_key_path(&gateway.device.key_file, &device);
+    let text = Zeroizing::new(hex::encode(peer_key.private()) + "\n");
+    files::write_atomic(&path, text.as_bytes(), FileMode::Private)
         .with_context(|| format!("cannot write {}", path.display()))
-        .or_exit(Reason::Configuration)?;
+        .or_exit(ExitReason::Configuration)?;
     match gateway.output {
-        Output::Text => {
-            say!("linked with {:?}: each gets a copy of what the other one gets", device.as_str());
+        OutputFormat::Text => {
+            outln!(
+                "linked with {:?}: each gets a copy of what the other one gets",
+                device.as_str()
+            );
         }
-        Output::Json => say!("{}", json!({ "device_id": device.as_str(), "outcome": "linked" })),
+        OutputFormat::Json => {
+            outln!("{}", json!({ "device_id": device.as_str(), "outcome": "linked" }))
+        }
     }
     Ok(())
 }
 
-async fn list(gateway: &GatewayArgs) -> Result<(), Failure> {
-    let mut session = Session::open(gateway).await?;
-    for device in asked(&mut session, TIME, async |client| client.links().await).await? {
+async fn list(gateway: &GatewayArgs) -> Result<(), ExitError> {
+    let mut session = DeviceSession::open(gateway).await?;
+    for device in
+        call_with_retry(&mut session, REQUEST_TIMEOUT, async |client| client.linked_devices().await)
+            .await?
+    {
         match gateway.output {
-            Output::Text => say!("{}", device.as_str().escape_debug()),
-            Output::Json => say!("{}", json!({ "device_id": device.as_str() })),
+            OutputFormat::Text => outln!("{}", device.as_str().escape_debug()),
+            OutputFormat::Json => outln!("{}", json!({ "device_id": device.as_str() })),
         }
     }
     Ok(())
 }
 
-async fn end(gateway: &GatewayArgs, other: DeviceId) -> Result<(), Failure> {
-    let mut session = Session::open(gateway).await?;
-    asked(&mut session, TIME, async |client| client.unlink(&other).await).await?;
-    done(gateway.output, "no copies go between the two any more");
+async fn unlink(gateway: &GatewayArgs, other: DeviceId) -> Result<(), ExitError> {
+    let mut session = DeviceSession::open(gateway).await?;
+    call_with_retry(&mut session, REQUEST_TIMEOUT, async |client| client.unlink(&other).await)
+        .await?;
+    print_done(gateway.output, "no copies go between the two any more");
     Ok(())
 }
 
 /// Where the key of a linked device is.
-fn file(key_file: &Path, device: &DeviceId) -> PathBuf {
+fn linked_key_path(key_file: &Path, device: &DeviceId) -> PathBuf {
     let name = blake3::hash(device.as_str().as_bytes()).to_hex();
     key_file.with_extension(format!("{}.linked", &name[..16]))
 }
 
 /// What opens copies of the messages of a linked device.
-pub(super) fn key_of(key_file: &Path, device: &DeviceId) -> Result<SealingKey, String> {
-    let path = file(key_file, device);
+pub(super) fn load_linked_key(
+    key_file: &Path,
+    device: &DeviceId,
+) -> Result<DeviceEncryptionKey, String> {
+    let path = linked_key_path(key_file, device);
     let text = match fs::read_to_string(&path).map(Zeroizing::new) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -186,7 +201,8 @@ pub(super) fn key_of(key_file: &Path, device: &DeviceId) -> Result<SealingKey, S
         Err(error) => return Err(format!("cannot read {}: {error}", path.display())),
     };
     let mut private = Zeroizing::new([0; 32]);
-    let read = hex::decode_to_slice(text.trim(), private.as_mut()).ok();
-    let key = read.and_then(|()| SealingKey::from_private(device.clone(), &private).ok());
+    let decoded = hex::decode_to_slice(text.trim(), private.as_mut()).ok();
+    let key =
+        decoded.and_then(|()| DeviceEncryptionKey::from_private(device.clone(), &private).ok());
     key.ok_or_else(|| format!("{} holds no key", path.display()))
 }

@@ -29,37 +29,37 @@ pub(crate) use self::{
     linked::LinkArgs,
     recovery::RecoveryArgs,
 };
-use crate::exit::{Failure, OrExit as _, Reason};
+use crate::exit::{ExitError, ExitReason, OrExit as _};
 
 /// A client for each address on the command line, without a key.
-fn clients(args: &GatewayArgs) -> Result<Vec<Client>, Failure> {
+fn build_clients(args: &GatewayArgs) -> Result<Vec<Client>, ExitError> {
     let gateway_name = args.gateway_name.clone();
     let mut config = ClientConfig { gateway_name, ..ClientConfig::default() };
     if let Some(path) = &args.ca_file {
         config.roots_pem = fs::read(path)
             .with_context(|| format!("--ca-file: cannot read {}", path.display()))
-            .or_exit(Reason::Configuration)?;
+            .or_exit(ExitReason::Configuration)?;
     }
     let client = |url: &String| {
         Client::new(url, &config)
             .with_context(|| format!("--url {url}"))
-            .or_exit(Reason::Configuration)
+            .or_exit(ExitReason::Configuration)
     };
     args.url.iter().map(client).collect()
 }
 
 /// A failure of the gateway, with the address that was tried.
-fn remote(clients: &[Client], error: ClientError) -> Failure {
+fn remote_error(clients: &[Client], error: ClientError) -> ExitError {
     let urls: Vec<String> = clients.iter().map(|client| client.endpoint().to_string()).collect();
     let context = format!("at {}", urls.join(", "));
-    Failure::new(Reason::Remote, anyhow::Error::new(error).context(context))
+    ExitError::new(ExitReason::Remote, anyhow::Error::new(error).context(context))
 }
 
 /// Runs a command of the client.
-fn block_on(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+fn block_on(future: impl Future<Output = Result<(), ExitError>>) -> Result<(), ExitError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .context("cannot start the runtime")?;
-    runtime.block_on(work)
+    runtime.block_on(future)
 }

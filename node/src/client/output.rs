@@ -6,19 +6,26 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use heliograph_client::{FileNotice, Letter, MAGIC, Receipt, Received, Report, SealingKey};
+use heliograph_client::{
+    DeliveryReport, DeviceEncryptionKey, FileNotification, MESSAGE_MAGIC, OutgoingMessage,
+    ReceivedMessage, SendReceipt,
+};
 use indicatif::HumanBytes;
 use serde_json::json;
 
-use super::contacts::Contacts;
-use crate::console::Output;
+use super::contacts::ContactStore;
+use crate::console::OutputFormat;
 
 /// Prints that a letter was accepted.
-pub(super) fn sent(output: Output, letter: &Letter, receipt: &Receipt) -> io::Result<()> {
-    line(&match output {
-        Output::Text => sent_text(letter, receipt),
-        Output::Json => json!({
-            "message_id": letter.message_id.as_str(),
+pub(super) fn print_sent(
+    output: OutputFormat,
+    message: &OutgoingMessage,
+    receipt: &SendReceipt,
+) -> io::Result<()> {
+    write_line(&match output {
+        OutputFormat::Text => format_sent(message, receipt),
+        OutputFormat::Json => json!({
+            "message_id": message.message_id.as_str(),
             "status": "accepted",
             "duplicate": receipt.duplicate,
             "timestamp": receipt.timestamp,
@@ -27,8 +34,8 @@ pub(super) fn sent(output: Output, letter: &Letter, receipt: &Receipt) -> io::Re
     })
 }
 
-fn sent_text(letter: &Letter, receipt: &Receipt) -> String {
-    let id = letter.message_id.as_str();
+fn format_sent(message: &OutgoingMessage, receipt: &SendReceipt) -> String {
+    let id = message.message_id.as_str();
     if receipt.duplicate {
         format!("{id}: had been accepted before")
     } else {
@@ -38,108 +45,120 @@ fn sent_text(letter: &Letter, receipt: &Receipt) -> String {
 
 /// What a message is to its reader.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Seal {
+enum EncryptionStatus {
     /// Anybody on its way may have written it.
-    None,
+    Plaintext,
     /// Its sender wrote it.
-    Opened,
+    Decrypted,
     /// It is sealed and cannot be opened, and why.
-    Shut(String),
+    Undecryptable(String),
 }
 
 /// Prints a message after it was opened. Answers whether it may be acknowledged: what cannot be opened yet waits on.
-pub(super) fn received(
-    output: Output,
-    (sealing, contacts): (&SealingKey, &Contacts),
-    message: &Received,
+pub(super) fn print_received(
+    output: OutputFormat,
+    (encryption_key, contacts): (&DeviceEncryptionKey, &ContactStore),
+    message: &ReceivedMessage,
 ) -> io::Result<bool> {
     let mut message = message.clone();
-    let seal = match open(sealing, contacts, &message) {
-        Ok(None) => Seal::None,
+    let status = match decrypt(encryption_key, contacts, &message) {
+        Ok(None) => EncryptionStatus::Plaintext,
         Ok(Some(content)) => {
             message.content = content.into();
-            Seal::Opened
+            EncryptionStatus::Decrypted
         }
-        Err(why) => Seal::Shut(why),
+        Err(reason) => EncryptionStatus::Undecryptable(reason),
     };
-    line(&match output {
-        Output::Text => received_text(&message, &seal),
-        Output::Json => received_json(&message, &seal),
+    write_line(&match output {
+        OutputFormat::Text => format_received(&message, &status),
+        OutputFormat::Json => format_received_json(&message, &status),
     })?;
-    Ok(!matches!(seal, Seal::Shut(_)))
+    Ok(!matches!(status, EncryptionStatus::Undecryptable(_)))
 }
 
 /// Whether a message is not sealed, or can be opened.
-pub(super) fn opens((sealing, contacts): (&SealingKey, &Contacts), message: &Received) -> bool {
-    open(sealing, contacts, message).is_ok()
+pub(super) fn is_readable(
+    (encryption_key, contacts): (&DeviceEncryptionKey, &ContactStore),
+    message: &ReceivedMessage,
+) -> bool {
+    decrypt(encryption_key, contacts, message).is_ok()
 }
 
-fn open(
-    sealing: &SealingKey,
-    contacts: &Contacts,
-    message: &Received,
+fn decrypt(
+    encryption_key: &DeviceEncryptionKey,
+    contacts: &ContactStore,
+    message: &ReceivedMessage,
 ) -> Result<Option<Vec<u8>>, String> {
-    if message.file.is_some() || message.report.is_some() || !message.content.starts_with(&MAGIC) {
+    if message.file.is_some()
+        || message.report.is_some()
+        || !message.content.starts_with(&MESSAGE_MAGIC)
+    {
         return Ok(None);
     }
-    let linked = message.copy_for.as_ref().map(|device| contacts.key_of_linked(device));
-    let linked = linked.transpose()?;
-    let sealing = linked.as_ref().unwrap_or(sealing);
-    let from = contacts.find(&message.sender).map_err(|error| format!("{error:#}"))?;
-    let from = from.ok_or("add who sent it with `heliograph contact add`, and receive again")?;
-    let opened = sealing.open(&from, message.sealed_id().as_str(), &message.content);
-    let changed = "it was not sealed with the keys that you have of each other; has one of you a new phone? Pass your \
+    let linked_key = message.copy_for.as_ref().map(|device| contacts.linked_device_key(device));
+    let linked_key = linked_key.transpose()?;
+    let encryption_key = linked_key.as_ref().unwrap_or(encryption_key);
+    let sender = contacts.find(&message.sender).map_err(|error| format!("{error:#}"))?;
+    let sender =
+        sender.ok_or("add who sent it with `heliograph contact add`, and receive again")?;
+    let decrypted =
+        encryption_key.decrypt(&sender, message.original_id().as_str(), &message.content);
+    let key_mismatch = "it was not sealed with the keys that you have of each other; has one of you a new phone? Pass your \
                    contacts on again. `--ack --discard` drops it";
-    opened.map(Some).map_err(|_| changed.to_owned())
+    decrypted.map(Some).map_err(|_| key_mismatch.to_owned())
 }
 
 /// Prints that numbers will never come.
-pub(super) fn skipped(
-    output: Output,
+pub(super) fn print_skipped(
+    output: OutputFormat,
     priority: &str,
     [from, to]: [u64; 2],
     reason: &str,
 ) -> io::Result<()> {
-    line(&match output {
-        Output::Text => format!("{priority} #{from} to #{to}: {reason}"),
-        Output::Json => json!({
+    write_line(&match output {
+        OutputFormat::Text => format!("{priority} #{from} to #{to}: {reason}"),
+        OutputFormat::Json => json!({
             "skipped": { "priority": priority, "from": from, "to": to, "reason": reason }
         })
         .to_string(),
     })
 }
 
-fn received_text(message: &Received, seal: &Seal) -> String {
+fn format_received(message: &ReceivedMessage, status: &EncryptionStatus) -> String {
     let (priority, seq) = (message.priority.name(), message.seq);
-    let content = match (&message.report, &message.file, seal) {
-        (Some(report), ..) => report_text(report),
-        (None, Some(file), _) => file_text(file),
+    let content = match (&message.report, &message.file, status) {
+        (Some(report), ..) => format_report(report),
+        (None, Some(file), _) => format_file_notice(file),
         _ if message.content_lost => {
             "(the gateway lost the content: ask the sender to send it again)".to_owned()
         }
         _ if message.content_missing => "(too large to be copied: that device has it)".to_owned(),
-        (None, None, Seal::Opened) => printable(&message.content),
-        (None, None, Seal::None) => format!("(not sealed) {}", printable(&message.content)),
-        (None, None, Seal::Shut(why)) => format!("(sealed, and waits: {why})"),
+        (None, None, EncryptionStatus::Decrypted) => to_printable(&message.content),
+        (None, None, EncryptionStatus::Plaintext) => {
+            format!("(not sealed) {}", to_printable(&message.content))
+        }
+        (None, None, EncryptionStatus::Undecryptable(reason)) => {
+            format!("(sealed, and waits: {reason})")
+        }
     };
-    let at = time(message.timestamp);
-    let copy = message.copy_for.as_ref();
-    let to = copy.map(|device| format!(" to {:?}", device.as_str())).unwrap_or_default();
-    format!("{at} {priority} #{seq} from {:?}{to}: {content}", message.sender.as_str())
+    let timestamp = format_timestamp(message.timestamp);
+    let copy_for = message.copy_for.as_ref();
+    let to = copy_for.map(|device| format!(" to {:?}", device.as_str())).unwrap_or_default();
+    format!("{timestamp} {priority} #{seq} from {:?}{to}: {content}", message.sender.as_str())
 }
 
-fn report_text(Report { receipt_for, status, .. }: &Report) -> String {
-    format!("your message {:?}: {}", receipt_for.as_str(), printable(status.as_bytes()))
+fn format_report(DeliveryReport { receipt_for, status, .. }: &DeliveryReport) -> String {
+    format!("your message {:?}: {}", receipt_for.as_str(), to_printable(status.as_bytes()))
 }
 
-fn file_text(file: &FileNotice) -> String {
+fn format_file_notice(file: &FileNotification) -> String {
     let size = HumanBytes(file.size);
     let name = match file.file_name.as_str() {
         "" => String::new(),
         name => format!(" {name:?}"),
     };
     // What stands here is pasted into a shell.
-    let id = match file.file_id.bytes().all(|one| one.is_ascii_alphanumeric()) {
+    let id = match file.file_id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
         true => &file.file_id,
         false => "(the gateway gave no id)",
     };
@@ -147,7 +166,7 @@ fn file_text(file: &FileNotice) -> String {
 }
 
 /// A time in seconds since the Unix epoch.
-pub(super) fn time(seconds: u64) -> impl std::fmt::Display {
+pub(super) fn format_timestamp(seconds: u64) -> impl std::fmt::Display {
     let time = UNIX_EPOCH + Duration::from_secs(seconds.min(MAX_TIMESTAMP));
     humantime::format_rfc3339_seconds(time)
 }
@@ -156,7 +175,7 @@ pub(super) fn time(seconds: u64) -> impl std::fmt::Display {
 const MAX_TIMESTAMP: u64 = 253_402_300_799;
 
 /// Text that cannot play with a terminal, or Base64.
-fn printable(content: &[u8]) -> String {
+fn to_printable(content: &[u8]) -> String {
     match std::str::from_utf8(content) {
         // Further lines stand in: nobody writes one that looks like another message.
         Ok(text) if !text.trim_end().contains(|c: char| c.is_control() && !"\t\n".contains(c)) => {
@@ -166,8 +185,8 @@ fn printable(content: &[u8]) -> String {
     }
 }
 
-fn received_json(message: &Received, seal: &Seal) -> String {
-    let mut line = json!({
+fn format_received_json(message: &ReceivedMessage, status: &EncryptionStatus) -> String {
+    let mut object = json!({
         "message_id": message.message_id.as_str(),
         "sender_id": message.sender.as_str(),
         "recipient_id": message.recipient.as_str(),
@@ -177,30 +196,30 @@ fn received_json(message: &Received, seal: &Seal) -> String {
         "content": STANDARD.encode(&message.content),
     });
     if message.file.is_none() && message.report.is_none() {
-        line["sealed"] = json!(*seal != Seal::None);
+        object["sealed"] = json!(*status != EncryptionStatus::Plaintext);
     }
     if let Some(device) = &message.copy_for {
-        line["copy_for"] = json!(device.as_str());
+        object["copy_for"] = json!(device.as_str());
     }
     if message.content_lost {
-        line["content_lost"] = json!(true);
+        object["content_lost"] = json!(true);
     }
     if message.content_missing {
-        line["content_missing"] = json!(true);
+        object["content_missing"] = json!(true);
     }
-    if let Seal::Shut(why) = seal {
-        line["waits"] = json!(why);
+    if let EncryptionStatus::Undecryptable(reason) = status {
+        object["waits"] = json!(reason);
     }
     if let Some(file) = &message.file {
-        line["file"] = json!(file);
+        object["file"] = json!(file);
     }
     if let Some(report) = &message.report {
-        line["receipt"] = json!(report);
+        object["receipt"] = json!(report);
     }
-    line.to_string()
+    object.to_string()
 }
 
-fn line(text: &str) -> io::Result<()> {
+fn write_line(text: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     writeln!(out, "{text}")?;
     out.flush()
@@ -210,7 +229,7 @@ fn line(text: &str) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn message(content: &[u8]) -> Received {
+    fn message(content: &[u8]) -> ReceivedMessage {
         serde_json::from_value(json!({
             "message_id": "m1",
             "sender_id": "alice",
@@ -224,40 +243,46 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_a_line_for_people() {
+    fn text_output_formats_message_as_one_line() {
         assert_eq!(
-            received_text(&message("grüß dich\n".as_bytes()), &Seal::Opened),
+            format_received(&message("grüß dich\n".as_bytes()), &EncryptionStatus::Decrypted),
             "2023-11-14T22:13:20Z high #7 from \"alice\": grüß dich"
         );
-        let plain = received_text(&message(b"hello"), &Seal::None);
-        assert!(plain.ends_with("from \"alice\": (not sealed) hello"), "{plain}");
+        let plaintext = format_received(&message(b"hello"), &EncryptionStatus::Plaintext);
+        assert!(plaintext.ends_with("from \"alice\": (not sealed) hello"), "{plaintext}");
     }
 
     #[test]
-    fn nothing_a_sender_writes_reaches_the_terminal_raw() {
+    fn unprintable_content_is_base64_encoded() {
         for content in [&b"\x1b[2J"[..], b"\xff\xfe", b"a\rb"] {
-            let text = received_text(&message(content), &Seal::Opened);
+            let text = format_received(&message(content), &EncryptionStatus::Decrypted);
             assert!(text.contains("from \"alice\": base64:"), "{text}");
         }
     }
 
     #[test]
-    fn a_file_is_told_with_the_way_to_it() {
-        let mut told = message(b"");
-        told.file = serde_json::from_value(json!({
+    fn file_notice_includes_download_command() {
+        let mut notice = message(b"");
+        notice.file = serde_json::from_value(json!({
             "file_id": "ab12", "size": 2048, "file_name": "sea\u{1b}.jpg",
         }))
         .unwrap();
-        let text = received_text(&told, &Seal::None);
+        let text = format_received(&notice, &EncryptionStatus::Plaintext);
         assert!(text.ends_with("(2.00 KiB): heliograph file get ab12 FILE"), "{text}");
         assert!(!text.contains('\u{1b}'));
-        assert!(received_json(&told, &Seal::None).contains(r#""file_id":"ab12""#));
+        assert!(
+            format_received_json(&notice, &EncryptionStatus::Plaintext)
+                .contains(r#""file_id":"ab12""#)
+        );
     }
 
     #[test]
-    fn a_message_is_a_json_object_for_scripts() {
-        let json: serde_json::Value =
-            serde_json::from_str(&received_json(&message(b"\xff\n"), &Seal::Opened)).unwrap();
+    fn json_output_contains_message_fields() {
+        let json: serde_json::Value = serde_json::from_str(&format_received_json(
+            &message(b"\xff\n"),
+            &EncryptionStatus::Decrypted,
+        ))
+        .unwrap();
         assert_eq!(json["content"], "/wo=");
         assert_eq!(json["seq"], 7);
         assert_eq!(json["priority"], "high");

@@ -5,21 +5,21 @@ use std::{io, time::Duration};
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use heliograph_client::RecoveryCode;
-use heliograph_contracts::Surroundings;
+use heliograph_contracts::Env;
 use serde_json::json;
 
 use super::{
     args::GatewayArgs,
     block_on,
-    session::{Session, asked},
+    session::{DeviceSession, call_with_retry},
 };
 use crate::{
-    console::{Output, aside, say},
-    exit::{Failure, OrExit as _, Reason},
+    console::{OutputFormat, outln, print_stderr},
+    exit::{ExitError, ExitReason, OrExit as _},
 };
 
 /// How long the gateway may take.
-const TIME: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Arguments of `recovery`.
 #[derive(Debug, Args)]
@@ -53,59 +53,61 @@ enum RecoveryCommand {
 }
 
 /// Runs the command.
-pub(crate) fn run(args: &RecoveryArgs) -> Result<(), Failure> {
+pub(crate) fn run(args: &RecoveryArgs) -> Result<(), ExitError> {
     match &args.command {
         RecoveryCommand::Make { gateway, old } => {
-            let old = old.as_deref().map(read).transpose()?;
-            block_on(make(gateway, old.as_ref()))
+            let old = old.as_deref().map(parse_code).transpose()?;
+            block_on(create_code(gateway, old.as_ref()))
         }
-        RecoveryCommand::Use { gateway, code: Some(code) } => block_on(take(gateway, read(code)?)),
+        RecoveryCommand::Use { gateway, code: Some(code) } => {
+            block_on(recover_device(gateway, parse_code(code)?))
+        }
         RecoveryCommand::Use { gateway, code: None } => {
             let mut line = String::new();
             io::stdin().read_line(&mut line).context("cannot read the code")?;
-            block_on(take(gateway, read(&line)?))
+            block_on(recover_device(gateway, parse_code(&line)?))
         }
     }
 }
 
-fn read(text: &str) -> Result<RecoveryCode, Failure> {
-    let wrong =
+fn parse_code(text: &str) -> Result<RecoveryCode, ExitError> {
+    let hint =
         "a recovery code has 32 digits from 0 to f, as `heliograph recovery make` printed them";
-    RecoveryCode::from_text(text).context(wrong).or_exit(Reason::Configuration)
+    RecoveryCode::from_text(text).context(hint).or_exit(ExitReason::Configuration)
 }
 
-async fn make(gateway: &GatewayArgs, old: Option<&RecoveryCode>) -> Result<(), Failure> {
-    let mut session = Session::open(gateway).await?;
-    let code = RecoveryCode::draw(&Surroundings::system());
+async fn create_code(gateway: &GatewayArgs, old: Option<&RecoveryCode>) -> Result<(), ExitError> {
+    let mut session = DeviceSession::open(gateway).await?;
+    let code = RecoveryCode::generate(&Env::system());
     let (device, key) = (session.device.clone(), session.key.clone());
-    let set = async |client: &heliograph_client::Client| {
+    let request = async |client: &heliograph_client::Client| {
         client.set_recovery_code((&device, &key), &code, old).await
     };
-    asked(&mut session, TIME, set).await?;
+    call_with_retry(&mut session, REQUEST_TIMEOUT, request).await?;
     match gateway.output {
-        Output::Text => {
-            say!("{}", code.expose());
-            aside(format_args!(
+        OutputFormat::Text => {
+            outln!("{}", code.expose());
+            print_stderr(format_args!(
                 "write it down: it is shown once, and whoever has it has the id of {:?}",
                 device.as_str()
             ));
         }
-        Output::Json => {
-            say!("{}", json!({ "device_id": device.as_str(), "recovery_code": code.expose() }));
+        OutputFormat::Json => {
+            outln!("{}", json!({ "device_id": device.as_str(), "recovery_code": code.expose() }));
         }
     }
     Ok(())
 }
 
-async fn take(gateway: &GatewayArgs, code: RecoveryCode) -> Result<(), Failure> {
-    let session = Session::recover(gateway, &code, TIME).await?;
+async fn recover_device(gateway: &GatewayArgs, code: RecoveryCode) -> Result<(), ExitError> {
+    let session = DeviceSession::recover(gateway, &code, REQUEST_TIMEOUT).await?;
     let name = session.device.as_str();
     match gateway.output {
-        Output::Text => say!(
+        OutputFormat::Text => outln!(
             "{name:?} is yours again. The code is used up: make another one with `heliograph recovery make`. Others \
              seal for the old key until you give them what `heliograph contact show` prints"
         ),
-        Output::Json => say!("{}", json!({ "device_id": name, "outcome": "done" })),
+        OutputFormat::Json => outln!("{}", json!({ "device_id": name, "outcome": "done" })),
     }
     Ok(())
 }

@@ -8,10 +8,10 @@ use clap::{
 };
 use heliograph_contracts::{
     Setting, SettingError,
-    admin::{MessageNumber, NoMessageNumber},
+    admin::{DeadLetterId, ParseDeadLetterIdError},
 };
 
-use crate::console::Output;
+use crate::console::OutputFormat;
 
 /// Arguments of `cluster`.
 #[derive(Debug, Args)]
@@ -31,19 +31,19 @@ pub(super) enum ClusterCommand {
     /// Let a new node join: names it and prints the one-use token it must bring
     Join(JoinArgs),
     /// Let a node that lost its disk come back with an empty one: prints its one-use token
-    Replace(ChangeArgs),
+    Replace(NodeChangeArgs),
     /// Let a node lead nothing until it is restarted; it keeps its replicas
     Drain(DrainArgs),
     /// Let a drained or leaving node take its full part again
-    Undrain(ChangeArgs),
+    Undrain(NodeChangeArgs),
     /// Move a node's replicas to others and forget the node
-    Remove(ChangeArgs),
+    Remove(NodeChangeArgs),
     /// Change what clients may do, on all nodes at once
     Set(SetArgs),
     /// Show all that `set` changes, as it is
     Settings(StatusArgs),
     /// Show what waits for a person, and decide about messages that were set aside
-    Stuck(StuckArgs),
+    Stuck(DeadLettersArgs),
     /// Accept the loss of blobs of which no replica has a copy, and clear their alarm
     AcceptBlobLoss(AcceptBlobLossArgs),
     /// Recover the messages from a node's diverged replicas, or discard the copies
@@ -60,7 +60,7 @@ pub(super) enum ClusterCommand {
     /// Switch on what the new release brings, once all nodes run it: there is no way back after that
     FinishUpgrade(StatusArgs),
     /// Form new quorums out of stopped nodes when a majority is lost for ever: LOSES DATA
-    Recover(RecoverArgs),
+    Recover(RecoverQuorumArgs),
 }
 
 /// The subcommands of `cluster clock`.
@@ -100,8 +100,8 @@ pub(crate) struct AdminArgs {
     #[arg(long, value_name = "DIR", conflicts_with_all = ["url", "token_file", "ca_file"])]
     pub(crate) data_dir: Option<PathBuf>,
     /// Tables for people, or one JSON object a line
-    #[arg(long, value_enum, default_value_t = Output::Text)]
-    pub(crate) output: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
+    pub(crate) output: OutputFormat,
 }
 
 /// Arguments of `cluster status`.
@@ -131,7 +131,7 @@ pub(super) struct JoinArgs {
 
 /// Arguments of the commands that change what becomes of a node.
 #[derive(Debug, Args)]
-pub(super) struct ChangeArgs {
+pub(super) struct NodeChangeArgs {
     /// The node's id
     #[arg(value_name = "NODE", value_parser = clap::value_parser!(u16).range(1..))]
     pub(super) node: u16,
@@ -155,7 +155,7 @@ pub(super) struct DrainArgs {
     pub(super) until_undrain: bool,
     /// Which node, and where to ask.
     #[command(flatten)]
-    pub(super) change: ChangeArgs,
+    pub(super) change: NodeChangeArgs,
 }
 
 /// Arguments of `cluster certificates`.
@@ -177,7 +177,7 @@ pub(super) struct CertificatesArgs {
 #[derive(Debug, Args)]
 pub(super) struct SetArgs {
     /// What to change
-    #[arg(value_name = "SETTING", value_parser = names())]
+    #[arg(value_name = "SETTING", value_parser = setting_names())]
     pub(super) setting: String,
     /// Its new value, written as `cluster settings` shows it: 32KiB, 7days, 100, off
     #[arg(value_name = "VALUE")]
@@ -188,7 +188,7 @@ pub(super) struct SetArgs {
 }
 
 /// All settings, each with what it is.
-fn names() -> PossibleValuesParser {
+fn setting_names() -> PossibleValuesParser {
     Setting::ALL.iter().map(|(name, about)| PossibleValue::new(*name).help(about.trim())).into()
 }
 
@@ -205,13 +205,13 @@ impl SetArgs {
     after_help = "Messages are those that entities (accounts, orders, files) send each other, not those \
     of devices. See docs/operations.md, What waits for a person."
 )]
-pub(super) struct StuckArgs {
+pub(super) struct DeadLettersArgs {
     /// Have a message tried again, once what kept it from being taken is mended; `all` for all of them
     #[arg(long, value_name = "MESSAGE|all", conflicts_with = "drop")]
-    pub(super) repeat: Option<Which>,
+    pub(super) repeat: Option<DeadLetterSelector>,
     /// Forget a message: nobody will ever take it
     #[arg(long, value_name = "MESSAGE")]
-    pub(super) drop: Option<MessageNumber>,
+    pub(super) drop: Option<DeadLetterId>,
     /// Where to ask.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
@@ -219,12 +219,12 @@ pub(super) struct StuckArgs {
 
 /// One message, or all for `None`.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Which(pub(super) Option<MessageNumber>);
+pub(super) struct DeadLetterSelector(pub(super) Option<DeadLetterId>);
 
-impl FromStr for Which {
-    type Err = NoMessageNumber;
+impl FromStr for DeadLetterSelector {
+    type Err = ParseDeadLetterIdError;
 
-    fn from_str(text: &str) -> Result<Self, NoMessageNumber> {
+    fn from_str(text: &str) -> Result<Self, ParseDeadLetterIdError> {
         if text == "all" { Ok(Self(None)) } else { Ok(Self(Some(text.parse()?))) }
     }
 }
@@ -280,7 +280,7 @@ pub(super) struct RebalanceArgs {
     in one call: mount or copy them to one machine. Without --yes-lose-data it only says what it \
     would do and what is lost. See docs/operations.md, Lost quorum."
 )]
-pub(super) struct RecoverArgs {
+pub(super) struct RecoverQuorumArgs {
     /// The data directory of a stopped survivor; once for each
     #[arg(long, value_name = "DIR", required = true)]
     pub(super) data_dir: Vec<PathBuf>,
@@ -288,6 +288,6 @@ pub(super) struct RecoverArgs {
     #[arg(long)]
     pub(super) yes_lose_data: bool,
     /// Tables for people, or one JSON object
-    #[arg(long, value_enum, default_value_t = Output::Text)]
-    pub(super) output: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
+    pub(super) output: OutputFormat,
 }

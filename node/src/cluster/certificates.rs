@@ -7,75 +7,82 @@ use serde_json::json;
 
 use super::{
     args::CertificatesArgs,
-    table::{ending, table},
-    target::Target,
+    table::{format_expiry, format_table},
+    target::ClusterClient,
 };
 use crate::{
     clock,
-    console::{Output, done, say},
-    exit::{Failure, OrExit as _, Reason},
+    console::{OutputFormat, outln, print_done},
+    exit::{ExitError, ExitReason, OrExit as _},
     pki::{
-        authority::{Authority, Pair},
+        authority::{CertificateAuthority, CertifiedKeyPem},
         init_tls::CLUSTER_CA,
     },
 };
 
 /// Shows that, or changes who does it.
-pub(super) async fn run(args: &CertificatesArgs) -> Result<(), Failure> {
-    let target = Target::find(&args.admin)?;
+pub(super) async fn run(args: &CertificatesArgs) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(&args.admin)?;
     let output = args.admin.output;
     if let Some(dir) = &args.keep {
-        let Pair { certificate, key } = authority(dir).or_exit(Reason::Configuration)?;
-        target.keep_authority(&certificate, &key).await?;
-        done(output, "nodes renew their certificates by themselves, months before they end");
+        let CertifiedKeyPem { certificate, key } =
+            load_cluster_ca(dir).or_exit(ExitReason::Configuration)?;
+        client.store_ca(&certificate, &key).await?;
+        print_done(output, "nodes renew their certificates by themselves, months before they end");
         return Ok(());
     }
     if args.forget {
-        target.forget_authority().await?;
-        done(output, "`heliograph init-tls --renew` renews the nodes' certificates from now on");
+        client.delete_ca().await?;
+        print_done(
+            output,
+            "`heliograph init-tls --renew` renews the nodes' certificates from now on",
+        );
         return Ok(());
     }
-    let (status, is_kept) = (target.status().await?, target.keeps_authority().await?);
+    let (status, has_ca) = (client.status().await?, client.has_ca().await?);
     match output {
-        Output::Text => {
+        OutputFormat::Text => {
             let now = clock::since_epoch().as_secs();
             let mut rows = vec![["NODE", "CERTIFICATE", "END"].map(str::to_owned).to_vec()];
             for node in &status.nodes {
-                let row = |kind, end| vec![node.id.to_string(), kind, end];
-                let known = node.certificates.iter();
-                rows.extend(known.map(|one| row(one.kind.to_string(), ending(one.end, now))));
+                let row = |kind, expiry| vec![node.id.to_string(), kind, expiry];
+                let certificates = node.certificates.iter();
+                rows.extend(certificates.map(|certificate| {
+                    row(certificate.kind.to_string(), format_expiry(certificate.not_after, now))
+                }));
                 if node.certificates.is_empty() {
                     rows.push(row("-".into(), "not known".into()));
                 }
             }
-            say!("{}", table(&rows).trim_end());
-            say!(
+            outln!("{}", format_table(&rows).trim_end());
+            outln!(
                 "{}",
-                match is_kept {
+                match has_ca {
                     true => "nodes renew what proves them to each other by themselves",
                     false =>
                         "`heliograph init-tls --renew` renews them; with --keep nodes renew what proves them to each other by themselves",
                 }
             );
         }
-        Output::Json => {
-            let ends = status
+        OutputFormat::Json => {
+            let nodes = status
                 .nodes
                 .iter()
                 .map(|node| json!({ "node": node.id, "certificates": node.certificates }));
-            say!("{}", json!({ "nodes": ends.collect::<Vec<_>>(), "are_renewed": is_kept }));
+            outln!("{}", json!({ "nodes": nodes.collect::<Vec<_>>(), "are_renewed": has_ca }));
         }
     }
     Ok(())
 }
 
 /// The authority that `init-tls` made in `dir`, if it is one.
-fn authority(dir: &Path) -> anyhow::Result<Pair> {
-    let read = |ending: &str| {
-        let path = dir.join(format!("{CLUSTER_CA}.{ending}"));
+fn load_cluster_ca(dir: &Path) -> anyhow::Result<CertifiedKeyPem> {
+    let read = |extension: &str| {
+        let path = dir.join(format!("{CLUSTER_CA}.{extension}"));
         fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
     };
-    let pair = Pair { certificate: read("crt")?, key: read("key")? };
-    Authority::load(&pair).with_context(|| format!("{} has no authority", dir.display()))?;
+    let pair = CertifiedKeyPem { certificate: read("crt")?, key: read("key")? };
+    CertificateAuthority::load(&pair)
+        .with_context(|| format!("{} has no authority", dir.display()))?;
     Ok(pair)
 }

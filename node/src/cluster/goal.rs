@@ -6,139 +6,155 @@ use heliograph_contracts::admin::{
 
 /// What is waited for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Goal {
+pub(super) enum WaitCondition {
     /// The node can be stopped and nobody notices: it is drained, and its groups go on without it.
-    MayStop(NodeNumber),
+    SafeToStop(NodeNumber),
     /// The node is back and every group has all its voters.
-    Whole(NodeNumber),
+    FullyReplicated(NodeNumber),
     /// The node serves and may lead again.
     Active(NodeNumber),
     /// The cluster has forgotten the node.
-    Forgotten(NodeNumber),
+    Removed(NodeNumber),
     /// Every replica is where it should be.
     Balanced,
 }
 
 /// How far a goal is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Distance {
+pub(super) struct RemainingWork {
     /// How many steps (leaderships, replicas) are left; zero when it is reached.
-    pub(super) left: u64,
+    pub(super) count: u64,
     /// What the steps are.
-    pub(super) what: &'static str,
+    pub(super) unit: &'static str,
 }
 
-impl Goal {
+impl WaitCondition {
     /// How far it is.
-    pub(super) fn distance(self, status: &ClusterStatus) -> Distance {
+    pub(super) fn remaining_work(self, status: &ClusterStatus) -> RemainingWork {
         let find = |id: NodeNumber| status.nodes.iter().find(|node| node.id == id);
-        let (left, what) = match self {
-            Self::MayStop(id) => {
-                let is_undrained = find(id).is_some_and(is_active);
+        let (count, unit) = match self {
+            Self::SafeToStop(id) => {
+                let is_still_active = find(id).is_some_and(is_active);
                 let is_led_by_other =
                     |group: &GroupStatus| group.leader.is_some_and(|leader| leader != id);
-                let goes_on = |group: &GroupStatus| {
+                let stays_available = |group: &GroupStatus| {
                     is_led_by_other(group) && has_majority_without(status, group, id)
                 };
-                let waits = |group: &&GroupStatus| !goes_on(group) && !stands_still(group, id);
-                let waiting = status.groups.iter().filter(waits).count();
-                (u64::from(is_undrained) + waiting as u64, "groups")
+                let is_blocking =
+                    |group: &&GroupStatus| !stays_available(group) && !always_needs_node(group, id);
+                let blocking = status.groups.iter().filter(is_blocking).count();
+                (u64::from(is_still_active) + blocking as u64, "groups")
             }
-            Self::Active(id) => (u64::from(!find(id).is_some_and(is_back)), "node"),
-            Self::Whole(id) => {
-                let is_away = !find(id).is_some_and(is_back);
-                let lacking = status.groups.iter().filter(|group| !is_whole(status, group)).count();
-                (u64::from(is_away) + lacking as u64, "groups")
+            Self::Active(id) => (u64::from(!find(id).is_some_and(is_serving)), "node"),
+            Self::FullyReplicated(id) => {
+                let is_down = !find(id).is_some_and(is_serving);
+                let under_replicated = status
+                    .groups
+                    .iter()
+                    .filter(|group| !is_fully_replicated(status, group))
+                    .count();
+                (u64::from(is_down) + under_replicated as u64, "groups")
             }
             // Where nobody decides now, somebody soon does.
             Self::Balanced => {
-                let left =
-                    status.progress.map_or(1, |progress| progress.under_way + progress.to_do);
-                (left.into(), "moves")
+                let count =
+                    status.progress.map_or(1, |progress| progress.in_progress + progress.remaining);
+                (count.into(), "moves")
             }
-            Self::Forgotten(id) => {
-                let held = status.groups.iter().filter(|group| is_on(group, id)).count() as u64;
-                (find(id).map_or(0, |_| held + 1), "replicas")
+            Self::Removed(id) => {
+                let replica_count =
+                    status.groups.iter().filter(|group| has_replica_on(group, id)).count() as u64;
+                (find(id).map_or(0, |_| replica_count + 1), "replicas")
             }
         };
-        Distance { left, what }
+        RemainingWork { count, unit }
     }
 
     /// What is true once it is reached.
-    pub(super) fn reached(self, status: &ClusterStatus) -> String {
+    pub(super) fn success_message(self, status: &ClusterStatus) -> String {
         match self {
-            Self::MayStop(id) => {
-                let still = status.groups.iter().filter(|group| stands_still(group, id)).count();
-                match still {
+            Self::SafeToStop(id) => {
+                let unavailable =
+                    status.groups.iter().filter(|group| always_needs_node(group, id)).count();
+                match unavailable {
                     0 => format!("node {id} leads nothing and can be stopped: nobody waits for it"),
                     _ => format!(
-                        "node {id} can be stopped, but {still} groups have too few other \
+                        "node {id} can be stopped, but {unavailable} groups have too few other \
                          replicas and stand still until it is back"
                     ),
                 }
             }
             Self::Active(id) => format!("node {id} serves and may lead"),
-            Self::Whole(id) => format!("node {id} is back, every group has all its replicas"),
-            Self::Forgotten(id) => format!("the cluster has forgotten node {id}"),
+            Self::FullyReplicated(id) => {
+                format!("node {id} is back, every group has all its replicas")
+            }
+            Self::Removed(id) => format!("the cluster has forgotten node {id}"),
             Self::Balanced => "replicas and leaderships are where they should be".to_owned(),
         }
     }
 
     /// Explains why the goal cannot be reached at the moment, if the reason is known.
-    pub(super) fn obstacle(self, status: &ClusterStatus) -> Option<String> {
+    pub(super) fn blocker(self, status: &ClusterStatus) -> Option<String> {
         match self {
-            Self::MayStop(id) => stop_obstacle(status, id),
-            Self::Forgotten(id) => obstacle(status, id),
-            Self::Whole(_) | Self::Active(_) | Self::Balanced => None,
+            Self::SafeToStop(id) => stop_blocker(status, id),
+            Self::Removed(id) => removal_blocker(status, id),
+            Self::FullyReplicated(_) | Self::Active(_) | Self::Balanced => None,
         }
     }
 
     /// The node that is to leave.
-    pub(super) fn leaver(self) -> Option<NodeNumber> {
-        if let Self::Forgotten(id) = self { Some(id) } else { None }
+    pub(super) fn leaving_node(self) -> Option<NodeNumber> {
+        if let Self::Removed(id) = self { Some(id) } else { None }
     }
 
     /// The node that still waits to be forgotten although it holds nothing any more.
-    pub(super) fn to_forget(self, status: &ClusterStatus) -> Option<NodeNumber> {
-        let id = self.leaver()?;
-        let is_known = status.nodes.iter().any(|node| node.id == id);
-        (is_known && !status.groups.iter().any(|group| is_on(group, id))).then_some(id)
+    pub(super) fn removable_node(self, status: &ClusterStatus) -> Option<NodeNumber> {
+        let id = self.leaving_node()?;
+        let is_member = status.nodes.iter().any(|node| node.id == id);
+        (is_member && !status.groups.iter().any(|group| has_replica_on(group, id))).then_some(id)
     }
 }
 
 /// Why a node that is leaving gets rid of no replica, and what to do; none while it does.
-pub(super) fn obstacle(status: &ClusterStatus, id: NodeNumber) -> Option<String> {
+pub(super) fn removal_blocker(status: &ClusterStatus, id: NodeNumber) -> Option<String> {
     let node = status.nodes.iter().find(|node| node.id == id)?;
     let is_live = |id| status.nodes.iter().any(|n| n.id == id && n.liveness == Liveness::Live);
-    let goes_on = |moving: &MoveStatus| moving.adding.iter().all(|replica| is_live(replica.node));
+    let can_progress =
+        |replica_move: &MoveStatus| replica_move.adding.iter().all(|replica| is_live(replica.node));
     // What is to do without being under way begins with the next look.
-    let begins = status.moves.is_empty() && status.progress.is_some_and(|left| left.to_do > 0);
-    let is_waiting = node.state == NodeState::Leaving && node.holds > 0;
-    if is_waiting && let Some(why) = unhealthy_majority(status, id) {
-        return Some(why);
+    let move_is_imminent =
+        status.moves.is_empty() && status.progress.is_some_and(|progress| progress.remaining > 0);
+    let is_waiting = node.state == NodeState::Leaving && node.replica_count > 0;
+    if is_waiting && let Some(reason) = unhealthy_majority_blocker(status, id) {
+        return Some(reason);
     }
-    if !is_waiting || begins || status.moves.iter().any(goes_on) {
+    if !is_waiting || move_is_imminent || status.moves.iter().any(can_progress) {
         return None;
     }
-    let stays = |node: &&NodeStatus| !matches!(node.state, NodeState::Leaving | NodeState::Invited);
-    let staying: Vec<_> = status.nodes.iter().filter(stays).collect();
-    let own = status.groups.iter().filter(|group| is_on(group, id));
-    let needed = own.map(|group| group.target.len()).max()?;
-    let first = |is: fn(&NodeStatus) -> bool| staying.iter().find(|node| is(node)).map(|n| n.id);
-    let why = if staying.len() < needed {
+    let is_staying =
+        |node: &&NodeStatus| !matches!(node.state, NodeState::Leaving | NodeState::Invited);
+    let staying: Vec<_> = status.nodes.iter().filter(is_staying).collect();
+    let hosted = status.groups.iter().filter(|group| has_replica_on(group, id));
+    let required = hosted.map(|group| group.target.len()).max()?;
+    let find_staying = |predicate: fn(&NodeStatus) -> bool| {
+        staying.iter().find(|node| predicate(node)).map(|n| n.id)
+    };
+    let reason = if staying.len() < required {
         "too few other nodes could take its replicas; add one with `heliograph cluster join`".into()
-    } else if let Some(away) = first(|node| node.liveness != Liveness::Live) {
-        format!("it waits for node {away}, which does not answer; start that, or add another")
-    } else if let Some(drained) = first(|node| !is_active(node)) {
+    } else if let Some(unreachable) = find_staying(|node| node.liveness != Liveness::Live) {
+        format!(
+            "it waits for node {unreachable}, which does not answer; start that, or add another"
+        )
+    } else if let Some(drained) = find_staying(|node| !is_active(node)) {
         format!("it waits for node {drained}, which is drained; restart or undrain that")
-    } else if let Some(unready) = first(|node| !node.ready) {
+    } else if let Some(unready) = find_staying(|node| !node.ready) {
         format!("it waits for node {unready}, which is not ready")
     } else if status.moves.is_empty() && status.progress.is_some() {
         "no other node takes its replicas; see whether their disks have room".into()
     } else {
         return None;
     };
-    Some(format!("node {id} cannot leave: {why}"))
+    Some(format!("node {id} cannot leave: {reason}"))
 }
 
 fn is_active(node: &NodeStatus) -> bool {
@@ -153,22 +169,23 @@ fn is_restarting(status: &ClusterStatus, id: NodeNumber) -> bool {
 /// Returns whether the group keeps a healthy majority when the node `id` stops.
 fn has_majority_without(status: &ClusterStatus, group: &GroupStatus, id: NodeNumber) -> bool {
     let others = group.healthy().filter(|node| *node != id && !is_restarting(status, *node));
-    others.count() > group.held.len() / 2
+    others.count() > group.voters.len() / 2
 }
 
 /// Returns whether the group is configured with too few voters to ever run without `id`.
-fn stands_still(group: &GroupStatus, id: NodeNumber) -> bool {
-    group.held.len().max(group.configured_voters) <= 2
-        && group.held.iter().any(|replica| replica.node == id)
+fn always_needs_node(group: &GroupStatus, id: NodeNumber) -> bool {
+    group.voters.len().max(group.configured_voters) <= 2
+        && group.voters.iter().any(|replica| replica.node == id)
 }
 
 /// Explains why the node `id` cannot be stopped. Returns `None` if only leaderships have to move.
-fn stop_obstacle(status: &ClusterStatus, id: NodeNumber) -> Option<String> {
-    let is_at_risk =
-        |group: &&GroupStatus| !has_majority_without(status, group, id) && !stands_still(group, id);
+fn stop_blocker(status: &ClusterStatus, id: NodeNumber) -> Option<String> {
+    let is_at_risk = |group: &&GroupStatus| {
+        !has_majority_without(status, group, id) && !always_needs_node(group, id)
+    };
     let group = status.groups.iter().find(is_at_risk)?;
-    let mut others = group.held.iter().map(|voter| voter.node).filter(|node| *node != id);
-    let cause = if let Some(replica) = group.unhealthy.iter().find(|one| one.node != id) {
+    let mut others = group.voters.iter().map(|voter| voter.node).filter(|node| *node != id);
+    let cause = if let Some(replica) = group.unhealthy.iter().find(|replica| replica.node != id) {
         format!("On node {}, {}.", replica.node, replica.reason)
     } else if let Some(node) = others.find(|node| is_restarting(status, *node)) {
         format!("Node {node} is also drained. Restart or undrain that node first.")
@@ -180,9 +197,9 @@ fn stop_obstacle(status: &ClusterStatus, id: NodeNumber) -> Option<String> {
 }
 
 /// Explains which unhealthy replicas keep the node `id` from handing over one of its own.
-fn unhealthy_majority(status: &ClusterStatus, id: NodeNumber) -> Option<String> {
-    let mut own = status.groups.iter().filter(|group| group.healthy().any(|node| node == id));
-    let group = own.find(|group| group.unhealthy.len() * 2 >= group.target.len())?;
+fn unhealthy_majority_blocker(status: &ClusterStatus, id: NodeNumber) -> Option<String> {
+    let mut hosted = status.groups.iter().filter(|group| group.healthy().any(|node| node == id));
+    let group = hosted.find(|group| group.unhealthy.len() * 2 >= group.target.len())?;
     let replica = group.unhealthy.first()?;
     Some(format!(
         "node {id} cannot leave: {} would have no healthy majority. On node {}, {}.",
@@ -190,17 +207,17 @@ fn unhealthy_majority(status: &ClusterStatus, id: NodeNumber) -> Option<String> 
     ))
 }
 
-fn is_back(node: &NodeStatus) -> bool {
+fn is_serving(node: &NodeStatus) -> bool {
     node.liveness == Liveness::Live && node.ready && is_active(node)
 }
 
-fn is_whole(status: &ClusterStatus, group: &GroupStatus) -> bool {
-    let is_moving = status.moves.iter().any(|moving| moving.group == group.id);
-    group.leader.is_some() && group.healthy().count() == group.held.len() && !is_moving
+fn is_fully_replicated(status: &ClusterStatus, group: &GroupStatus) -> bool {
+    let is_moving = status.moves.iter().any(|replica_move| replica_move.group == group.id);
+    group.leader.is_some() && group.healthy().count() == group.voters.len() && !is_moving
 }
 
-fn is_on(group: &GroupStatus, id: NodeNumber) -> bool {
-    group.target.iter().chain(&group.held).any(|replica| replica.node == id)
+fn has_replica_on(group: &GroupStatus, id: NodeNumber) -> bool {
+    group.target.iter().chain(&group.voters).any(|replica| replica.node == id)
 }
 
 #[cfg(test)]
@@ -211,7 +228,7 @@ mod tests {
     use super::*;
 
     /// Returns a cluster of three responding nodes in which node 2 is drained and node 1 leads.
-    fn drained(unhealthy: &[NodeNumber]) -> ClusterStatus {
+    fn drained_status(unhealthy: &[NodeNumber]) -> ClusterStatus {
         let node = |id: u16| {
             json!({"id": id, "address": "", "zone": "", "liveness": "live", "ready": true,
                 "state": if id == 2 { "restarting" } else { "active" }, "leads": 0, "holds": 1})
@@ -232,42 +249,42 @@ mod tests {
     }
 
     fn assert_drain_waits(status: &ClusterStatus, cause: &str) {
-        assert_eq!(Goal::MayStop(2).distance(status).left, 1);
-        let obstacle = Goal::MayStop(2).obstacle(status).unwrap();
-        assert!(obstacle.contains(cause), "{obstacle}");
+        assert_eq!(WaitCondition::SafeToStop(2).remaining_work(status).count, 1);
+        let blocker = WaitCondition::SafeToStop(2).blocker(status).unwrap();
+        assert!(blocker.contains(cause), "{blocker}");
     }
 
     #[test]
     fn drain_waits_while_another_voter_is_unhealthy() {
-        assert_drain_waits(&drained(&[3]), "On node 3, the disk is stalled.");
-        for status in [drained(&[]), drained(&[2])] {
-            assert_eq!(Goal::MayStop(2).distance(&status).left, 0);
-            assert_eq!(Goal::MayStop(2).obstacle(&status), None);
+        assert_drain_waits(&drained_status(&[3]), "On node 3, the disk is stalled.");
+        for status in [drained_status(&[]), drained_status(&[2])] {
+            assert_eq!(WaitCondition::SafeToStop(2).remaining_work(&status).count, 0);
+            assert_eq!(WaitCondition::SafeToStop(2).blocker(&status), None);
         }
     }
 
     #[test]
     fn drain_waits_while_another_voter_is_about_to_restart() {
-        let mut status = drained(&[]);
+        let mut status = drained_status(&[]);
         status.nodes[2].state = NodeState::Restarting;
         assert_drain_waits(&status, "Node 3 is also drained.");
     }
 
     #[test]
     fn drain_waits_for_missing_voters_unless_none_are_configured() {
-        let mut status = drained(&[]);
-        status.groups[0].held.pop();
+        let mut status = drained_status(&[]);
+        status.groups[0].voters.pop();
         status.groups[0].live.pop();
         assert_drain_waits(&status, "too few voters");
         status.groups[0].configured_voters = 1;
-        assert_eq!(Goal::MayStop(2).distance(&status).left, 0);
+        assert_eq!(WaitCondition::SafeToStop(2).remaining_work(&status).count, 0);
     }
 
     #[test]
-    fn removal_names_the_unhealthy_replica_that_blocks_it() {
-        let mut status = drained(&[1, 3]);
+    fn removal_blocker_names_unhealthy_replica() {
+        let mut status = drained_status(&[1, 3]);
         status.nodes[1].state = NodeState::Leaving;
-        let obstacle = Goal::Forgotten(2).obstacle(&status).unwrap();
-        assert!(obstacle.contains("no healthy majority. On node 1, the disk is stalled."));
+        let blocker = WaitCondition::Removed(2).blocker(&status).unwrap();
+        assert!(blocker.contains("no healthy majority. On node 1, the disk is stalled."));
     }
 }

@@ -7,7 +7,7 @@
 //! - [`certificates`]: until when they are good.
 //! - [`audit`]: what was changed.
 //! - [`mod@top`]: status again and again.
-//! - [`goal`], [`wait`]: until a change is done.
+//! - [`goal`], [`wait_for`]: until a change is done.
 //! - [`salvage`]: recovers messages from diverged replicas.
 //! - [`recover`]: offline, after the loss of a quorum.
 
@@ -26,37 +26,37 @@ mod wait;
 use std::future::Future;
 
 use anyhow::Context as _;
-use heliograph_client::{Changed, NodeChange};
+use heliograph_client::{NodeChange, NodeChangeOutcome};
 use heliograph_contracts::admin::{
-    ClockAction, ClusterHealth, ClusterStatus, DrainEnd, NodeNumber,
+    ClockAction, ClusterHealth, ClusterStatus, DrainUntil, NodeNumber,
 };
 use serde_json::json;
 
 pub(crate) use self::{
     args::{AdminArgs, ClusterArgs},
-    target::Target,
+    target::ClusterClient,
     top::run as top,
 };
 use self::{
-    args::{ChangeArgs, ClockCommand, ClusterCommand, JoinArgs, RebalanceArgs, SetArgs},
-    goal::Goal,
+    args::{ClockCommand, ClusterCommand, JoinArgs, NodeChangeArgs, RebalanceArgs, SetArgs},
+    goal::WaitCondition,
 };
 use crate::{
     clock,
-    console::{Output, done, say},
-    exit::{Failure, OrExit as _, Reason},
+    console::{OutputFormat, outln, print_done},
+    exit::{ExitError, ExitReason, OrExit as _},
     signals::Signals,
 };
 
 /// Runs the command.
-pub(crate) fn run(args: &ClusterArgs) -> Result<(), Failure> {
+pub(crate) fn run(args: &ClusterArgs) -> Result<(), ExitError> {
     match &args.command {
-        ClusterCommand::Status(args) => block_on(status(&args.admin)),
+        ClusterCommand::Status(args) => block_on(show_status(&args.admin)),
         ClusterCommand::Recover(args) => recover::run(args),
         ClusterCommand::Rebalance(args) => block_on(rebalance(args)),
         ClusterCommand::FinishUpgrade(args) => block_on(finish_upgrade(&args.admin)),
-        ClusterCommand::Set(args) => block_on(set(args)),
-        ClusterCommand::Settings(args) => block_on(settings(&args.admin)),
+        ClusterCommand::Set(args) => block_on(update_setting(args)),
+        ClusterCommand::Settings(args) => block_on(show_settings(&args.admin)),
         ClusterCommand::Stuck(args) => block_on(stuck::run(args)),
         ClusterCommand::AcceptBlobLoss(args) => block_on(accept_blob_loss(&args.admin)),
         ClusterCommand::Salvage(args) => block_on(salvage::run(args)),
@@ -64,167 +64,197 @@ pub(crate) fn run(args: &ClusterArgs) -> Result<(), Failure> {
         ClusterCommand::Clock(command) => block_on(adjust_clock(command)),
         ClusterCommand::Audit(args) => block_on(audit::run(args)),
         ClusterCommand::Join(args) => block_on(join(args)),
-        ClusterCommand::Replace(args) => {
-            block_on(change(args, NodeChange::Replace, Goal::Whole, "may come with an empty disk"))
-        }
+        ClusterCommand::Replace(args) => block_on(change_node(
+            args,
+            NodeChange::Replace,
+            WaitCondition::FullyReplicated,
+            "may come with an empty disk",
+        )),
         ClusterCommand::Drain(args) => {
-            let (until, words) = match args.until_undrain {
-                true => (DrainEnd::Undrain, "is drained until `undrain`"),
-                false => (DrainEnd::Restart, "is drained until it is restarted"),
+            let (until, message) = match args.until_undrain {
+                true => (DrainUntil::Undrain, "is drained until `undrain`"),
+                false => (DrainUntil::Restart, "is drained until it is restarted"),
             };
-            block_on(change(&args.change, NodeChange::Drain { until }, Goal::MayStop, words))
+            block_on(change_node(
+                &args.change,
+                NodeChange::Drain { until },
+                WaitCondition::SafeToStop,
+                message,
+            ))
         }
-        ClusterCommand::Undrain(args) => {
-            block_on(change(args, NodeChange::Undrain, Goal::Active, "takes its full part again"))
-        }
-        ClusterCommand::Remove(args) => {
-            block_on(change(args, NodeChange::Remove, Goal::Forgotten, "leaves the cluster"))
-        }
+        ClusterCommand::Undrain(args) => block_on(change_node(
+            args,
+            NodeChange::Undrain,
+            WaitCondition::Active,
+            "takes its full part again",
+        )),
+        ClusterCommand::Remove(args) => block_on(change_node(
+            args,
+            NodeChange::Remove,
+            WaitCondition::Removed,
+            "leaves the cluster",
+        )),
     }
 }
 
-async fn status(args: &AdminArgs) -> Result<(), Failure> {
-    let status = Target::find(args)?.status().await?;
+async fn show_status(args: &AdminArgs) -> Result<(), ExitError> {
+    let status = ClusterClient::from_args(args)?.status().await?;
     print_status(args.output, &status)?;
     let reason = match status.health {
         ClusterHealth::Healthy => return Ok(()),
-        ClusterHealth::Degraded => Reason::Degraded,
-        ClusterHealth::Unavailable => Reason::Unavailable,
+        ClusterHealth::Degraded => ExitReason::Degraded,
+        ClusterHealth::Unavailable => ExitReason::Unavailable,
     };
-    Err(Failure::new(reason, anyhow::anyhow!("the cluster is {}", status.health)))
+    Err(ExitError::new(reason, anyhow::anyhow!("the cluster is {}", status.health)))
 }
 
-fn print_status(output: Output, status: &ClusterStatus) -> Result<(), Failure> {
+fn print_status(output: OutputFormat, status: &ClusterStatus) -> Result<(), ExitError> {
     match output {
-        Output::Text => {
-            say!("{}", table::status(status, clock::since_epoch().as_secs()).trim_end())
+        OutputFormat::Text => {
+            outln!("{}", table::format_status(status, clock::since_epoch().as_secs()).trim_end())
         }
-        Output::Json => say!("{}", serde_json::to_string(status).context("cannot write JSON")?),
+        OutputFormat::Json => {
+            outln!("{}", serde_json::to_string(status).context("cannot write JSON")?)
+        }
     }
     Ok(())
 }
 
-async fn join(args: &JoinArgs) -> Result<(), Failure> {
+async fn join(args: &JoinArgs) -> Result<(), ExitError> {
     let node = args.node;
     let change = NodeChange::Invite { address: args.address.clone(), zone: args.zone.clone() };
-    let changed = Target::find(&args.admin)?.change(node, &change).await?;
-    print_change(args.admin.output, node, &changed, "may join");
+    let outcome = ClusterClient::from_args(&args.admin)?.change_node(node, &change).await?;
+    print_change(args.admin.output, node, &outcome, "may join");
     Ok(())
 }
 
-async fn set(args: &SetArgs) -> Result<(), Failure> {
-    let setting = args.parse().or_exit(Reason::Configuration)?;
-    Target::find(&args.admin)?.set(setting).await?;
-    done(args.admin.output, "it is in force on all nodes within a second");
+async fn update_setting(args: &SetArgs) -> Result<(), ExitError> {
+    let setting = args.parse().or_exit(ExitReason::Configuration)?;
+    ClusterClient::from_args(&args.admin)?.update_setting(setting).await?;
+    print_done(args.admin.output, "it is in force on all nodes within a second");
     Ok(())
 }
 
-async fn accept_blob_loss(args: &AdminArgs) -> Result<(), Failure> {
-    let (target, mut count) = (Target::find(args)?, 0);
+async fn accept_blob_loss(args: &AdminArgs) -> Result<(), ExitError> {
+    let (client, mut count) = (ClusterClient::from_args(args)?, 0);
     // Each request handles one batch, and a blob is written off only once.
-    while let batch @ 1.. = target.accept_blob_loss().await? {
+    while let batch @ 1.. = client.accept_blob_loss().await? {
         count += batch;
     }
     match args.output {
-        Output::Text => say!("done: accepted the loss of {count} blob(s)"),
-        Output::Json => say!("{}", json!({ "outcome": "done", "count": count })),
+        OutputFormat::Text => outln!("done: accepted the loss of {count} blob(s)"),
+        OutputFormat::Json => outln!("{}", json!({ "outcome": "done", "count": count })),
     }
     Ok(())
 }
 
-async fn finish_upgrade(args: &AdminArgs) -> Result<(), Failure> {
-    Target::find(args)?.finish_upgrade().await?;
-    done(args.output, "all that the nodes' release brings is switched on");
+async fn finish_upgrade(args: &AdminArgs) -> Result<(), ExitError> {
+    ClusterClient::from_args(args)?.finish_upgrade().await?;
+    print_done(args.output, "all that the nodes' release brings is switched on");
     Ok(())
 }
 
-async fn adjust_clock(command: &ClockCommand) -> Result<(), Failure> {
-    let (args, action, moved, position) = match command {
+async fn adjust_clock(command: &ClockCommand) -> Result<(), ExitError> {
+    let (args, action, direction, position) = match command {
         ClockCommand::Confirm(args) => (&args.admin, ClockAction::Confirm, "forward", "behind"),
         ClockCommand::Reset(args) => (&args.admin, ClockAction::Reset, "back", "ahead of"),
     };
-    match (Target::find(args)?.adjust_clock(action).await?, args.output) {
-        (count, Output::Json) => say!("{}", json!({ "outcome": "done", "count": count })),
-        (0, Output::Text) => say!("nothing changed: no shard is {position} the wall clock"),
-        (1, Output::Text) => say!("done: moved 1 shard {moved} to the wall clock"),
-        (count, Output::Text) => say!("done: moved {count} shards {moved} to the wall clock"),
-    }
-    Ok(())
-}
-
-async fn settings(args: &AdminArgs) -> Result<(), Failure> {
-    let settings = Target::find(args)?.status().await?.settings;
-    match args.output {
-        Output::Text => say!("{}", table::settings(&settings).trim_end()),
-        Output::Json => {
-            let values = settings.iter().map(|one| (one.name().to_owned(), one.text().into()));
-            say!("{}", serde_json::Value::Object(values.collect()));
+    match (ClusterClient::from_args(args)?.adjust_clock(action).await?, args.output) {
+        (count, OutputFormat::Json) => outln!("{}", json!({ "outcome": "done", "count": count })),
+        (0, OutputFormat::Text) => outln!("nothing changed: no shard is {position} the wall clock"),
+        (1, OutputFormat::Text) => outln!("done: moved 1 shard {direction} to the wall clock"),
+        (count, OutputFormat::Text) => {
+            outln!("done: moved {count} shards {direction} to the wall clock")
         }
     }
     Ok(())
 }
 
-async fn rebalance(args: &RebalanceArgs) -> Result<(), Failure> {
-    let target = Target::find(&args.admin)?;
+async fn show_settings(args: &AdminArgs) -> Result<(), ExitError> {
+    let settings = ClusterClient::from_args(args)?.status().await?.settings;
+    match args.output {
+        OutputFormat::Text => outln!("{}", table::format_settings(&settings).trim_end()),
+        OutputFormat::Json => {
+            let values =
+                settings.iter().map(|setting| (setting.name().to_owned(), setting.text().into()));
+            outln!("{}", serde_json::Value::Object(values.collect()));
+        }
+    }
+    Ok(())
+}
+
+async fn rebalance(args: &RebalanceArgs) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(&args.admin)?;
     let mut signals = Signals::listen().context("cannot listen for signals")?;
-    target.rebalance().await?;
+    client.rebalance().await?;
     match args.admin.output {
-        Output::Text => say!("the load is being evened out"),
-        Output::Json => say!("{}", json!({ "outcome": "begun" })),
+        OutputFormat::Text => outln!("the load is being evened out"),
+        OutputFormat::Json => outln!("{}", json!({ "outcome": "begun" })),
     }
     if args.wait {
-        let status = wait::wait(&target, Goal::Balanced, &mut signals).await?;
-        print_done(args.admin.output, Goal::Balanced, &status)?;
+        let status = wait::wait_for(&client, WaitCondition::Balanced, &mut signals).await?;
+        print_goal_reached(args.admin.output, WaitCondition::Balanced, &status)?;
     }
     Ok(())
 }
 
-fn print_done(output: Output, goal: Goal, status: &ClusterStatus) -> Result<(), Failure> {
+fn print_goal_reached(
+    output: OutputFormat,
+    goal: WaitCondition,
+    status: &ClusterStatus,
+) -> Result<(), ExitError> {
     match output {
-        Output::Text => say!("done: {}", goal.reached(status)),
-        Output::Json => print_status(output, status)?,
+        OutputFormat::Text => outln!("done: {}", goal.success_message(status)),
+        OutputFormat::Json => print_status(output, status)?,
     }
     Ok(())
 }
 
-async fn change(
-    args: &ChangeArgs,
+async fn change_node(
+    args: &NodeChangeArgs,
     change: NodeChange,
-    goal: impl FnOnce(NodeNumber) -> Goal,
-    words: &str,
-) -> Result<(), Failure> {
+    goal: impl FnOnce(NodeNumber) -> WaitCondition,
+    message: &str,
+) -> Result<(), ExitError> {
     let (node, output) = (args.node, args.admin.output);
-    let target = Target::find(&args.admin)?;
+    let client = ClusterClient::from_args(&args.admin)?;
     // From before the change: whoever interrupts us then hears that it goes on.
     let mut signals = Signals::listen().context("cannot listen for signals")?;
-    let changed = target.change(node, &change).await?;
-    print_change(output, node, &changed, words);
+    let outcome = client.change_node(node, &change).await?;
+    print_change(output, node, &outcome, message);
     if args.wait {
         let goal = goal(node);
-        let status = wait::wait(&target, goal, &mut signals).await?;
-        print_done(output, goal, &status)?;
+        let status = wait::wait_for(&client, goal, &mut signals).await?;
+        print_goal_reached(output, goal, &status)?;
     }
     Ok(())
 }
 
-fn print_change(output: Output, node: NodeNumber, changed: &Changed, words: &str) {
-    if output == Output::Json {
-        say!("{}", json!({ "node": node, "outcome": changed.outcome, "token": changed.token }));
+fn print_change(
+    output: OutputFormat,
+    node: NodeNumber,
+    outcome: &NodeChangeOutcome,
+    message: &str,
+) {
+    if output == OutputFormat::Json {
+        outln!("{}", json!({ "node": node, "outcome": outcome.outcome, "token": outcome.token }));
         return;
     }
-    say!("node {node} {words}");
-    if let Some(token) = &changed.token {
-        say!("\nIts one-use token, shown this once:\n\n{token}\n");
-        say!(
+    outln!("node {node} {message}");
+    if let Some(token) = &outcome.token {
+        outln!("\nIts one-use token, shown this once:\n\n{token}\n");
+        outln!(
             "Write it to a file on the node, name that in `node.join-token-file`, start the node."
         );
     }
 }
 
-pub(crate) fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+pub(crate) fn block_on<T>(
+    future: impl Future<Output = Result<T, ExitError>>,
+) -> Result<T, ExitError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .context("cannot start the runtime")?;
-    runtime.block_on(work)
+    runtime.block_on(future)
 }

@@ -8,19 +8,19 @@ use heliograph_cluster::{
     recovery::{self, GroupPlan, RecoveryError, RecoveryPlan, Survivor},
 };
 
-use super::{args::RecoverArgs, block_on, table::table};
+use super::{args::RecoverQuorumArgs, block_on, table::format_table};
 use crate::{
     config::StorageSection,
-    console::{Output, say},
+    console::{OutputFormat, outln},
     data_dir::DataDir,
-    exit::{Failure, OrExit as _, Reason},
+    exit::{ExitError, ExitReason, OrExit as _},
     serve,
 };
 
 /// What must be typed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-enum RecoverError {
+enum RecoverArgsError {
     /// The option is not there.
     #[error(
         "nothing was changed: read the above, make sure that the lost nodes never start again, then repeat with --yes-lose-data"
@@ -28,111 +28,118 @@ enum RecoverError {
     NotConfirmed,
     /// A directory stands twice.
     #[error("two of the directories are node {0}'s: name each survivor once")]
-    Twice(NodeId),
+    DuplicateNode(NodeId),
     /// Directories of different clusters.
     #[error("{0} is of another cluster than the first directory")]
-    OtherCluster(PathBuf),
+    ClusterMismatch(PathBuf),
 }
 
 /// Runs the command.
-pub(super) fn run(args: &RecoverArgs) -> Result<(), Failure> {
+pub(super) fn run(args: &RecoverQuorumArgs) -> Result<(), ExitError> {
     block_on(async {
-        let (survivors, _locks) = open(args)?;
-        let recovered = recover(args, &survivors).await;
+        let (survivors, _locks) = open_survivors(args)?;
+        let result = recover(args, &survivors).await;
         for survivor in &survivors {
             survivor.storages.log.close();
         }
-        recovered
+        result
     })
 }
 
-async fn recover(args: &RecoverArgs, survivors: &[Survivor]) -> Result<(), Failure> {
-    let survey = recovery::survey(survivors).await.map_err(failure)?;
+async fn recover(args: &RecoverQuorumArgs, survivors: &[Survivor]) -> Result<(), ExitError> {
+    let survey = recovery::survey(survivors).await.map_err(to_exit_error)?;
     let nodes: Vec<NodeId> = survivors.iter().map(|survivor| survivor.node).collect();
-    let plan = recovery::plan(&survey, &nodes).map_err(failure)?;
+    let plan = recovery::plan(&survey, &nodes).map_err(to_exit_error)?;
     match args.output {
-        Output::Text => say!("{}", describe(&plan)),
-        Output::Json => say!("{}", serde_json::to_string(&plan).context("cannot write JSON")?),
+        OutputFormat::Text => outln!("{}", format_plan(&plan)),
+        OutputFormat::Json => {
+            outln!("{}", serde_json::to_string(&plan).context("cannot write JSON")?)
+        }
     }
     if !args.yes_lose_data {
-        return Err(Failure::new(Reason::Configuration, RecoverError::NotConfirmed));
+        return Err(ExitError::new(ExitReason::Configuration, RecoverArgsError::NotConfirmed));
     }
-    recovery::apply(&plan, survivors).await.map_err(failure)?;
-    if args.output == Output::Text {
-        say!("Written. Start the survivors, all of them; then replace what was lost.");
+    recovery::apply(&plan, survivors).await.map_err(to_exit_error)?;
+    if args.output == OutputFormat::Text {
+        outln!("Written. Start the survivors, all of them; then replace what was lost.");
     }
     Ok(())
 }
 
 /// Locks and opens each directory: a running node keeps it.
-fn open(args: &RecoverArgs) -> Result<(Vec<Survivor>, Vec<DataDir>), Failure> {
+fn open_survivors(args: &RecoverQuorumArgs) -> Result<(Vec<Survivor>, Vec<DataDir>), ExitError> {
     let (mut survivors, mut locks): (Vec<Survivor>, Vec<DataDir>) = (Vec::new(), Vec::new());
-    let mut cluster = None;
+    let mut cluster_id = None;
     for path in &args.data_dir {
-        let (dir, owner) = DataDir::open_known(path).or_exit(Reason::DataDirectory)?;
-        if *cluster.get_or_insert(owner.cluster_id) != owner.cluster_id {
-            let error = RecoverError::OtherCluster(path.clone());
-            return Err(Failure::new(Reason::Configuration, error));
+        let (dir, owner) = DataDir::open_existing(path).or_exit(ExitReason::DataDirectory)?;
+        if *cluster_id.get_or_insert(owner.cluster_id) != owner.cluster_id {
+            let error = RecoverArgsError::ClusterMismatch(path.clone());
+            return Err(ExitError::new(ExitReason::Configuration, error));
         }
         let node = NodeId(owner.node);
         if survivors.iter().any(|survivor| survivor.node == node) {
-            return Err(Failure::new(Reason::Configuration, RecoverError::Twice(node)));
+            return Err(ExitError::new(
+                ExitReason::Configuration,
+                RecoverArgsError::DuplicateNode(node),
+            ));
         }
         // Bounds of writing: any will do for what is read and the few bytes that are written.
-        let storages = serve::storages(&StorageSection::default(), &dir)?;
-        survivors.push(Survivor { node, storages });
+        let stores = serve::open_stores(&StorageSection::default(), &dir)?;
+        survivors.push(Survivor { node, storages: stores });
         locks.push(dir);
     }
     Ok((survivors, locks))
 }
 
-fn failure(error: RecoveryError) -> Failure {
+fn to_exit_error(error: RecoveryError) -> ExitError {
     let reason = match &error {
-        RecoveryError::Storage { .. } => Reason::DataDirectory,
-        _ => Reason::Cluster,
+        RecoveryError::Storage { .. } => ExitReason::DataDirectory,
+        _ => ExitReason::Cluster,
     };
-    Failure::new(reason, error)
+    ExitError::new(reason, error)
 }
 
-fn list(nodes: &[NodeId]) -> String {
+fn format_nodes(nodes: &[NodeId]) -> String {
     match nodes {
         [] => "-".to_owned(),
         nodes => nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(","),
     }
 }
 
-fn describe(plan: &RecoveryPlan) -> String {
-    let head = ["GROUP", "KEPT FROM", "UP TO", "SURELY COMMITTED", "SURVIVORS HOLD", "LOST VOTERS"];
-    let mut rows = vec![head.map(str::to_owned).to_vec()];
-    rows.extend(plan.lost().map(row));
-    let kept = plan.groups.len() - plan.lost().count();
+fn format_plan(plan: &RecoveryPlan) -> String {
+    let header =
+        ["GROUP", "KEPT FROM", "UP TO", "SURELY COMMITTED", "SURVIVORS HOLD", "LOST VOTERS"];
+    let mut rows = vec![header.map(str::to_owned).to_vec()];
+    rows.extend(plan.lost_groups().map(group_row));
+    let intact = plan.groups.len() - plan.lost_groups().count();
     format!(
         "RECOVERY OF A LOST QUORUM\n\n\
          Survivors: {}. Struck out for ever: {}.\n\
-         {} groups have lost their quorum, {kept} have not.\n\n{}\n\
+         {} groups have lost their quorum, {intact} have not.\n\n{}\n\
          Of each group above, what was accepted after \"up to\" (term:index) and was only on lost\n\
          voters IS LOST. It cannot be told how much that was: the survivors never heard of it.\n\
          Clients that were answered \"accepted\" will not send it again.\n\
          If a lost node is started again it may serve clients from its old data: destroy its disk.\n",
-        list(&plan.survivors),
-        list(&plan.removed),
-        plan.lost().count(),
-        table(&rows),
+        format_nodes(&plan.survivors),
+        format_nodes(&plan.removed),
+        plan.lost_groups().count(),
+        format_table(&rows),
     )
 }
 
-fn row(group: &GroupPlan) -> Vec<String> {
-    let best = group.holdings.iter().find(|holding| holding.node == group.kept_from);
-    let committed = group.holdings.iter().map(|holding| holding.applied_index).max();
-    let hold = |holding: &recovery::Holding| {
-        format!("{} {}:{}", holding.node, holding.last_term, holding.last_index)
+fn group_row(group: &GroupPlan) -> Vec<String> {
+    let source = group.replica_reports.iter().find(|replica| replica.node == group.source_node);
+    let committed = group.replica_reports.iter().map(|replica| replica.applied_index).max();
+    let format_replica = |replica: &recovery::ReplicaReport| {
+        format!("{} {}:{}", replica.node, replica.last_term, replica.last_index)
     };
     vec![
         group.name.clone(),
-        format!("node {}", group.kept_from),
-        best.map_or("-".to_owned(), |best| format!("{}:{}", best.last_term, best.last_index)),
+        format!("node {}", group.source_node),
+        source
+            .map_or("-".to_owned(), |source| format!("{}:{}", source.last_term, source.last_index)),
         committed.unwrap_or(0).to_string(),
-        group.holdings.iter().map(hold).collect::<Vec<_>>().join(", "),
-        list(&group.lost),
+        group.replica_reports.iter().map(format_replica).collect::<Vec<_>>().join(", "),
+        format_nodes(&group.lost),
     ]
 }

@@ -3,23 +3,25 @@
 use anyhow::{Context as _, anyhow};
 use heliograph_contracts::admin::{SalvageAction, SalvageReport};
 
-use super::{args::SalvageArgs, target::Target};
+use super::{args::SalvageArgs, target::ClusterClient};
 use crate::{
-    console::{Output, say},
-    exit::{Failure, Reason},
+    console::{OutputFormat, outln},
+    exit::{ExitError, ExitReason},
 };
 
 /// Runs the command. Fails if any message was rejected.
-pub(super) async fn run(args: &SalvageArgs) -> Result<(), Failure> {
+pub(super) async fn run(args: &SalvageArgs) -> Result<(), ExitError> {
     let action = match (args.discard, args.yes_lose_data) {
         (false, _) => SalvageAction::Replay,
         (true, false) => SalvageAction::Discard,
         (true, true) => SalvageAction::ForceDiscard,
     };
-    let report = Target::find(&args.admin)?.salvage(args.node, action).await?;
+    let report = ClusterClient::from_args(&args.admin)?.salvage(args.node, action).await?;
     match args.admin.output {
-        Output::Text => say!("{}", describe(args.node, action, &report)),
-        Output::Json => say!("{}", serde_json::to_string(&report).context("cannot write JSON")?),
+        OutputFormat::Text => outln!("{}", format_report(args.node, action, &report)),
+        OutputFormat::Json => {
+            outln!("{}", serde_json::to_string(&report).context("cannot write JSON")?)
+        }
     }
     if report.rejected > 0 {
         let error = anyhow!(
@@ -27,12 +29,12 @@ pub(super) async fn run(args: &SalvageArgs) -> Result<(), Failure> {
              or closed to the sender. Run the command again later",
             report.rejected
         );
-        return Err(Failure::new(Reason::Cluster, error));
+        return Err(ExitError::new(ExitReason::Cluster, error));
     }
     Ok(())
 }
 
-fn describe(node: u16, action: SalvageAction, report: &SalvageReport) -> String {
+fn format_report(node: u16, action: SalvageAction, report: &SalvageReport) -> String {
     let SalvageReport { copies, salvaged, already_present, expired, rejected } = *report;
     match action {
         _ if copies == 0 => format!("Node {node} has no quarantined copies."),

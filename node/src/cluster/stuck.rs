@@ -3,100 +3,109 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use heliograph_contracts::admin::{Resolution, Stuck, StuckMessage};
+use heliograph_contracts::admin::{DeadLetter, DeadLetterAction, PendingIssues};
 use serde_json::json;
 
-use super::{args::StuckArgs, table::table, target::Target};
+use super::{args::DeadLettersArgs, table::format_table, target::ClusterClient};
 use crate::{
     clock,
-    console::{Output, say},
-    exit::Failure,
+    console::{OutputFormat, outln},
+    exit::ExitError,
 };
 
 /// Lists what waits, or decides about it.
-pub(super) async fn run(args: &StuckArgs) -> Result<(), Failure> {
-    let target = Target::find(&args.admin)?;
-    let (message, how, done) = match (args.repeat, args.drop) {
-        (Some(which), _) => (which.0, Resolution::Repeat, "tried again"),
-        (None, Some(message)) => (Some(message), Resolution::Drop, "dropped"),
-        (None, None) => return list(&target, args.admin.output).await,
+pub(super) async fn run(args: &DeadLettersArgs) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(&args.admin)?;
+    let (id, action, verb) = match (args.repeat, args.drop) {
+        (Some(selector), _) => (selector.0, DeadLetterAction::Retry, "tried again"),
+        (None, Some(id)) => (Some(id), DeadLetterAction::Drop, "dropped"),
+        (None, None) => return list(&client, args.admin.output).await,
     };
-    let count = target.resolve(message, how).await?;
+    let count = client.resolve_dead_letters(id, action).await?;
     match args.admin.output {
-        Output::Text => say!("done: {count} messages {done}"),
-        Output::Json => say!("{}", json!({ "outcome": "done", "count": count })),
+        OutputFormat::Text => outln!("done: {count} messages {verb}"),
+        OutputFormat::Json => outln!("{}", json!({ "outcome": "done", "count": count })),
     }
     Ok(())
 }
 
-async fn list(target: &Target, output: Output) -> Result<(), Failure> {
-    let stuck = target.stuck().await?;
+async fn list(client: &ClusterClient, output: OutputFormat) -> Result<(), ExitError> {
+    let issues = client.pending_issues().await?;
     match output {
-        Output::Text => {
+        OutputFormat::Text => {
             let now_ms = u64::try_from(clock::since_epoch().as_millis()).unwrap_or(u64::MAX);
-            say!("{}", text(&stuck, now_ms).trim_end());
+            outln!("{}", format_issues(&issues, now_ms).trim_end());
         }
-        Output::Json => say!("{}", serde_json::to_string(&stuck).context("cannot write JSON")?),
+        OutputFormat::Json => {
+            outln!("{}", serde_json::to_string(&issues).context("cannot write JSON")?)
+        }
     }
     Ok(())
 }
 
-fn text(stuck: &Stuck, now_ms: u64) -> String {
+fn format_issues(issues: &PendingIssues, now_ms: u64) -> String {
     let mut lines = Vec::new();
-    if !stuck.messages.is_empty() {
-        let head = ["MESSAGE", "KIND", "REASON", "SINCE", "TRIED", "WHY"];
-        let mut rows = vec![head.map(str::to_owned).to_vec()];
-        rows.extend(stuck.messages.iter().map(|message| row(message, now_ms)));
-        lines.push(table(&rows).trim_end().to_owned());
+    if !issues.dead_letters.is_empty() {
+        let header = ["MESSAGE", "KIND", "REASON", "SINCE", "TRIED", "WHY"];
+        let mut rows = vec![header.map(str::to_owned).to_vec()];
+        rows.extend(
+            issues.dead_letters.iter().map(|dead_letter| dead_letter_row(dead_letter, now_ms)),
+        );
+        lines.push(format_table(&rows).trim_end().to_owned());
     }
-    if stuck.more > 0 {
-        lines.push(format!("and {} more messages", stuck.more));
+    if issues.omitted > 0 {
+        lines.push(format!("and {} more messages", issues.omitted));
     }
-    for node in &stuck.disks {
+    for node in &issues.low_disk_nodes {
         lines.push(format!("node {node} is short of disk space: free some, or enlarge the disk"));
     }
-    if lines.is_empty() && stuck.unheard.is_empty() {
+    if lines.is_empty() && issues.unreachable_shards.is_empty() {
         lines.push("nothing waits for a person".to_owned());
     }
-    if !stuck.unheard.is_empty() {
-        let shards: Vec<_> = stuck.unheard.iter().map(ToString::to_string).collect();
+    if !issues.unreachable_shards.is_empty() {
+        let shards: Vec<_> = issues.unreachable_shards.iter().map(ToString::to_string).collect();
         lines.push(format!("not known, since nobody leads them now: shards {}", shards.join(", ")));
     }
     lines.join("\n")
 }
 
-fn row(message: &StuckMessage, now_ms: u64) -> Vec<String> {
-    let seconds = now_ms.saturating_sub(message.since_ms) / 1000;
+fn dead_letter_row(dead_letter: &DeadLetter, now_ms: u64) -> Vec<String> {
+    let seconds = now_ms.saturating_sub(dead_letter.since_ms) / 1000;
     vec![
-        message.id.to_string(),
-        message.kind.to_string(),
-        message.reason.to_string(),
+        dead_letter.id.to_string(),
+        dead_letter.kind.to_string(),
+        dead_letter.reason.to_string(),
         humantime::format_duration(Duration::from_secs(seconds)).to_string(),
-        format!("{} times", message.attempts),
-        message.why.clone(),
+        format!("{} times", dead_letter.attempts),
+        dead_letter.error.clone(),
     ]
 }
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::admin::{MessageNumber, StuckReason};
+    use heliograph_contracts::admin::{DeadLetterId, IssueKind};
 
     use super::*;
 
     #[test]
-    fn what_waits_is_a_table_and_what_nobody_knows_is_said() {
-        assert_eq!(text(&Stuck::default(), 0), "nothing waits for a person");
-        let message = StuckMessage {
-            id: MessageNumber { shard: 3, number: 17 },
+    fn output_lists_dead_letters_low_disks_and_unreachable_shards() {
+        assert_eq!(format_issues(&PendingIssues::default(), 0), "nothing waits for a person");
+        let dead_letter = DeadLetter {
+            id: DeadLetterId { shard: 3, number: 17 },
             kind: 1,
-            reason: StuckReason::MessageRefused,
+            reason: IssueKind::MessageRejected,
             since_ms: 1_000,
             attempts: 6,
-            why: "the account is closed".into(),
+            error: "the account is closed".into(),
         };
-        let stuck = Stuck { messages: vec![message], more: 2, disks: vec![4], unheard: vec![0, 5] };
+        let issues = PendingIssues {
+            dead_letters: vec![dead_letter],
+            omitted: 2,
+            low_disk_nodes: vec![4],
+            unreachable_shards: vec![0, 5],
+        };
         assert_eq!(
-            text(&stuck, 62_500),
+            format_issues(&issues, 62_500),
             "MESSAGE  KIND  REASON           SINCE  TRIED    WHY\n\
              3-17     1     message-refused  1m 1s  6 times  the account is closed\n\
              and 2 more messages\n\

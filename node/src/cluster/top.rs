@@ -5,63 +5,65 @@ use std::{io::Write as _, time::Duration};
 use anyhow::Context as _;
 use rustix::termios::tcgetwinsize;
 
-use super::{args::AdminArgs, block_on, print_status, table, target::Target};
-use crate::{clock, console::Output, exit::Failure, signals::Signals};
+use super::{args::AdminArgs, block_on, print_status, table, target::ClusterClient};
+use crate::{clock, console::OutputFormat, exit::ExitError, signals::Signals};
 
 /// How often it asks.
-const EVERY: Duration = Duration::from_secs(2);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// Where nobody tells how many lines there are.
-const LINES: usize = 24;
+const DEFAULT_TERMINAL_ROWS: usize = 24;
 /// Another screen, which goes when it ends; and back to what was there.
-const SCREEN: [&str; 2] = ["\x1b[?1049h\x1b[?25l", "\x1b[?25h\x1b[?1049l"];
+const ALTERNATE_SCREEN: [&str; 2] = ["\x1b[?1049h\x1b[?25l", "\x1b[?25h\x1b[?1049l"];
 
 /// Shows it until Ctrl-C.
-pub(crate) fn run(args: &AdminArgs) -> Result<(), Failure> {
+pub(crate) fn run(args: &AdminArgs) -> Result<(), ExitError> {
     block_on(watch(args))
 }
 
-async fn watch(args: &AdminArgs) -> Result<(), Failure> {
-    let target = Target::find(args)?;
+async fn watch(args: &AdminArgs) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(args)?;
     let mut signals = Signals::listen().context("cannot listen for signals")?;
     // Who cannot be reached at first was named wrongly.
-    let mut told = target.status().await;
-    if args.output == Output::Json || told.is_err() {
-        return print_status(args.output, &told?);
+    let mut result = client.status().await;
+    if args.output == OutputFormat::Json || result.is_err() {
+        return print_status(args.output, &result?);
     }
-    draw(SCREEN[0]);
+    draw(ALTERNATE_SCREEN[0]);
     loop {
         let now = clock::since_epoch().as_secs();
-        let text = match &told {
-            Ok(status) => table::status(status, now),
+        let text = match &result {
+            Ok(status) => table::format_status(status, now),
             Err(failure) => format!("{failure}\n"),
         };
-        draw(&page(&text, lines()));
+        draw(&render_frame(&text, terminal_rows()));
         tokio::select! {
-            _ = signals.next() => break,
-            () = tokio::time::sleep(EVERY) => told = target.status().await,
+            _ = signals.recv() => break,
+            () = tokio::time::sleep(REFRESH_INTERVAL) => result = client.status().await,
         }
     }
-    draw(SCREEN[1]);
+    draw(ALTERNATE_SCREEN[1]);
     Ok(())
 }
 
 /// As much of `text` as a screen of so many lines shows, over what was there.
-fn page(text: &str, lines: usize) -> String {
-    let all = text.trim_end().lines().count();
+fn render_frame(text: &str, rows: usize) -> String {
+    let total = text.trim_end().lines().count();
     // The last one is for what is left out.
-    let shown = if all < lines { all } else { lines.saturating_sub(2) };
+    let visible = if total < rows { total } else { rows.saturating_sub(2) };
     // Each line ends what was behind it; the last of it what was below.
-    let mut page: String =
-        text.lines().take(shown).map(|line| format!("{line}\x1b[K\r\n")).collect();
-    if shown < all {
-        page += &format!("and {} more lines\x1b[K", all - shown);
+    let mut frame: String =
+        text.lines().take(visible).map(|line| format!("{line}\x1b[K\r\n")).collect();
+    if visible < total {
+        frame += &format!("and {} more lines\x1b[K", total - visible);
     }
-    format!("\x1b[H{page}\x1b[J")
+    format!("\x1b[H{frame}\x1b[J")
 }
 
-fn lines() -> usize {
+fn terminal_rows() -> usize {
     let size = tcgetwinsize(std::io::stdout()).ok();
-    size.map(|size| usize::from(size.ws_row)).filter(|rows| *rows > 2).unwrap_or(LINES)
+    size.map(|size| usize::from(size.ws_row))
+        .filter(|rows| *rows > 2)
+        .unwrap_or(DEFAULT_TERMINAL_ROWS)
 }
 
 /// A terminal that is gone ends the process by its signal.
@@ -75,10 +77,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_fits_the_screen() {
-        assert_eq!(page("a\nb\n", 5), "\x1b[Ha\x1b[K\r\nb\x1b[K\r\n\x1b[J");
+    fn frame_is_truncated_to_terminal_height() {
+        assert_eq!(render_frame("a\nb\n", 5), "\x1b[Ha\x1b[K\r\nb\x1b[K\r\n\x1b[J");
         assert_eq!(
-            page("a\nb\nc\nd\n", 4),
+            render_frame("a\nb\nc\nd\n", 4),
             "\x1b[Ha\x1b[K\r\nb\x1b[K\r\nand 2 more lines\x1b[K\x1b[J"
         );
     }

@@ -7,17 +7,17 @@ use heliograph_contracts::admin::{ClusterStatus, NodeNumber, NodeState};
 use indicatif::ProgressBar;
 use tokio::time::Instant;
 
-use super::{goal::Goal, target::Target};
+use super::{goal::WaitCondition, target::ClusterClient};
 use crate::{
     console,
-    exit::{Failure, Reason},
-    signals::{Asked, Signals},
+    exit::{ExitError, ExitReason},
+    signals::{SignalEvent, Signals},
 };
 
 /// How often the status is asked for: a replica takes seconds at least.
-const INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long no node may answer before the waiting ends.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why the waiting ended early.
 #[derive(Debug, thiserror::Error)]
@@ -30,72 +30,82 @@ enum WaitError {
     Interrupted,
     /// Somebody ran `undrain`.
     #[error("the removal of node {0} was called off: `heliograph cluster audit` shows when")]
-    CalledOff(NodeNumber),
+    RemovalCanceled(NodeNumber),
 }
 
 /// Waits until `goal` is reached; answers the status that shows it.
-pub(super) async fn wait(
-    target: &Target,
-    goal: Goal,
+pub(super) async fn wait_for(
+    client: &ClusterClient,
+    condition: WaitCondition,
     signals: &mut Signals,
-) -> Result<ClusterStatus, Failure> {
+) -> Result<ClusterStatus, ExitError> {
     tokio::select! {
         biased; // a person's wish first
-        () = interrupted(signals) => {
-            Err(Failure::new(Reason::Interrupted, WaitError::Interrupted))
+        () = wait_for_interrupt(signals) => {
+            Err(ExitError::new(ExitReason::Interrupted, WaitError::Interrupted))
         }
-        reached = reach(target, goal) => reached,
+        result = poll_until(client, condition) => result,
     }
 }
 
-async fn interrupted(signals: &mut Signals) {
-    while signals.next().await != Asked::Stop {}
+async fn wait_for_interrupt(signals: &mut Signals) {
+    while signals.recv().await != SignalEvent::Shutdown {}
 }
 
-async fn reach(target: &Target, goal: Goal) -> Result<ClusterStatus, Failure> {
+async fn poll_until(
+    client: &ClusterClient,
+    condition: WaitCondition,
+) -> Result<ClusterStatus, ExitError> {
     let bar = console::progress_bar("{spinner} {bar:30} {pos} of {len} {msg} ({elapsed})", 0);
-    let (mut heard, mut removal) = (Instant::now(), Removal::default());
-    let mut notice = Notice::default();
+    let (mut last_response, mut removal) = (Instant::now(), RemovalTracker::default());
+    let mut reporter = BlockerReporter::default();
     loop {
-        match target.status().await {
+        match client.status().await {
             Ok(status) => {
-                heard = Instant::now();
-                let distance = goal.distance(&status);
-                if distance.left == 0 {
+                last_response = Instant::now();
+                let remaining = condition.remaining_work(&status);
+                if remaining.count == 0 {
                     bar.finish_and_clear();
                     return Ok(status);
                 }
-                show(&bar, distance.left, distance.what);
-                if let Some(node) = goal.leaver() {
-                    removal.follow(&status, node)?;
+                update_progress(&bar, remaining.count, remaining.unit);
+                if let Some(node) = condition.leaving_node() {
+                    removal.check_not_canceled(&status, node)?;
                 }
-                notice.update(goal.obstacle(&status), &bar);
-                if let Some(node) = goal.to_forget(&status) {
+                reporter.update(condition.blocker(&status), &bar);
+                if let Some(node) = condition.removable_node(&status) {
                     // What is in its way is gone; a refusal is asked again.
-                    let _ = target.change(node, &NodeChange::Remove).await;
+                    let _ = client.change_node(node, &NodeChange::Remove).await;
                 }
             }
-            Err(failure) if heard.elapsed() > SILENCE_MAX => return Err(failure),
+            Err(failure) if last_response.elapsed() > UNREACHABLE_TIMEOUT => return Err(failure),
             Err(_) => bar.set_message("no node answers"),
         }
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// What was seen of a node that is to leave.
 #[derive(Default)]
-struct Removal {
+struct RemovalTracker {
     /// The version of the registry in which it was first: another node may answer from an older one.
-    since: Option<u64>,
+    leaving_since_version: Option<u64>,
 }
 
-impl Removal {
+impl RemovalTracker {
     /// Fails if the removal was called off.
-    fn follow(&mut self, status: &ClusterStatus, id: NodeNumber) -> Result<(), Failure> {
+    fn check_not_canceled(
+        &mut self,
+        status: &ClusterStatus,
+        id: NodeNumber,
+    ) -> Result<(), ExitError> {
         if status.nodes.iter().any(|node| node.id == id && node.state == NodeState::Leaving) {
-            self.since.get_or_insert(status.topology_version);
-        } else if self.since.is_some_and(|since| status.topology_version > since) {
-            return Err(Failure::new(Reason::Remote, WaitError::CalledOff(id)));
+            self.leaving_since_version.get_or_insert(status.topology_version);
+        } else if self
+            .leaving_since_version
+            .is_some_and(|leaving_since_version| status.topology_version > leaving_since_version)
+        {
+            return Err(ExitError::new(ExitReason::Remote, WaitError::RemovalCanceled(id)));
         }
         Ok(())
     }
@@ -103,28 +113,28 @@ impl Removal {
 
 /// The obstacle found by the previous poll, and the obstacle that was printed last.
 #[derive(Default)]
-struct Notice {
-    seen: Option<String>,
-    said: Option<String>,
+struct BlockerReporter {
+    last_seen: Option<String>,
+    last_printed: Option<String>,
 }
 
-impl Notice {
+impl BlockerReporter {
     /// Prints an obstacle once, after two consecutive polls have found it.
-    fn update(&mut self, obstacle: Option<String>, bar: &ProgressBar) {
-        let before = std::mem::replace(&mut self.seen, obstacle);
-        if let Some(why) = before.filter(|why| self.seen.as_ref() == Some(why))
-            && self.said.as_ref() != Some(&why)
+    fn update(&mut self, blocker: Option<String>, bar: &ProgressBar) {
+        let previous = std::mem::replace(&mut self.last_seen, blocker);
+        if let Some(reason) = previous.filter(|reason| self.last_seen.as_ref() == Some(reason))
+            && self.last_printed.as_ref() != Some(&reason)
         {
-            bar.suspend(|| console::aside(format_args!("{why}")));
-            self.said = Some(why);
+            bar.suspend(|| console::print_stderr(format_args!("{reason}")));
+            self.last_printed = Some(reason);
         }
     }
 }
 
 /// The bar's length is the most that was ever left.
-fn show(bar: &ProgressBar, left: u64, what: &'static str) {
-    let total = bar.length().unwrap_or(0).max(left);
+fn update_progress(bar: &ProgressBar, remaining: u64, unit: &'static str) {
+    let total = bar.length().unwrap_or(0).max(remaining);
     bar.set_length(total);
-    bar.set_position(total - left);
-    bar.set_message(what);
+    bar.set_position(total - remaining);
+    bar.set_message(unit);
 }

@@ -8,41 +8,41 @@ use std::{
 };
 
 use heliograph_contracts::SettingError;
-use heliograph_mosaic_wire::{BOOTSTRAP_BYTES_MAX, write_places};
+use heliograph_mosaic_wire::{MAX_BOOTSTRAP_BYTES, format_server_urls};
 
 use super::{CallsSection, ClientTls, Config, Size, TracesSection};
 use crate::{cluster_id, data_dir::DataDir};
 
 /// The most shards a cluster has (design decision 1).
-const SHARDS_MAX: u16 = 256;
+const MAX_SHARDS: u16 = 256;
 /// The most threads that serve: past it somebody took the setting for another one.
-const WORKER_THREADS_MAX: u16 = 1024;
+const MAX_WORKER_THREADS: u16 = 1024;
 /// Shorter, restarts alone would move replicas.
-const REPLACE_AFTER_MIN: Duration = Duration::from_secs(10);
+const MIN_REPLACE_AFTER: Duration = Duration::from_secs(10);
 /// The replicas a shard can have: odd numbers alone survive one failure more than they cost; 1 is
 /// for trying out.
-const REPLICAS: [u8; 3] = [1, 3, 5];
+const VALID_REPLICA_COUNTS: [u8; 3] = [1, 3, 5];
 /// The bounds of a log segment: smaller ones roll too often, larger ones are freed too late.
-const SEGMENT: [Size; 2] = [Size::mib(1), Size::mib(1024)];
+const SEGMENT_SIZE_RANGE: [Size; 2] = [Size::mib(1), Size::mib(1024)];
 /// The least page cache that sled works with at a bearable speed.
-const CACHE_MIN: Size = Size::mib(1);
+const MIN_CACHE_SIZE: Size = Size::mib(1);
 /// The least memory for clients: several of the largest answers.
-const CLIENT_MEMORY_MIN: Size = Size(heliograph_server::MEMORY_BYTES_MIN as u64);
+const MIN_CLIENT_MEMORY: Size = Size(heliograph_server::MIN_MEMORY_BYTES as u64);
 /// Ten years. Timers cannot overflow with it, and no operator needs more.
-const RETENTION_MAX: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
+const MAX_RETENTION: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
 /// The longest shutdown: past it the supervisor's own patience (systemd: 90 s) decides anyhow.
-const SHUTDOWN_MAX: Duration = Duration::from_secs(600);
+const MAX_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The longest key epoch: past it nobody can call it forgetting.
-const KEY_EPOCH_MAX: Duration = Duration::from_secs(90 * 86_400);
+const MAX_KEY_EPOCH: Duration = Duration::from_secs(90 * 86_400);
 
 /// The longest time between two scrubs: damage that waits longer may meet a second one.
-const SCRUB_INTERVAL_MAX: Duration = Duration::from_secs(30 * 86_400);
+const MAX_SCRUB_INTERVAL: Duration = Duration::from_secs(30 * 86_400);
 
 /// A value that cannot work. Each names the key and the fix.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub(crate) enum CheckError {
+pub(crate) enum ValidationError {
     /// The cluster id is not 16 bytes of hex.
     #[error(
         "`cluster.id` must be 32 hexadecimal digits; take it from the cluster.toml that `heliograph init-tls` wrote"
@@ -56,13 +56,13 @@ pub(crate) enum CheckError {
     },
     /// Two members share an id.
     #[error("`cluster.members` names node {id} twice; each id once")]
-    MemberTwice {
+    DuplicateMember {
         /// Which.
         id: u16,
     },
     /// Two members share an address.
     #[error("`cluster.members` names the address {address} twice; each node has its own")]
-    AddressTwice {
+    DuplicateAddress {
         /// Which.
         address: String,
     },
@@ -70,7 +70,7 @@ pub(crate) enum CheckError {
     #[error(
         "`cluster.members`: \"{address}\" is not an address; write host:port, for example relay-1.example.org:7400"
     )]
-    Address {
+    InvalidAddress {
         /// Which.
         address: String,
     },
@@ -84,11 +84,11 @@ pub(crate) enum CheckError {
     },
     /// The number of threads is out of range.
     #[error(
-        "`node.worker-threads` must be from 1 to {WORKER_THREADS_MAX}; without it there is one for each processor"
+        "`node.worker-threads` must be from 1 to {MAX_WORKER_THREADS}; without it there is one for each processor"
     )]
     WorkerThreads,
     /// The number of shards is out of range.
-    #[error("`cluster.shards` must be from 1 to {SHARDS_MAX}")]
+    #[error("`cluster.shards` must be from 1 to {MAX_SHARDS}")]
     Shards,
     /// The number of replicas is not one that works.
     #[error("`cluster.replicas` must be 1, 3 or 5")]
@@ -118,13 +118,13 @@ pub(crate) enum CheckError {
     #[error(
         "`{key}` is missing; the client port speaks TLS (for a try on loopback set `client.tls = \"off\"`)"
     )]
-    NoCertificate {
+    MissingCertificate {
         /// Which key.
         key: &'static str,
     },
     /// A file that is named is not there.
     #[error("`{key}` names {path}, which is not a readable file")]
-    File {
+    UnreadableFile {
         /// Which key.
         key: &'static str,
         /// The file.
@@ -132,7 +132,7 @@ pub(crate) enum CheckError {
     },
     /// A size is out of its bounds.
     #[error("`{key}` must be from {min} to {max}")]
-    Size {
+    SizeOutOfRange {
         /// Which key.
         key: &'static str,
         /// Least.
@@ -142,7 +142,7 @@ pub(crate) enum CheckError {
     },
     /// A duration is out of its bounds.
     #[error("`{key}` must be from \"1s\" to \"{max_seconds}s\"")]
-    Duration {
+    DurationOutOfRange {
         /// Which key.
         key: &'static str,
         /// Most, in seconds.
@@ -153,7 +153,7 @@ pub(crate) enum CheckError {
     Connections,
     /// A percentage is out of range.
     #[error("`{key}` is {value}, but must be a percentage from {min} to 100")]
-    Percent {
+    PercentOutOfRange {
         /// The configuration key.
         key: &'static str,
         /// The configured value.
@@ -168,7 +168,7 @@ pub(crate) enum CheckError {
     #[error(
         "`traces.collector-url` must begin with \"http://\" or \"https://\", as in \"http://127.0.0.1:4318\""
     )]
-    Collector,
+    CollectorUrl,
     /// No share of all messages.
     #[error("`traces.ratio` must be between 0 and 1: which share of all messages is followed")]
     TracesRatio,
@@ -179,7 +179,7 @@ pub(crate) enum CheckError {
     #[error(
         "`acme.names` is set, and `{key}` as well: leave one of them out, since the client port has one certificate"
     )]
-    AcmeAndMore {
+    AcmeConflict {
         /// Which key.
         key: &'static str,
     },
@@ -187,7 +187,7 @@ pub(crate) enum CheckError {
     #[error(
         "`calls.turn-urls` needs `calls.turn-secret-file`, which coturn has as static-auth-secret"
     )]
-    TurnSecret,
+    MissingTurnSecret,
     /// The Mosaic server would take nothing.
     #[error(
         "`mosaic.roles` must name one of outbox, inbox and encryption; without `mosaic.listen` there is no such server"
@@ -200,11 +200,11 @@ pub(crate) enum CheckError {
     MosaicInbox,
     /// Clients could not come there, or nobody tells as much.
     #[error(
-        "`mosaic.urls` must be addresses such as mosaic://relay.example.org:1320 (also mosaictcp:// and mosaicwss://), {BOOTSTRAP_BYTES_MAX} characters together"
+        "`mosaic.urls` must be addresses such as mosaic://relay.example.org:1320 (also mosaictcp:// and mosaicwss://), {MAX_BOOTSTRAP_BYTES} characters together"
     )]
     MosaicUrls,
     /// Clients could do too much, or nothing.
-    #[error("`{}.{}` must be {}", section(.0.setting), .0.setting, .0.bounds)]
+    #[error("`{}.{}` must be {}", section_for_setting(.0.setting), .0.setting, .0.bounds)]
     Limit(SettingError),
     /// The log level cannot be parsed.
     #[error(
@@ -214,7 +214,7 @@ pub(crate) enum CheckError {
 }
 
 /// Where the file has what a cluster forms with.
-fn section(setting: &str) -> &'static str {
+fn section_for_setting(setting: &str) -> &'static str {
     match setting {
         "timestamp-skew" => "client",
         "stun-urls" | "turn-urls" => "calls",
@@ -223,60 +223,66 @@ fn section(setting: &str) -> &'static str {
 }
 
 /// Checks the whole.
-pub(super) fn check(config: &Config) -> Result<(), CheckError> {
-    members(config)?;
-    client(config)?;
-    limits(config)?;
-    files(config)
+pub(super) fn validate(config: &Config) -> Result<(), ValidationError> {
+    validate_cluster(config)?;
+    validate_client(config)?;
+    validate_limits(config)?;
+    validate_files(config)
 }
 
-fn members(config: &Config) -> Result<(), CheckError> {
+fn validate_cluster(config: &Config) -> Result<(), ValidationError> {
     let cluster = &config.cluster;
-    cluster_id::parse(&cluster.id).ok_or(CheckError::ClusterId)?;
+    cluster_id::parse(&cluster.id).ok_or(ValidationError::ClusterId)?;
     if config.node.id == 0 {
-        return Err(CheckError::NodeIdZero { key: "node.id" });
+        return Err(ValidationError::NodeIdZero { key: "node.id" });
     }
     let (mut ids, mut addresses) = (BTreeSet::new(), BTreeSet::new());
     for member in &cluster.members {
         let address = || member.address.clone();
         if member.id == 0 {
-            return Err(CheckError::NodeIdZero { key: "cluster.members.id" });
+            return Err(ValidationError::NodeIdZero { key: "cluster.members.id" });
         }
         if !is_address(&member.address) {
-            return Err(CheckError::Address { address: address() });
+            return Err(ValidationError::InvalidAddress { address: address() });
         }
         if !ids.insert(member.id) {
-            return Err(CheckError::MemberTwice { id: member.id });
+            return Err(ValidationError::DuplicateMember { id: member.id });
         }
         if !addresses.insert(&member.address) {
-            return Err(CheckError::AddressTwice { address: address() });
+            return Err(ValidationError::DuplicateAddress { address: address() });
         }
     }
-    let may_join = config.node.join_token_file.is_some();
-    if !ids.contains(&config.node.id) && !may_join && !DataDir::is_taken(&config.node.data_dir) {
-        return Err(CheckError::NotMember { id: config.node.id });
+    let has_join_token = config.node.join_token_file.is_some();
+    if !ids.contains(&config.node.id)
+        && !has_join_token
+        && !DataDir::is_initialized(&config.node.data_dir)
+    {
+        return Err(ValidationError::NotMember { id: config.node.id });
     }
-    if !(1..=SHARDS_MAX).contains(&cluster.shards) {
-        return Err(CheckError::Shards);
+    if !(1..=MAX_SHARDS).contains(&cluster.shards) {
+        return Err(ValidationError::Shards);
     }
-    if config.node.worker_threads.is_some_and(|count| !(1..=WORKER_THREADS_MAX).contains(&count)) {
-        return Err(CheckError::WorkerThreads);
+    if config.node.worker_threads.is_some_and(|count| !(1..=MAX_WORKER_THREADS).contains(&count)) {
+        return Err(ValidationError::WorkerThreads);
     }
-    if !REPLICAS.contains(&cluster.replicas) {
-        return Err(CheckError::Replicas);
+    if !VALID_REPLICA_COUNTS.contains(&cluster.replicas) {
+        return Err(ValidationError::Replicas);
     }
-    if cluster.replace_after < REPLACE_AFTER_MIN {
-        return Err(CheckError::ReplaceAfter);
+    if cluster.replace_after < MIN_REPLACE_AFTER {
+        return Err(ValidationError::ReplaceAfter);
     }
     if usize::from(cluster.replicas) > ids.len() {
-        return Err(CheckError::TooFewMembers { replicas: cluster.replicas, members: ids.len() });
+        return Err(ValidationError::TooFewMembers {
+            replicas: cluster.replicas,
+            members: ids.len(),
+        });
     }
     Ok(())
 }
 
 /// Whether `text` is a DNS name or an IP address.
 pub(crate) fn is_host(text: &str) -> bool {
-    let name = !text.is_empty()
+    let is_dns_name = !text.is_empty()
         && text.len() <= 253
         && text.split('.').all(|label| {
             (1..=63).contains(&label.len())
@@ -284,85 +290,88 @@ pub(crate) fn is_host(text: &str) -> bool {
                 && !label.starts_with('-')
                 && !label.ends_with('-')
         });
-    name || text.parse::<IpAddr>().is_ok()
+    is_dns_name || text.parse::<IpAddr>().is_ok()
 }
 
 fn is_address(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
-    let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-    let host = match bare {
+    let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+    let host = match bracketed {
         Some(v6) => v6.parse::<std::net::Ipv6Addr>().is_ok(),
         None => is_host(host) && !host.contains(':'),
     };
     host && port.parse::<u16>().is_ok_and(|port| port > 0)
 }
 
-fn client(config: &Config) -> Result<(), CheckError> {
+fn validate_client(config: &Config) -> Result<(), ValidationError> {
     let client = &config.client;
     match client.tls {
         ClientTls::Off if !client.listen.ip().is_loopback() => {
-            Err(CheckError::PlainHttp { listen: client.listen })
+            Err(ValidationError::PlainHttp { listen: client.listen })
         }
-        _ if !config.acme.names.is_empty() => acme(config),
+        _ if !config.acme.names.is_empty() => validate_acme(config),
         ClientTls::Off => Ok(()),
         ClientTls::Required if client.certificate_file.is_none() => {
-            Err(CheckError::NoCertificate { key: "client.certificate-file" })
+            Err(ValidationError::MissingCertificate { key: "client.certificate-file" })
         }
         ClientTls::Required if client.private_key_file.is_none() => {
-            Err(CheckError::NoCertificate { key: "client.private-key-file" })
+            Err(ValidationError::MissingCertificate { key: "client.private-key-file" })
         }
         ClientTls::Required => Ok(()),
     }
 }
 
-fn limits(config: &Config) -> Result<(), CheckError> {
-    let [min, max] = SEGMENT;
+fn validate_limits(config: &Config) -> Result<(), ValidationError> {
+    let [min, max] = SEGMENT_SIZE_RANGE;
     if !(min..=max).contains(&config.storage.log_segment_size) {
-        return Err(CheckError::Size { key: "storage.log-segment-size", min, max });
+        return Err(ValidationError::SizeOutOfRange { key: "storage.log-segment-size", min, max });
     }
-    let (min, max) = (CACHE_MIN, Size::mib(1 << 20));
+    let (min, max) = (MIN_CACHE_SIZE, Size::mib(1 << 20));
     if !(min..=max).contains(&config.storage.state_cache_size) {
-        return Err(CheckError::Size { key: "storage.state-cache-size", min, max });
+        return Err(ValidationError::SizeOutOfRange { key: "storage.state-cache-size", min, max });
     }
     let (min, max) = (Size::mib(1), Size::mib(1 << 20));
     if !(min..=max).contains(&config.storage.snapshot_log_size) {
-        return Err(CheckError::Size { key: "storage.snapshot-log-size", min, max });
+        return Err(ValidationError::SizeOutOfRange { key: "storage.snapshot-log-size", min, max });
     }
     if !(min..=max).contains(&config.storage.scrub_rate) {
-        return Err(CheckError::Size { key: "storage.scrub-rate", min, max });
+        return Err(ValidationError::SizeOutOfRange { key: "storage.scrub-rate", min, max });
     }
     let (min, max) = (Size(0), Size::mib(1 << 20));
     if !(min..=max).contains(&config.storage.disk_free_min) {
-        return Err(CheckError::Size { key: "storage.disk-free-min", min, max });
+        return Err(ValidationError::SizeOutOfRange { key: "storage.disk-free-min", min, max });
     }
-    let (min, max) = (CLIENT_MEMORY_MIN, Size::mib(1 << 20));
+    let (min, max) = (MIN_CLIENT_MEMORY, Size::mib(1 << 20));
     if config.client.memory_max.is_some_and(|size| !(min..=max).contains(&size)) {
-        return Err(CheckError::Size { key: "client.memory-max", min, max });
+        return Err(ValidationError::SizeOutOfRange { key: "client.memory-max", min, max });
     }
-    for (key, value, most) in [
-        ("mosaic.anonymous-retention", config.mosaic.anonymous_retention, RETENTION_MAX),
+    for (key, value, max_duration) in [
+        ("mosaic.anonymous-retention", config.mosaic.anonymous_retention, MAX_RETENTION),
         ("storage.checkpoint-age", config.storage.checkpoint_age, Duration::from_secs(3600)),
         ("storage.snapshot-age", config.storage.snapshot_age, Duration::from_secs(86_400)),
-        ("storage.scrub-interval", config.storage.scrub_interval, SCRUB_INTERVAL_MAX),
-        ("shutdown.deadline", config.shutdown.deadline, SHUTDOWN_MAX),
-        ("storage.key-epoch", config.storage.key_epoch, KEY_EPOCH_MAX),
+        ("storage.scrub-interval", config.storage.scrub_interval, MAX_SCRUB_INTERVAL),
+        ("shutdown.deadline", config.shutdown.deadline, MAX_SHUTDOWN_TIMEOUT),
+        ("storage.key-epoch", config.storage.key_epoch, MAX_KEY_EPOCH),
     ] {
-        if !(Duration::from_secs(1)..=most).contains(&value) {
-            return Err(CheckError::Duration { key, max_seconds: most.as_secs() });
+        if !(Duration::from_secs(1)..=max_duration).contains(&value) {
+            return Err(ValidationError::DurationOutOfRange {
+                key,
+                max_seconds: max_duration.as_secs(),
+            });
         }
     }
-    if config.shutdown.notice > SHUTDOWN_MAX {
-        let max_seconds = SHUTDOWN_MAX.as_secs();
-        return Err(CheckError::Duration { key: "shutdown.notice", max_seconds });
+    if config.shutdown.notice > MAX_SHUTDOWN_TIMEOUT {
+        let max_seconds = MAX_SHUTDOWN_TIMEOUT.as_secs();
+        return Err(ValidationError::DurationOutOfRange { key: "shutdown.notice", max_seconds });
     }
-    config.settings().check().map_err(CheckError::Limit)?;
-    calls(&config.calls)?;
-    percent("mosaic.disk-share", config.mosaic.disk_share, 0)?;
+    config.initial_settings().validate().map_err(ValidationError::Limit)?;
+    validate_calls(&config.calls)?;
+    validate_percent("mosaic.disk-share", config.mosaic.disk_share, 0)?;
     if config.mosaic.roles.is_empty() {
-        return Err(CheckError::MosaicRoles);
+        return Err(ValidationError::MosaicRoles);
     }
-    if config.mosaic.withholds_in_vain() {
-        return Err(CheckError::MosaicInbox);
+    if config.mosaic.has_ineffective_inbox_policy() {
+        return Err(ValidationError::MosaicInbox);
     }
     let is_url = |url: &String| {
         let schemes = ["mosaic://", "mosaictcp://", "mosaicwss://"];
@@ -370,88 +379,92 @@ fn limits(config: &Config) -> Result<(), CheckError> {
         host.is_some_and(|host| !host.is_empty() && !host.contains(char::is_whitespace))
     };
     let urls = &config.mosaic.urls;
-    if !urls.iter().all(is_url) || write_places(urls).len() > BOOTSTRAP_BYTES_MAX {
-        return Err(CheckError::MosaicUrls);
+    if !urls.iter().all(is_url) || format_server_urls(urls).len() > MAX_BOOTSTRAP_BYTES {
+        return Err(ValidationError::MosaicUrls);
     }
-    percent("client.frontend-cpu-share", config.client.frontend_cpu_share, 1)?;
+    validate_percent("client.frontend-cpu-share", config.client.frontend_cpu_share, 1)?;
     if config.client.connections_max == 0 {
-        return Err(CheckError::Connections);
+        return Err(ValidationError::Connections);
     }
-    traces(&config.traces)?;
-    crate::telemetry::filter(&config.log.level).map(drop).ok_or(CheckError::LogLevel)
+    validate_traces(&config.traces)?;
+    crate::telemetry::parse_log_filter(&config.log.level).map(drop).ok_or(ValidationError::LogLevel)
 }
 
-fn traces(traces: &TracesSection) -> Result<(), CheckError> {
+fn validate_traces(traces: &TracesSection) -> Result<(), ValidationError> {
     let is_url = |url: &String| url.starts_with("http://") || url.starts_with("https://");
     if !traces.collector_url.iter().all(is_url) {
-        return Err(CheckError::Collector);
+        return Err(ValidationError::CollectorUrl);
     }
     if !(0.0..=1.0).contains(&traces.ratio) {
-        return Err(CheckError::TracesRatio);
+        return Err(ValidationError::TracesRatio);
     }
     Ok(())
 }
 
-fn acme(config: &Config) -> Result<(), CheckError> {
+fn validate_acme(config: &Config) -> Result<(), ValidationError> {
     let (acme, client) = (&config.acme, &config.client);
     // Addresses are no names, and nobody on the Internet is called by one word.
     let is_name =
         |name: &String| is_host(name) && name.contains('.') && name.parse::<IpAddr>().is_err();
     if !acme.names.iter().all(is_name) {
-        return Err(CheckError::AcmeNames);
+        return Err(ValidationError::AcmeNames);
     }
     if !acme.directory.starts_with("https://") {
-        return Err(CheckError::AcmeDirectory);
+        return Err(ValidationError::AcmeDirectory);
     }
-    let others = [
+    let conflicts = [
         ("client.tls = \"off\"", client.tls == ClientTls::Off),
         ("client.certificate-file", client.certificate_file.is_some()),
         ("client.private-key-file", client.private_key_file.is_some()),
     ];
-    match others.into_iter().find(|(_, is_set)| *is_set) {
-        Some((key, _)) => Err(CheckError::AcmeAndMore { key }),
+    match conflicts.into_iter().find(|(_, is_set)| *is_set) {
+        Some((key, _)) => Err(ValidationError::AcmeConflict { key }),
         None => Ok(()),
     }
 }
 
-fn calls(calls: &CallsSection) -> Result<(), CheckError> {
+fn validate_calls(calls: &CallsSection) -> Result<(), ValidationError> {
     match calls.turn_urls.is_empty() || calls.turn_secret_file.is_some() {
         true => Ok(()),
-        false => Err(CheckError::TurnSecret),
+        false => Err(ValidationError::MissingTurnSecret),
     }
 }
 
-fn files(config: &Config) -> Result<(), CheckError> {
+fn validate_files(config: &Config) -> Result<(), ValidationError> {
     let peer = [
         ("peer.certificate-file", &config.peer.certificate_file),
         ("peer.private-key-file", &config.peer.private_key_file),
         ("peer.ca-file", &config.peer.ca_file),
     ];
-    let client = [
+    let optional = [
         ("client.certificate-file", config.client.certificate_file.as_ref()),
         ("client.private-key-file", config.client.private_key_file.as_ref()),
     ];
     let token = ("admin.token-file", config.admin.token_file.as_ref());
     // Whoever has joined needs its token no more, and the first members never had one.
     let is_member = config.cluster.members.iter().any(|member| member.id == config.node.id);
-    let may_have_none = is_member || DataDir::is_taken(&config.node.data_dir);
-    let join_token = config.node.join_token_file.as_ref().filter(|_| !may_have_none);
+    let is_token_optional = is_member || DataDir::is_initialized(&config.node.data_dir);
+    let join_token = config.node.join_token_file.as_ref().filter(|_| !is_token_optional);
     let turn = ("calls.turn-secret-file", config.calls.turn_secret_file.as_ref());
     let acme = ("acme.ca-file", config.acme.ca_file.as_ref());
-    let client =
-        client.into_iter().chain([token, turn, acme, ("node.join-token-file", join_token)]);
-    let client = client.filter_map(|(key, path)| path.map(|path| (key, path)));
-    for (key, path) in peer.into_iter().chain(client) {
+    let optional =
+        optional.into_iter().chain([token, turn, acme, ("node.join-token-file", join_token)]);
+    let optional = optional.filter_map(|(key, path)| path.map(|path| (key, path)));
+    for (key, path) in peer.into_iter().chain(optional) {
         let is_file = std::fs::File::open(path)
             .and_then(|file| file.metadata())
             .is_ok_and(|metadata| metadata.is_file());
         if !is_file {
-            return Err(CheckError::File { key, path: path.clone() });
+            return Err(ValidationError::UnreadableFile { key, path: path.clone() });
         }
     }
     Ok(())
 }
 
-fn percent(key: &'static str, value: u8, min: u8) -> Result<(), CheckError> {
-    if (min..=100).contains(&value) { Ok(()) } else { Err(CheckError::Percent { key, value, min }) }
+fn validate_percent(key: &'static str, value: u8, min: u8) -> Result<(), ValidationError> {
+    if (min..=100).contains(&value) {
+        Ok(())
+    } else {
+        Err(ValidationError::PercentOutOfRange { key, value, min })
+    }
 }

@@ -24,7 +24,7 @@ pub(super) fn replace_after() -> Duration {
 }
 
 pub(super) fn peer_listen() -> SocketAddr {
-    SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), super::PEER_PORT)
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), super::DEFAULT_PEER_PORT)
 }
 
 pub(super) fn client_listen() -> SocketAddr {
@@ -46,11 +46,11 @@ pub(super) fn trusted_proxies() -> Vec<Subnet> {
 }
 
 /// At 10 KB a TLS connection this is half a GB.
-pub(super) fn connections_max() -> usize {
+pub(super) fn max_connections() -> usize {
     50_000
 }
 
 /// The server's own default.
 pub(super) fn frontend_cpu_share() -> u8 {
-    heliograph_server::Limits::default().frontend_cpu_percent
+    heliograph_server::ListenerLimits::default().frontend_cpu_percent
 }

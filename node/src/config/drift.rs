@@ -13,15 +13,15 @@ use std::{
     time::Duration,
 };
 
-use heliograph_cluster::{MemberState, Settings, Topology};
+use heliograph_cluster::{ClusterSettings, MemberState, Topology};
 use heliograph_contracts::Setting;
 use serde::{Deserialize, Serialize};
 
 use super::Config;
-use crate::files::{self, Access};
+use crate::files::{self, FileMode};
 
 /// The file in the data directory that records what was last in force.
-const FILE: &str = "in-force.json";
+const EFFECTIVE_CONFIG_FILE: &str = "in-force.json";
 
 const REPLICAS: &str = "cluster.replicas";
 const SHARDS: &str = "cluster.shards";
@@ -33,7 +33,7 @@ const PUSH: &str = "push.enabled";
 /// Every key that only takes effect when a cluster is formed or a node joins.
 ///
 /// A member's address is not among them, because a node prefers the address in its own file.
-pub(crate) const KEYS: &[&str] = &[
+pub(crate) const BOOTSTRAP_KEYS: &[&str] = &[
     REPLICAS,
     SHARDS,
     MEMBERS,
@@ -72,7 +72,7 @@ pub(crate) const KEYS: &[&str] = &[
 /// A configured value that is not in force.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Drift {
-    /// One of [`KEYS`].
+    /// One of [`BOOTSTRAP_KEYS`].
     pub(crate) key: &'static str,
     /// The difference, as a sentence.
     pub(crate) problem: String,
@@ -83,7 +83,7 @@ pub(crate) struct Drift {
 /// The values that are in force in a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "kebab-case")]
-pub(crate) struct InForce {
+pub(crate) struct EffectiveConfig {
     /// The replica count; 0 in old clusters, whose nodes use their own configuration.
     replicas: u8,
     shards: usize,
@@ -96,7 +96,7 @@ pub(crate) struct InForce {
     settings: BTreeMap<String, String>,
 }
 
-impl InForce {
+impl EffectiveConfig {
     /// Reads the values from the cluster's metadata. `previous` shows which nodes were removed.
     pub(crate) fn new(topology: &Topology, config: &Config, previous: &Self) -> Self {
         let joined = topology.members.iter().filter(|member| member.state != MemberState::Invited);
@@ -108,60 +108,65 @@ impl InForce {
         Self {
             replicas: topology.settings.replicas,
             shards: topology.shards.len(),
-            dedup_window_ms: topology.settings.limits.dedup_window_ms,
+            dedup_window_ms: topology.settings.shard_config.dedup_window_ms,
             removed: configured.filter(|id| was_member(id) && !members.contains_key(id)).collect(),
             members,
-            settings: values(&topology.settings),
+            settings: setting_values(&topology.settings),
         }
     }
 
     /// Reads the values that the node last saved. Returns `None` if there are none.
     pub(crate) fn load(data_dir: &Path) -> Option<Self> {
-        serde_json::from_slice(&fs::read(data_dir.join(FILE)).ok()?).ok()
+        serde_json::from_slice(&fs::read(data_dir.join(EFFECTIVE_CONFIG_FILE)).ok()?).ok()
     }
 
     /// Saves the values in the data directory. Blocks until they are on disk.
     pub(crate) fn save(&self, data_dir: &Path) -> io::Result<()> {
-        files::replace(&data_dir.join(FILE), &serde_json::to_vec_pretty(self)?, Access::Public)
+        files::write_atomic(
+            &data_dir.join(EFFECTIVE_CONFIG_FILE),
+            &serde_json::to_vec_pretty(self)?,
+            FileMode::Public,
+        )
     }
 
     /// Lists the values of `config` that differ from those in force.
     pub(crate) fn drift(&self, config: &Config) -> Vec<Drift> {
-        let drift = self.fixed_drift(config).into_iter().chain(self.member_drift(config));
+        let drift = self.immutable_drift(config).into_iter().chain(self.member_drift(config));
         let drift = drift.chain(self.setting_drift(config));
         let ignored = &config.cluster.ignore_drift;
         drift.filter(|drift| !ignored.iter().any(|key| key == drift.key)).collect()
     }
 
     /// Compares the values that no command can change.
-    fn fixed_drift(&self, config: &Config) -> Vec<Drift> {
+    fn immutable_drift(&self, config: &Config) -> Vec<Drift> {
         let (cluster, mut drift) = (&config.cluster, Vec::new());
-        let is_written = |key| config.written.contains(key);
-        let mut add = |key, configured: String, in_force: String, alternative: &str| {
+        let is_explicit = |key| config.explicit_keys.contains(key);
+        let mut add = |key, configured: String, effective: String, alternative: &str| {
             drift.push(Drift {
                 key,
-                problem: difference(key, &configured, &in_force),
+                problem: format_difference(key, &configured, &effective),
                 fix: format!(
-                    "It cannot be changed in an existing cluster: set it back to {in_force}\
+                    "It cannot be changed in an existing cluster: set it back to {effective}\
                      {alternative}."
                 ),
             });
         };
         // An operator who relies on the default must also learn that there are fewer copies.
         let has_fewer = self.replicas < cluster.replicas;
-        if ![0, cluster.replicas].contains(&self.replicas) && (is_written(REPLICAS) || has_fewer) {
+        if ![0, cluster.replicas].contains(&self.replicas) && (is_explicit(REPLICAS) || has_fewer) {
             let restore = ", or move to a new cluster with `heliograph backup` and \
                            `heliograph restore`";
             add(REPLICAS, cluster.replicas.to_string(), self.replicas.to_string(), restore);
         }
-        if is_written(SHARDS) && self.shards != usize::from(cluster.shards) {
+        if is_explicit(SHARDS) && self.shards != usize::from(cluster.shards) {
             add(SHARDS, cluster.shards.to_string(), self.shards.to_string(), "");
         }
-        let windows = [config.settings().limits.dedup_window_ms, self.dedup_window_ms];
-        if is_written(DEDUP_WINDOW) && windows[0] != windows[1] {
-            let [configured, in_force] =
+        let windows =
+            [config.initial_settings().shard_config.dedup_window_ms, self.dedup_window_ms];
+        if is_explicit(DEDUP_WINDOW) && windows[0] != windows[1] {
+            let [configured, effective] =
                 windows.map(|ms| humantime::format_duration(Duration::from_millis(ms)).to_string());
-            add(DEDUP_WINDOW, configured, in_force, "");
+            add(DEDUP_WINDOW, configured, effective, "");
         }
         drift
     }
@@ -180,10 +185,10 @@ impl InForce {
                         "Run {join} and start the node with the token, or remove it from the list."
                     ),
                 }),
-                Some(in_force) if !zone.is_empty() && zone != in_force => Some(Drift {
+                Some(effective) if !zone.is_empty() && zone != effective => Some(Drift {
                     key: ZONE,
                     problem: format!(
-                        "`{MEMBERS}` puts node {id} in zone {zone:?}, but {in_force:?} is in force."
+                        "`{MEMBERS}` puts node {id} in zone {zone:?}, but {effective:?} is in force."
                     ),
                     fix: format!(
                         "Set it back, or run `heliograph cluster remove {id} --wait` and then \
@@ -197,14 +202,14 @@ impl InForce {
     }
 
     fn setting_drift(&self, config: &Config) -> Vec<Drift> {
-        let configured = values(&config.settings());
-        let drift = config.written.iter().filter_map(|&key| {
+        let configured = setting_values(&config.initial_settings());
+        let drift = config.explicit_keys.iter().filter_map(|&key| {
             let name = setting_name(key);
-            let (configured, in_force) = (configured.get(name)?, self.settings.get(name)?);
+            let (configured, effective) = (configured.get(name)?, self.settings.get(name)?);
             let value = if configured.contains(' ') { "NETWORK,..." } else { configured };
-            (configured != in_force).then(|| Drift {
+            (configured != effective).then(|| Drift {
                 key,
-                problem: difference(key, configured, in_force),
+                problem: format_difference(key, configured, effective),
                 fix: format!(
                     "Run `heliograph cluster set {name} {value}`, or remove the key from the \
                      configuration."
@@ -215,8 +220,8 @@ impl InForce {
     }
 }
 
-fn difference(key: &str, configured: &str, in_force: &str) -> String {
-    format!("`{key}` is {configured}, but {in_force} is in force.")
+fn format_difference(key: &str, configured: &str, effective: &str) -> String {
+    format!("`{key}` is {configured}, but {effective} is in force.")
 }
 
 /// Returns the name that `cluster set` uses for a key.
@@ -227,14 +232,14 @@ fn setting_name(key: &str) -> &str {
 /// Returns the value of each setting as text that can be compared and logged.
 ///
 /// Leaves out the settings that an old cluster never stored. Each node uses its own file for those.
-fn values(settings: &Settings) -> BTreeMap<String, String> {
-    let shape = &settings.shape;
+fn setting_values(settings: &ClusterSettings) -> BTreeMap<String, String> {
+    let policy = &settings.runtime;
     let is_stored = |setting: &Setting| match setting {
-        Setting::Registration(_) => shape.registration.is_some(),
-        Setting::TimestampSkewMs(_) => shape.timestamp_skew_ms.is_some(),
-        Setting::Acknowledgement(_) => shape.acknowledgement.is_some(),
-        Setting::StunUrls(_) => shape.stun_urls.is_some(),
-        Setting::TurnUrls(_) => shape.turn_urls.is_some(),
+        Setting::Registration(_) => policy.registration.is_some(),
+        Setting::TimestampSkewMs(_) => policy.timestamp_skew_ms.is_some(),
+        Setting::Acknowledgement(_) => policy.acknowledgement.is_some(),
+        Setting::StunUrls(_) => policy.stun_urls.is_some(),
+        Setting::TurnUrls(_) => policy.turn_urls.is_some(),
         _ => true,
     };
     let text = |setting: &Setting| match setting {

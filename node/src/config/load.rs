@@ -14,7 +14,7 @@ use figment::{
 
 use super::{
     Config,
-    check::{self, CheckError},
+    check::{self, ValidationError},
     drift, place,
 };
 
@@ -37,20 +37,20 @@ pub(crate) enum ConfigError {
         source: io::Error,
     },
     /// A key is unknown, missing, or has a value of the wrong kind.
-    #[error("{place}: {problem}")]
-    Shape {
+    #[error("{location}: {problem}")]
+    Parse {
         /// The file with line and column, or the environment variable.
-        place: String,
+        location: String,
         /// The key and what is wrong with it.
         problem: String,
     },
     /// A value is well formed and still cannot work.
-    #[error("{place}: {problem}")]
-    Check {
+    #[error("{location}: {problem}")]
+    Invalid {
         /// The file, with line and column where the key is in it.
-        place: String,
+        location: String,
         /// Which key, and the fix.
-        problem: CheckError,
+        problem: ValidationError,
     },
 }
 
@@ -66,24 +66,26 @@ pub(crate) fn load(
 ) -> Result<Config, ConfigError> {
     let text = std::fs::read_to_string(path)
         .map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
-    let table: toml::Table = text.parse().map_err(|error: toml::de::Error| ConfigError::Shape {
-        place: path.display().to_string(),
+    let table: toml::Table = text.parse().map_err(|error: toml::de::Error| ConfigError::Parse {
+        location: path.display().to_string(),
         problem: error.to_string(),
     })?;
     let mut figment = Figment::from(Serialized::defaults(table));
     for (name, value) in environment {
-        if let Some(variable) = Variable::new(name, &value) {
+        if let Some(variable) = EnvOverride::new(name, &value) {
             figment = figment.merge(variable);
         }
     }
-    let mut config: Config = figment.extract().map_err(|error| explain(path, &text, error))?;
-    config.written = drift::KEYS.iter().copied().filter(|key| figment.contains(key)).collect();
+    let mut config: Config =
+        figment.extract().map_err(|error| to_config_error(path, &text, error))?;
+    config.explicit_keys =
+        drift::BOOTSTRAP_KEYS.iter().copied().filter(|key| figment.contains(key)).collect();
     let base = path.parent().unwrap_or(Path::new("")).to_owned();
     config.paths_mut().for_each(|path| *path = base.join(&*path));
-    check::check(&config).map_err(|problem| {
+    check::validate(&config).map_err(|problem| {
         // Each names the key in question first.
         let key = problem.to_string().split('`').nth(1).unwrap_or_default().to_owned();
-        ConfigError::Check { place: place::of(path, &text, key.split('.')), problem }
+        ConfigError::Invalid { location: place::locate_key(path, &text, key.split('.')), problem }
     })?;
     Ok(config)
 }
@@ -108,19 +110,19 @@ impl Config {
 }
 
 /// One environment variable that overrides a key.
-struct Variable {
+struct EnvOverride {
     name: String,
     key: String,
     value: Value,
 }
 
-impl Variable {
+impl EnvOverride {
     fn new(name: String, value: &str) -> Option<Self> {
-        let rest = name.strip_prefix(ENV_PREFIX)?;
-        if !rest.contains(ENV_SEPARATOR) {
+        let suffix = name.strip_prefix(ENV_PREFIX)?;
+        if !suffix.contains(ENV_SEPARATOR) {
             return None;
         }
-        let key = rest.replace(ENV_SEPARATOR, ".").replace('_', "-").to_ascii_lowercase();
+        let key = suffix.replace(ENV_SEPARATOR, ".").replace('_', "-").to_ascii_lowercase();
         // The cluster id may look like a number; a text it stays.
         let value = if key == "cluster.id" {
             Value::from(value)
@@ -131,7 +133,7 @@ impl Variable {
     }
 }
 
-impl Provider for Variable {
+impl Provider for EnvOverride {
     fn metadata(&self) -> Metadata {
         Metadata::from("environment variable", figment::Source::Custom(self.name.clone()))
     }
@@ -143,7 +145,7 @@ impl Provider for Variable {
 }
 
 /// One sentence on the first error: where, which key, what to write instead.
-fn explain(path: &Path, text: &str, errors: figment::Error) -> ConfigError {
+fn to_config_error(path: &Path, text: &str, errors: figment::Error) -> ConfigError {
     // The first of the chain is the root of the others.
     let count = errors.count();
     let error = errors.clone().into_iter().nth(count - 1).unwrap_or(errors);
@@ -152,7 +154,7 @@ fn explain(path: &Path, text: &str, errors: figment::Error) -> ConfigError {
         .as_ref()
         .and_then(|metadata| metadata.source.as_ref())
         .and_then(|source| source.custom().map(str::to_owned));
-    let place = match variable {
+    let location = match variable {
         Some(name) => format!("environment variable {name}"),
         None => {
             // serde's path may or may not end in a field that nobody knows.
@@ -160,32 +162,32 @@ fn explain(path: &Path, text: &str, errors: figment::Error) -> ConfigError {
                 Kind::UnknownField(field, _) if error.path.last() != Some(field) => Some(field),
                 _ => None,
             };
-            place::of(path, text, error.path.iter().chain(unknown).map(String::as_str))
+            place::locate_key(path, text, error.path.iter().chain(unknown).map(String::as_str))
         }
     };
-    ConfigError::Shape { place, problem: problem(&error) }
+    ConfigError::Parse { location, problem: describe_error(&error) }
 }
 
-fn problem(error: &figment::Error) -> String {
+fn describe_error(error: &figment::Error) -> String {
     let key = error.path.join(".");
     match &error.kind {
-        Kind::UnknownField(field, known) => {
+        Kind::UnknownField(field, expected) => {
             // serde's path may or may not end in the field itself.
             let section = key.strip_suffix(field.as_str()).unwrap_or(&key).trim_end_matches('.');
-            let known = known.join(", ");
+            let expected = expected.join(", ");
             if section.is_empty() {
-                format!("there is no section `{field}`; there are: {known}")
+                format!("there is no section `{field}`; there are: {expected}")
             } else {
-                format!("there is no key `{section}.{field}`; in `{section}` there are: {known}")
+                format!("there is no key `{section}.{field}`; in `{section}` there are: {expected}")
             }
         }
         Kind::MissingField(field) if key.is_empty() => {
             format!("the section `{field}` is missing")
         }
         Kind::MissingField(field) => format!("`{key}.{field}` is missing"),
-        Kind::UnknownVariant(variant, known) => {
-            let known = known.join("\" or \"");
-            format!("`{key}` is \"{variant}\"; write \"{known}\"")
+        Kind::UnknownVariant(variant, expected) => {
+            let expected = expected.join("\" or \"");
+            format!("`{key}` is \"{variant}\"; write \"{expected}\"")
         }
         kind if key.is_empty() => kind.to_string(),
         kind => format!("`{key}`: {kind}"),

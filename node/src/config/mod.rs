@@ -17,15 +17,15 @@ mod storage;
 use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf, time::Duration};
 
 use heliograph_cluster::{
-    Allowed, Settings, Shape,
-    machine::{Bounds, Shares},
+    ClientLimits, ClusterSettings, RuntimeSettings,
+    machine::{SenderShares, ShardQuotas},
 };
 pub(crate) use heliograph_contracts::Size;
-use heliograph_contracts::{Acknowledgement, Admission, Terms};
+use heliograph_contracts::{Acknowledgement, ClientPolicy, RegistrationPolicy};
 use heliograph_server::Subnet;
 use serde::{Deserialize, Serialize};
 
-use crate::doors::Operator;
+use crate::doors::OperatorInfo;
 
 pub(crate) use self::{
     check::is_host,
@@ -37,7 +37,7 @@ pub(crate) use self::{
 };
 
 /// Where nodes listen for peers unless told otherwise; in the range that IANA leaves unassigned.
-pub(crate) const PEER_PORT: u16 = 7_400;
+pub(crate) const DEFAULT_PEER_PORT: u16 = 7_400;
 
 /// One node's configuration.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -56,7 +56,7 @@ pub(crate) struct Config {
     pub(crate) admin: AdminSection,
     /// Who runs it.
     #[serde(default)]
-    pub(crate) operator: Operator,
+    pub(crate) operator: OperatorInfo,
     /// How those who watch it ask how it does.
     #[serde(default)]
     pub(crate) health: HealthSection,
@@ -92,7 +92,7 @@ pub(crate) struct Config {
     pub(crate) shutdown: ShutdownSection,
     /// Those of [`drift::KEYS`] that the file or the environment sets.
     #[serde(skip)]
-    pub(crate) written: BTreeSet<&'static str>,
+    pub(crate) explicit_keys: BTreeSet<&'static str>,
 }
 
 /// This node.
@@ -179,7 +179,7 @@ pub(crate) struct ClientSection {
     pub(crate) private_key_file: Option<PathBuf>,
     /// Who may register a device.
     #[serde(default)]
-    pub(crate) registration: Admission,
+    pub(crate) registration: RegistrationPolicy,
     /// What clients may sign that ask for no challenge.
     #[serde(default)]
     pub(crate) registration_signature_texts: Vec<String>,
@@ -199,7 +199,7 @@ pub(crate) struct ClientSection {
     #[serde(default = "defaults::timestamp_skew", with = "humantime_serde")]
     pub(crate) timestamp_skew: Duration,
     /// The most connections at a time.
-    #[serde(default = "defaults::connections_max")]
+    #[serde(default = "defaults::max_connections")]
     pub(crate) connections_max: usize,
     /// What all clients may hold in memory; a quarter of what the system allows when not given.
     #[serde(default)]
@@ -211,20 +211,20 @@ pub(crate) struct ClientSection {
 
 impl ClientSection {
     /// The defaults, at another address.
-    pub(crate) fn at(listen: SocketAddr) -> Self {
+    pub(crate) fn with_listen(listen: SocketAddr) -> Self {
         Self {
             listen,
             tls: ClientTls::default(),
             certificate_file: None,
             private_key_file: None,
-            registration: Admission::default(),
+            registration: RegistrationPolicy::default(),
             registration_signature_texts: Vec::new(),
             acknowledgement: Acknowledgement::default(),
             public_url: None,
             websocket_url: None,
             trusted_proxies: defaults::trusted_proxies(),
             timestamp_skew: defaults::timestamp_skew(),
-            connections_max: defaults::connections_max(),
+            connections_max: defaults::max_connections(),
             memory_max: None,
             frontend_cpu_share: defaults::frontend_cpu_share(),
         }
@@ -384,29 +384,29 @@ pub(crate) struct LimitsSection {
 
 impl Default for LimitsSection {
     fn default() -> Self {
-        let (terms, bounds) = (Terms::default(), Settings::default().bounds());
+        let (policy, quotas) = (ClientPolicy::default(), ClusterSettings::default().shard_quotas());
         Self {
-            message_size: Size(terms.content_bytes_max as u64),
-            ttl_default: terms.ttl_default,
-            ttl_max: terms.ttl_max,
-            requests_per_second: terms.requests_per_second,
-            requests_burst: terms.requests_burst,
-            mailbox_messages: terms.mailbox_messages_max,
-            mailbox_size: Size(terms.mailbox_bytes_max),
-            sender_share: Shares::default().sender,
-            newcomers_share: Shares::default().newcomers,
-            unregistered_messages: bounds.unregistered_messages_max,
-            unregistered_size: Size(bounds.unregistered_bytes_max),
-            sender_messages: terms.sender_messages_max,
-            sender_size: Size(terms.sender_bytes_max),
-            sender_files_size: Size(terms.sender_file_bytes_max),
-            newcomers_room: Shape::default().newcomers_room,
-            dedup_window: terms.dedup_window,
-            files: terms.files,
-            live_frames: terms.live_frames,
-            registrations_per_hour: terms.registrations_per_hour,
-            registrations_burst: terms.registrations_burst,
-            connections_by_address: terms.connections_by_address,
+            message_size: Size(policy.max_content_bytes as u64),
+            ttl_default: policy.default_ttl,
+            ttl_max: policy.max_ttl,
+            requests_per_second: policy.requests_per_second,
+            requests_burst: policy.requests_burst,
+            mailbox_messages: policy.max_mailbox_messages,
+            mailbox_size: Size(policy.max_mailbox_bytes),
+            sender_share: SenderShares::default().sender_percent,
+            newcomers_share: SenderShares::default().new_devices_percent,
+            unregistered_messages: quotas.max_unregistered_messages,
+            unregistered_size: Size(quotas.max_unregistered_bytes),
+            sender_messages: policy.max_sender_messages,
+            sender_size: Size(policy.max_sender_bytes),
+            sender_files_size: Size(policy.max_sender_file_bytes),
+            newcomers_room: RuntimeSettings::default().new_device_capacity_percent,
+            dedup_window: policy.dedup_window,
+            files: policy.files_enabled,
+            live_frames: policy.ephemeral_frames_enabled,
+            registrations_per_hour: policy.registrations_per_hour,
+            registrations_burst: policy.registrations_burst,
+            connections_by_address: policy.max_connections_per_address,
             shared_networks: Vec::new(),
             banned_networks: Vec::new(),
         }
@@ -415,23 +415,25 @@ impl Default for LimitsSection {
 
 impl Config {
     /// The settings that a cluster forms with.
-    pub(crate) fn settings(&self) -> Settings {
-        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    pub(crate) fn initial_settings(&self) -> ClusterSettings {
+        let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let limits = &self.limits;
         let mut settings =
-            Settings { ttl_default_ms: millis(limits.ttl_default), ..<_>::default() };
-        settings.allowed = Allowed {
-            message_bytes: limits.message_size.bytes(),
-            ttl_ms: millis(limits.ttl_max),
+            ClusterSettings { default_ttl_ms: millis(limits.ttl_default), ..<_>::default() };
+        settings.client_limits = ClientLimits {
+            max_message_bytes: limits.message_size.bytes(),
+            max_ttl_ms: millis(limits.ttl_max),
             requests_per_second: limits.requests_per_second,
             requests_burst: limits.requests_burst,
         };
-        settings.limits.mailbox_messages_max = limits.mailbox_messages;
-        settings.limits.mailbox_bytes_max = limits.mailbox_size.bytes();
-        settings.limits.shares =
-            Shares { sender: limits.sender_share, newcomers: limits.newcomers_share };
-        settings.limits.dedup_window_ms = millis(limits.dedup_window);
-        settings.shape = Shape {
+        settings.shard_config.max_mailbox_messages = limits.mailbox_messages;
+        settings.shard_config.max_mailbox_bytes = limits.mailbox_size.bytes();
+        settings.shard_config.shares = SenderShares {
+            sender_percent: limits.sender_share,
+            new_devices_percent: limits.newcomers_share,
+        };
+        settings.shard_config.dedup_window_ms = millis(limits.dedup_window);
+        settings.runtime = RuntimeSettings {
             registration: Some(self.client.registration),
             timestamp_skew_ms: Some(millis(self.client.timestamp_skew)),
             acknowledgement: Some(self.client.acknowledgement),
@@ -445,20 +447,20 @@ impl Config {
             connections_by_address: limits.connections_by_address,
             shared_networks: limits.shared_networks.clone(),
             banned_networks: limits.banned_networks.clone(),
-            newcomers_room: limits.newcomers_room,
+            new_device_capacity_percent: limits.newcomers_room,
             sender_messages: limits.sender_messages,
             sender_bytes: limits.sender_size.bytes(),
             sender_file_bytes: limits.sender_files_size.bytes(),
-            ..Shape::default()
+            ..RuntimeSettings::default()
         };
-        let formed = settings.bounds();
-        let wanted = Bounds {
-            unregistered_messages_max: limits.unregistered_messages,
-            unregistered_bytes_max: limits.unregistered_size.bytes(),
-            ..formed
+        let default_quotas = settings.shard_quotas();
+        let configured_quotas = ShardQuotas {
+            max_unregistered_messages: limits.unregistered_messages,
+            max_unregistered_bytes: limits.unregistered_size.bytes(),
+            ..default_quotas
         };
-        if wanted != formed {
-            *settings.bounds_mut() = wanted;
+        if configured_quotas != default_quotas {
+            *settings.shard_quotas_mut() = configured_quotas;
         }
         settings
     }

@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
-use heliograph_mosaic_wire::Role;
+use heliograph_mosaic_wire::ServerRole;
 use serde::{Deserialize, Serialize};
 
 use super::Size;
-use crate::doors::{Inbox, StorageLimits, Users};
+use crate::doors::{InboxPolicy, StorageLimits, UserPolicy};
 
 /// The Mosaic server.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -15,11 +15,11 @@ pub(crate) struct MosaicSection {
     /// Where clients reach this node by QUIC (UDP) and TCP; without it there is no Mosaic server.
     pub(crate) listen: Option<SocketAddr>,
     /// What the server is to its users; the same on every node.
-    pub(crate) roles: BTreeSet<Role>,
+    pub(crate) roles: BTreeSet<ServerRole>,
     /// Who they are; the same on every node.
-    pub(crate) users: Users,
+    pub(crate) users: UserPolicy,
     /// Who reads what strangers answer them; the same on every node.
-    pub(crate) inbox: Inbox,
+    pub(crate) inbox: InboxPolicy,
     /// How clients reach the cluster from the Internet; the same on every node.
     pub(crate) urls: Vec<String>,
     /// Nodes through which it gets into the DHT of BitTorrent; without any it stays out.
@@ -35,24 +35,24 @@ pub(crate) struct MosaicSection {
 
 impl Default for MosaicSection {
     fn default() -> Self {
-        let storage = StorageLimits::default();
+        let limits = StorageLimits::default();
         Self {
             listen: None,
-            roles: Role::ALL.into(),
-            users: Users::default(),
-            inbox: Inbox::default(),
+            roles: ServerRole::ALL.into(),
+            users: UserPolicy::default(),
+            inbox: InboxPolicy::default(),
             urls: Vec::new(),
             dht: Vec::new(),
-            disk_share: storage.disk_percent,
-            anonymous_size: Size(storage.anonymous_bytes),
-            anonymous_retention: storage.anonymous_retention,
+            disk_share: limits.disk_percent,
+            anonymous_size: Size(limits.anonymous_bytes),
+            anonymous_retention: limits.anonymous_retention,
         }
     }
 }
 
 impl MosaicSection {
     /// Returns the limits on stored data.
-    pub(crate) fn storage(&self) -> StorageLimits {
+    pub(crate) fn storage_limits(&self) -> StorageLimits {
         StorageLimits {
             disk_percent: self.disk_share,
             anonymous_bytes: self.anonymous_size.bytes(),
@@ -61,9 +61,9 @@ impl MosaicSection {
     }
 
     /// Whether strangers' answers are to be withheld where nobody is a stranger.
-    pub(super) fn withholds_in_vain(&self) -> bool {
-        self.inbox != Inbox::Public
-            && self.users == Users::Everybody
-            && self.roles.contains(&Role::Outbox)
+    pub(super) fn has_ineffective_inbox_policy(&self) -> bool {
+        self.inbox != InboxPolicy::Public
+            && self.users == UserPolicy::Everybody
+            && self.roles.contains(&ServerRole::Outbox)
     }
 }

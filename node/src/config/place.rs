@@ -6,11 +6,15 @@ use toml::de::{DeTable, DeValue};
 
 /// `file:line:column` of a key, given by its parts; of the nearest section around it where it is not in the file, and
 /// the file alone where there is none of that either.
-pub(super) fn of<'a>(path: &Path, text: &str, key: impl Iterator<Item = &'a str>) -> String {
+pub(super) fn locate_key<'a>(
+    path: &Path,
+    text: &str,
+    key: impl Iterator<Item = &'a str>,
+) -> String {
     let path = path.display();
     let Ok(document) = DeTable::parse(text) else { return path.to_string() };
     let root = DeValue::Table(document.into_inner());
-    let (mut value, mut at) = (&root, None);
+    let (mut value, mut offset) = (&root, None);
     for part in key {
         let found = match value {
             DeValue::Table(table) => {
@@ -24,9 +28,11 @@ pub(super) fn of<'a>(path: &Path, text: &str, key: impl Iterator<Item = &'a str>
             _ => None,
         };
         let Some((start, next)) = found else { break };
-        (value, at) = (next.get_ref(), Some(start));
+        (value, offset) = (next.get_ref(), Some(start));
     }
-    let Some(before) = at.and_then(|at| text.get(..at)) else { return path.to_string() };
+    let Some(before) = offset.and_then(|offset| text.get(..offset)) else {
+        return path.to_string();
+    };
     let line = before.matches('\n').count() + 1;
     let column = before.chars().rev().take_while(|c| *c != '\n').count() + 1;
     format!("{path}:{line}:{column}")
@@ -37,14 +43,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_found_or_what_is_around_it() {
+    fn locates_key_or_nearest_enclosing_section() {
         let text = "[node]\nid = 1\n\n[[mesh.plans]]\nname = \"ä\"\n[client]\n  listen = 3\n";
-        let place = |key: &str| of(Path::new("h.toml"), text, key.split('.'));
-        assert_eq!(place("node.id"), "h.toml:2:1");
-        assert_eq!(place("client.listen"), "h.toml:7:3");
-        assert_eq!(place("mesh.plans.0.name"), "h.toml:5:1");
-        assert_eq!(place("client.tls"), "h.toml:6:2");
-        assert_eq!(place("peer.listen"), "h.toml");
-        assert_eq!(of(Path::new("h.toml"), "=", "a".split('.')), "h.toml");
+        let locate = |key: &str| locate_key(Path::new("h.toml"), text, key.split('.'));
+        assert_eq!(locate("node.id"), "h.toml:2:1");
+        assert_eq!(locate("client.listen"), "h.toml:7:3");
+        assert_eq!(locate("mesh.plans.0.name"), "h.toml:5:1");
+        assert_eq!(locate("client.tls"), "h.toml:6:2");
+        assert_eq!(locate("peer.listen"), "h.toml");
+        assert_eq!(locate_key(Path::new("h.toml"), "=", "a".split('.')), "h.toml");
     }
 }

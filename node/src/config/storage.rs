@@ -44,8 +44,8 @@ impl Default for StorageSection {
         Self {
             log_segment_size: Size::mib(64),
             state_cache_size: Size::mib(8),
-            checkpoint_age: checkpoint.age_max,
-            snapshot_age: checkpoint.snapshot_age_max,
+            checkpoint_age: checkpoint.max_age,
+            snapshot_age: checkpoint.max_snapshot_age,
             snapshot_log_size: Size(checkpoint.snapshot_log_bytes),
             // Several segments of the log, a snapshot or two and a checkpoint: what is under way
             // when the guard falls still fits.

@@ -17,7 +17,7 @@ use super::layout::NodeLayout;
 
 /// Sections of the configuration that belong to one node: an override of them in the environment
 /// of `dev` would make all nodes the same.
-const NODE_OVERRIDES: [&str; 4] =
+const PER_NODE_ENV_PREFIXES: [&str; 4] =
     ["HELIOGRAPH_NODE__", "HELIOGRAPH_CLUSTER__", "HELIOGRAPH_PEER__", "HELIOGRAPH_CLIENT__"];
 /// How much of a log is looked at for its last lines.
 const TAIL_BYTES: u64 = 8 << 10;
@@ -26,7 +26,7 @@ const TAIL_LINES: usize = 8;
 
 /// What is wanted of the children. It only grows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Wanted {
+pub(super) enum DesiredState {
     /// Run.
     Run,
     /// Shut down cleanly.
@@ -48,13 +48,13 @@ pub(super) struct NodeProcess {
 
 impl NodeProcess {
     /// Starts `node` with `program`, output to its log.
-    pub(super) fn start(program: &Path, node: &NodeLayout) -> io::Result<Self> {
+    pub(super) fn spawn(program: &Path, node: &NodeLayout) -> io::Result<Self> {
         let log = node.open_log()?;
         let mut command = Command::new(program);
         command
             .arg("serve")
             .arg("--config")
-            .arg(node.config())
+            .arg(node.config_path())
             .arg("--until-stdin-ends")
             .stdin(Stdio::piped())
             .stdout(log.try_clone()?)
@@ -65,7 +65,7 @@ impl NodeProcess {
             .kill_on_drop(true);
         for (name, _) in std::env::vars_os() {
             let is_override = |prefix| name.as_encoded_bytes().starts_with(str::as_bytes(prefix));
-            if NODE_OVERRIDES.into_iter().any(is_override) {
+            if PER_NODE_ENV_PREFIXES.into_iter().any(is_override) {
                 command.env_remove(name);
             }
         }
@@ -78,22 +78,22 @@ impl NodeProcess {
     /// Waits until the process has ended, and makes it end when that is wanted.
     pub(super) async fn run(
         mut self,
-        mut wanted: watch::Receiver<Wanted>,
+        mut desired_rx: watch::Receiver<DesiredState>,
     ) -> (u16, io::Result<ExitStatus>) {
         loop {
             tokio::select! {
                 // An end is an end, whatever is wanted.
                 biased;
                 status = self.child.wait() => return (self.id, status),
-                changed = wanted.changed() => {
-                    let wish = *wanted.borrow_and_update();
+                changed = desired_rx.changed() => {
+                    let desired = *desired_rx.borrow_and_update();
                     // The supervisor going away means the same as its last word.
-                    if changed.is_err() || wish == Wanted::Kill {
+                    if changed.is_err() || desired == DesiredState::Kill {
                         // An error means that it has ended already.
                         let _ = self.child.start_kill();
                         return (self.id, self.child.wait().await);
                     }
-                    if wish == Wanted::Terminate {
+                    if desired == DesiredState::Terminate {
                         self.terminate();
                     }
                 }
@@ -111,7 +111,7 @@ impl NodeProcess {
 }
 
 /// The last lines of a log, as many as help a person.
-pub(super) fn tail(log: &Path) -> Vec<String> {
+pub(super) fn tail_log(log: &Path) -> Vec<String> {
     let read = || -> io::Result<Vec<u8>> {
         let mut file = File::open(log)?;
         let length = file.metadata()?.len();
@@ -130,13 +130,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tail_is_the_end_of_the_log() {
+    fn tail_log_returns_last_lines() {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("log");
-        assert!(tail(&log).is_empty());
+        assert!(tail_log(&log).is_empty());
         let text: String = (0..5_000).map(|i| format!("line {i}\n")).collect();
         std::fs::write(&log, text).unwrap();
-        let lines = tail(&log);
+        let lines = tail_log(&log);
         assert_eq!(lines.len(), TAIL_LINES);
         assert_eq!(lines.last().unwrap(), "line 4999");
     }

@@ -8,22 +8,22 @@ use std::{
 use anyhow::Context as _;
 use serde::Deserialize;
 
-use super::layout::CLUSTER;
+use super::layout::MANIFEST_FILE;
 
 /// A running cluster. What earlier releases did not write is missing.
 #[derive(Deserialize)]
-pub(crate) struct Found {
+pub(crate) struct DevManifest {
     /// What opens the admin ports.
     pub(crate) admin_token_file: Option<PathBuf>,
     /// By what Mosaic clients know it.
     pub(crate) mosaic_key: Option<String>,
     /// Its nodes.
-    pub(crate) nodes: Vec<FoundNode>,
+    pub(crate) nodes: Vec<DevManifestNode>,
 }
 
 /// Where a node is reached.
 #[derive(Deserialize)]
-pub(crate) struct FoundNode {
+pub(crate) struct DevManifestNode {
     /// By clients.
     pub(crate) http_url: String,
     /// By operators.
@@ -35,11 +35,11 @@ pub(crate) struct FoundNode {
 }
 
 /// Reads what runs on a data directory; `None` where nothing does.
-pub(crate) fn find(dir: &Path) -> anyhow::Result<Option<Found>> {
-    let path = dir.join(CLUSTER);
+pub(crate) fn read_manifest(dir: &Path) -> anyhow::Result<Option<DevManifest>> {
+    let path = dir.join(MANIFEST_FILE);
     let bytes = match fs::read(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        read => read,
+        result => result,
     };
     bytes
         .map_err(anyhow::Error::new)

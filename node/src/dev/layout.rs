@@ -31,29 +31,29 @@ use crate::{
         NodeSection, PeerSection, PushSection, ShutdownSection, Size, StorageSection,
         TracesSection,
     },
-    doors::Operator,
-    exit::{Failure, OrExit as _, Reason},
-    files::{self, Access},
+    doors::OperatorInfo,
+    exit::{ExitError, ExitReason, OrExit as _},
+    files::{self, FileMode},
     pki::{NodeSpec, init_tls},
 };
 
 /// The version of `dev.json`.
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 /// What is remembered.
-const MEMORY: &str = "dev.json";
+const STATE_FILE: &str = "dev.json";
 /// The running processes.
-pub(super) const CLUSTER: &str = "cluster.json";
+pub(super) const MANIFEST_FILE: &str = "cluster.json";
 /// The operators' token.
-const TOKEN: &str = "admin-token";
+const TOKEN_FILE: &str = "admin-token";
 /// Who kills a node of a trial cluster and looks what happens does not wait ten minutes.
 const REPLACE_AFTER: Duration = Duration::from_secs(60);
 /// How long a node may take to shut down cleanly.
-pub(super) const NODE_SHUTDOWN: Duration = Duration::from_secs(10);
+pub(super) const NODE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// As many replicas as a real cluster has by default.
 const REPLICAS: u8 = 3;
 /// A log longer than this is set aside at the next start, so that two files of about this size are
 /// the most that stays.
-const LOG_BYTES_MAX: u64 = 16 << 20;
+const MAX_LOG_BYTES: u64 = 16 << 20;
 
 /// Why the directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -61,19 +61,19 @@ const LOG_BYTES_MAX: u64 = 16 << 20;
 pub(crate) enum LayoutError {
     /// It holds another number of nodes.
     #[error(
-        "{dir} holds a cluster of {found} nodes, and --nodes is {wanted}; start it with --nodes {found}, or choose another --data-dir"
+        "{dir} holds a cluster of {found} nodes, and --nodes is {requested}; start it with --nodes {found}, or choose another --data-dir"
     )]
-    Nodes {
+    NodeCountMismatch {
         /// The directory.
         dir: PathBuf,
         /// Nodes in it.
         found: usize,
         /// Nodes asked for.
-        wanted: u16,
+        requested: u16,
     },
     /// The ports do not fit.
     #[error("--http-port {first} leaves no room for {nodes} ports below 65536")]
-    HttpPorts {
+    HttpPortsOutOfRange {
         /// The first port.
         first: u16,
         /// How many.
@@ -81,12 +81,12 @@ pub(crate) enum LayoutError {
     },
     /// It has files of a cluster, and no memory of one.
     #[error(
-        "{0} exists, but {MEMORY} beside it does not: this is not a directory of `heliograph dev`; choose another --data-dir"
+        "{0} exists, but {STATE_FILE} beside it does not: this is not a directory of `heliograph dev`; choose another --data-dir"
     )]
-    Foreign(PathBuf),
+    NotDevDirectory(PathBuf),
     /// The memory cannot be read.
     #[error("{path} is damaged; restore it, or start anew on another --data-dir")]
-    Damaged {
+    CorruptState {
         /// The file.
         path: PathBuf,
         /// Why, if it is not JSON.
@@ -94,20 +94,20 @@ pub(crate) enum LayoutError {
     },
     /// No port is free.
     #[error("no free loopback port was found for the nodes to talk to each other")]
-    NoPort,
+    NoFreePort,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Memory {
+struct DevState {
     format: u32,
     cluster_id: String,
-    nodes: Vec<NodeMemory>,
+    nodes: Vec<DevNodeState>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct NodeMemory {
+struct DevNodeState {
     id: u16,
     peer_port: u16,
     /// None in what an earlier release wrote, as the next.
@@ -119,7 +119,7 @@ struct NodeMemory {
     mosaic_port: Option<u16>,
 }
 
-impl NodeMemory {
+impl DevNodeState {
     /// All ports that nobody chose.
     fn ports(&self) -> [Option<u16>; 4] {
         [Some(self.peer_port), self.admin_port, self.mqtt_port, self.mosaic_port]
@@ -147,17 +147,17 @@ pub(super) struct NodeLayout {
 
 impl NodeLayout {
     /// Its configuration.
-    pub(super) fn config(&self) -> PathBuf {
+    pub(super) fn config_path(&self) -> PathBuf {
         self.dir.join("heliograph.toml")
     }
 
     /// Its log.
-    pub(super) fn log(&self) -> PathBuf {
+    pub(super) fn log_path(&self) -> PathBuf {
         self.dir.join("log")
     }
 
     /// Its data.
-    pub(super) fn data(&self) -> PathBuf {
+    pub(super) fn data_dir(&self) -> PathBuf {
         self.dir.join("data")
     }
 
@@ -183,17 +183,17 @@ impl NodeLayout {
 
     /// Opens its log for a new process, at the end.
     pub(super) fn open_log(&self) -> io::Result<fs::File> {
-        let log = self.log();
-        if fs::metadata(&log).is_ok_and(|metadata| metadata.len() > LOG_BYTES_MAX) {
-            fs::rename(&log, self.dir.join("log.1"))?;
+        let path = self.log_path();
+        if fs::metadata(&path).is_ok_and(|metadata| metadata.len() > MAX_LOG_BYTES) {
+            fs::rename(&path, self.dir.join("log.1"))?;
         }
-        fs::OpenOptions::new().create(true).append(true).open(log)
+        fs::OpenOptions::new().create(true).append(true).open(path)
     }
 }
 
 /// The directory of a cluster on this machine.
 #[derive(Debug)]
-pub(super) struct Layout {
+pub(super) struct DevLayout {
     /// Where it is, absolute.
     pub(super) dir: PathBuf,
     /// Its nodes.
@@ -201,20 +201,20 @@ pub(super) struct Layout {
     cluster_id: String,
 }
 
-impl Layout {
+impl DevLayout {
     /// Opens what is there, or makes a new cluster.
-    pub(super) fn open(args: &DevArgs) -> Result<Self, Failure> {
+    pub(super) fn open(args: &DevArgs) -> Result<Self, ExitError> {
         let (first, count) = (args.http_port, args.nodes);
         if first.checked_add(count - 1).is_none() {
-            let error = LayoutError::HttpPorts { first, nodes: count };
-            return Err(Failure::new(Reason::Configuration, error));
+            let error = LayoutError::HttpPortsOutOfRange { first, nodes: count };
+            return Err(ExitError::new(ExitReason::Configuration, error));
         }
         let dir = fs::canonicalize(&args.data_dir)
             .with_context(|| format!("cannot use the data directory {}", args.data_dir.display()))
-            .or_exit(Reason::DataDirectory)?;
-        let memory = remember(&dir, count)?;
-        make_token(&dir.join(TOKEN))?;
-        let nodes = memory.nodes.iter().zip(first..=u16::MAX).map(|(node, http_port)| NodeLayout {
+            .or_exit(ExitReason::DataDirectory)?;
+        let state = load_or_create_state(&dir, count)?;
+        ensure_admin_token(&dir.join(TOKEN_FILE))?;
+        let nodes = state.nodes.iter().zip(first..=u16::MAX).map(|(node, http_port)| NodeLayout {
             id: node.id,
             peer: (Ipv4Addr::LOCALHOST, node.peer_port).into(),
             http: (Ipv4Addr::LOCALHOST, http_port).into(),
@@ -223,38 +223,40 @@ impl Layout {
             mosaic: (Ipv4Addr::LOCALHOST, node.mosaic_port.unwrap_or_default()).into(),
             dir: dir.join(format!("node-{}", node.id)),
         });
-        let layout = Self { nodes: nodes.collect(), cluster_id: memory.cluster_id, dir };
-        layout.make_certificates()?;
+        let layout = Self { nodes: nodes.collect(), cluster_id: state.cluster_id, dir };
+        layout.ensure_certificates()?;
         Ok(layout)
     }
 
     /// The file with the running processes.
-    pub(super) fn cluster_file(&self) -> PathBuf {
-        self.dir.join(CLUSTER)
+    pub(super) fn manifest_path(&self) -> PathBuf {
+        self.dir.join(MANIFEST_FILE)
     }
 
     /// The file with the operators' token.
-    pub(super) fn token_file(&self) -> PathBuf {
-        self.dir.join(TOKEN)
+    pub(super) fn token_path(&self) -> PathBuf {
+        self.dir.join(TOKEN_FILE)
     }
 
     /// Writes each node's configuration anew: the HTTP ports may have changed.
-    pub(super) fn write_configs(&self) -> Result<(), Failure> {
+    pub(super) fn write_configs(&self) -> Result<(), ExitError> {
         for node in &self.nodes {
-            let text = to_toml(self.config_of(node)).context("cannot write TOML")?;
+            let text = to_toml(self.node_config(node)).context("cannot write TOML")?;
             let text = format!("# Written by `heliograph dev` at each start.\n\n{text}");
-            let cannot = || format!("cannot write {}", node.config().display());
-            files::private_dir(&node.dir)
-                .and_then(|()| files::replace(&node.config(), text.as_bytes(), Access::Public))
-                .with_context(cannot)
-                .or_exit(Reason::DataDirectory)?;
+            let context = || format!("cannot write {}", node.config_path().display());
+            files::create_private_dir(&node.dir)
+                .and_then(|()| {
+                    files::write_atomic(&node.config_path(), text.as_bytes(), FileMode::Public)
+                })
+                .with_context(context)
+                .or_exit(ExitReason::DataDirectory)?;
         }
         Ok(())
     }
 
-    fn config_of(&self, node: &NodeLayout) -> Config {
+    fn node_config(&self, node: &NodeLayout) -> Config {
         let tls = self.dir.join("tls");
-        let [name, _] = init_tls::node_files(node.id);
+        let [name, _] = init_tls::node_file_stems(node.id);
         let members = self.nodes.iter().map(|node| MemberSection {
             id: node.id,
             address: node.peer.to_string(),
@@ -265,14 +267,14 @@ impl Layout {
         Config {
             node: NodeSection {
                 id: node.id,
-                data_dir: node.data(),
+                data_dir: node.data_dir(),
                 join_token_file: None,
                 worker_threads: Some(worker_threads(self.nodes.len())),
             },
             cluster: ClusterSection {
                 id: self.cluster_id.clone(),
                 members: members.collect(),
-                shards: shards(self.nodes.len()),
+                shards: shard_count(self.nodes.len()),
                 replicas,
                 replace_after: REPLACE_AFTER,
                 ignore_drift: Vec::new(),
@@ -288,9 +290,9 @@ impl Layout {
                 websocket_url: Some(format!("ws://{}/ws", node.http)),
                 // A development cluster has no hostile clients, and benchmarks run on it.
                 frontend_cpu_share: 100,
-                ..ClientSection::at(node.http)
+                ..ClientSection::with_listen(node.http)
             },
-            admin: AdminSection { listen: node.admin, token_file: Some(self.token_file()) },
+            admin: AdminSection { listen: node.admin, token_file: Some(self.token_path()) },
             acme: AcmeSection::default(),
             health: HealthSection::default(),
             calls: CallsSection::default(),
@@ -314,26 +316,26 @@ impl Layout {
                 ..LimitsSection::default()
             },
             storage: StorageSection::default(),
-            operator: Operator::default(),
+            operator: OperatorInfo::default(),
             log: LogSection::default(),
             traces: TracesSection::default(),
-            shutdown: ShutdownSection { deadline: NODE_SHUTDOWN, ..Default::default() },
-            written: BTreeSet::new(),
+            shutdown: ShutdownSection { deadline: NODE_SHUTDOWN_TIMEOUT, ..Default::default() },
+            explicit_keys: BTreeSet::new(),
         }
     }
 
-    fn make_certificates(&self) -> Result<(), Failure> {
+    fn ensure_certificates(&self) -> Result<(), ExitError> {
         let tls = self.dir.join("tls");
-        if tls.join(init_tls::ROSTER).exists() {
+        if tls.join(init_tls::CLUSTER_FILE).exists() {
             return init_tls::renew_if_due(&tls, clock::since_epoch())
-                .or_exit(Reason::DataDirectory);
+                .or_exit(ExitReason::DataDirectory);
         }
         // Ours, as the memory says, and incomplete: an earlier start was interrupted.
         match fs::remove_dir_all(&tls) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 let error = anyhow::Error::new(error)
                     .context(format!("cannot make {} anew", tls.display()));
-                return Err(Failure::new(Reason::DataDirectory, error));
+                return Err(ExitError::new(ExitReason::DataDirectory, error));
             }
             _ => {}
         }
@@ -347,66 +349,67 @@ impl Layout {
             .collect();
         let cluster_id = cluster_id::parse(&self.cluster_id).unwrap_or_default();
         init_tls::create(&tls, "dev", cluster_id, &nodes, clock::since_epoch())
-            .or_exit(Reason::DataDirectory)
+            .or_exit(ExitReason::DataDirectory)
     }
 }
 
 /// How many shards `nodes` on this machine share: one to lead for each, and as many as replicas where there are
 /// fewer nodes. More of them only make smaller entries (ADR 6).
-fn shards(nodes: usize) -> u16 {
+fn shard_count(nodes: usize) -> u16 {
     u16::try_from(nodes).unwrap_or(u16::MAX).max(u16::from(REPLICAS))
 }
 
 /// How many threads each of `nodes` on this machine gets: together as many as there are processors.
 /// With more of them they spend their time on waking each other.
 fn worker_threads(nodes: usize) -> u16 {
-    let processors = thread::available_parallelism().map_or(1, usize::from);
-    u16::try_from(processors / nodes.max(1)).unwrap_or(u16::MAX).max(1)
+    let cpus = thread::available_parallelism().map_or(1, usize::from);
+    u16::try_from(cpus / nodes.max(1)).unwrap_or(u16::MAX).max(1)
 }
 
 /// Reads what is remembered in `dir`, or makes a new memory of `count` nodes.
-fn remember(dir: &Path, count: u16) -> Result<Memory, Failure> {
-    let path = dir.join(MEMORY);
+fn load_or_create_state(dir: &Path, count: u16) -> Result<DevState, ExitError> {
+    let path = dir.join(STATE_FILE);
     match fs::read(&path) {
         Ok(bytes) => {
-            let mut memory = parse(&path, &bytes).or_exit(Reason::DataDirectory)?;
-            if memory.nodes.len() != usize::from(count) {
-                let found = memory.nodes.len();
-                let error = LayoutError::Nodes { dir: dir.to_owned(), found, wanted: count };
-                return Err(Failure::new(Reason::Configuration, error));
+            let mut state = parse_state(&path, &bytes).or_exit(ExitReason::DataDirectory)?;
+            if state.nodes.len() != usize::from(count) {
+                let found = state.nodes.len();
+                let error =
+                    LayoutError::NodeCountMismatch { dir: dir.to_owned(), found, requested: count };
+                return Err(ExitError::new(ExitReason::Configuration, error));
             }
-            if memory.nodes.iter().any(|node| node.ports().contains(&None)) {
-                add_ports(&mut memory).or_exit(Reason::DataDirectory)?;
-                write(&path, &memory)?;
+            if state.nodes.iter().any(|node| node.ports().contains(&None)) {
+                assign_missing_ports(&mut state).or_exit(ExitReason::DataDirectory)?;
+                save_state(&path, &state)?;
             }
-            Ok(memory)
+            Ok(state)
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let memory = fresh(dir, count).or_exit(Reason::DataDirectory)?;
-            write(&path, &memory)?;
-            Ok(memory)
+            let state = new_state(dir, count).or_exit(ExitReason::DataDirectory)?;
+            save_state(&path, &state)?;
+            Ok(state)
         }
         Err(error) => Err(error)
             .with_context(|| format!("cannot read {}", path.display()))
-            .or_exit(Reason::DataDirectory),
+            .or_exit(ExitReason::DataDirectory),
     }
 }
 
-fn write(path: &Path, memory: &Memory) -> Result<(), Failure> {
-    let json = serde_json::to_vec_pretty(memory).context("cannot write JSON")?;
-    files::replace(path, &json, Access::Public)
+fn save_state(path: &Path, state: &DevState) -> Result<(), ExitError> {
+    let json = serde_json::to_vec_pretty(state).context("cannot write JSON")?;
+    files::write_atomic(path, &json, FileMode::Public)
         .with_context(|| format!("cannot write {}", path.display()))
-        .or_exit(Reason::DataDirectory)
+        .or_exit(ExitReason::DataDirectory)
 }
 
 /// Gives the nodes of an earlier release's memory the ports that they lack.
-fn add_ports(memory: &mut Memory) -> Result<(), LayoutError> {
-    let count = u16::try_from(memory.nodes.len()).unwrap_or(u16::MAX);
-    let known: Vec<u16> = memory.nodes.iter().flat_map(NodeMemory::ports).flatten().collect();
+fn assign_missing_ports(state: &mut DevState) -> Result<(), LayoutError> {
+    let count = u16::try_from(state.nodes.len()).unwrap_or(u16::MAX);
+    let assigned: Vec<u16> = state.nodes.iter().flat_map(DevNodeState::ports).flatten().collect();
     // More than are needed: some may be known ones, which are free while no node runs.
-    let picked = ports::pick(count.saturating_mul(5)).ok_or(LayoutError::NoPort)?;
-    let mut ports = picked.into_iter().filter(|port| !known.contains(port));
-    for node in &mut memory.nodes {
+    let picked = ports::pick_free(count.saturating_mul(5)).ok_or(LayoutError::NoFreePort)?;
+    let mut ports = picked.into_iter().filter(|port| !assigned.contains(port));
+    for node in &mut state.nodes {
         node.admin_port = node.admin_port.or_else(|| ports.next());
         node.mqtt_port = node.mqtt_port.or_else(|| ports.next());
         node.mosaic_port = node.mosaic_port.or_else(|| ports.next());
@@ -414,44 +417,49 @@ fn add_ports(memory: &mut Memory) -> Result<(), LayoutError> {
     Ok(())
 }
 
-fn parse(path: &Path, bytes: &[u8]) -> Result<Memory, LayoutError> {
-    let damaged = |source| LayoutError::Damaged { path: path.to_owned(), source };
-    let memory: Memory = serde_json::from_slice(bytes).map_err(|error| damaged(Some(error)))?;
-    let ids_in_order = memory.nodes.iter().map(|node| node.id).eq((1..).take(memory.nodes.len()));
-    let cluster_id = cluster_id::parse(&memory.cluster_id);
-    if memory.format != FORMAT || !ids_in_order || cluster_id.is_none() {
-        return Err(damaged(None));
+fn parse_state(path: &Path, bytes: &[u8]) -> Result<DevState, LayoutError> {
+    let corrupt = |source| LayoutError::CorruptState { path: path.to_owned(), source };
+    let state: DevState = serde_json::from_slice(bytes).map_err(|error| corrupt(Some(error)))?;
+    let ids_in_order = state.nodes.iter().map(|node| node.id).eq((1..).take(state.nodes.len()));
+    let cluster_id = cluster_id::parse(&state.cluster_id);
+    if state.format != FORMAT_VERSION || !ids_in_order || cluster_id.is_none() {
+        return Err(corrupt(None));
     }
-    Ok(memory)
+    Ok(state)
 }
 
-fn fresh(dir: &Path, count: u16) -> Result<Memory, LayoutError> {
-    let ours = (1..=count).map(|id| dir.join(format!("node-{id}"))).chain([dir.join("tls")]);
-    if let Some(path) = ours.into_iter().find(|path| path.exists()) {
-        return Err(LayoutError::Foreign(path));
+fn new_state(dir: &Path, count: u16) -> Result<DevState, LayoutError> {
+    let managed_paths =
+        (1..=count).map(|id| dir.join(format!("node-{id}"))).chain([dir.join("tls")]);
+    if let Some(path) = managed_paths.into_iter().find(|path| path.exists()) {
+        return Err(LayoutError::NotDevDirectory(path));
     }
     let mut cluster_id = [0; 16];
     getrandom::fill(&mut cluster_id).expect("the operating system gives randomness");
-    let ports = ports::pick(count * 4).ok_or(LayoutError::NoPort)?;
-    let nodes = (1..).zip(ports.chunks_exact(4)).map(|(id, ports)| NodeMemory {
+    let ports = ports::pick_free(count * 4).ok_or(LayoutError::NoFreePort)?;
+    let nodes = (1..).zip(ports.chunks_exact(4)).map(|(id, ports)| DevNodeState {
         id,
         peer_port: ports[0],
         admin_port: Some(ports[1]),
         mqtt_port: Some(ports[2]),
         mosaic_port: Some(ports[3]),
     });
-    Ok(Memory { format: FORMAT, cluster_id: hex::encode(cluster_id), nodes: nodes.collect() })
+    Ok(DevState {
+        format: FORMAT_VERSION,
+        cluster_id: hex::encode(cluster_id),
+        nodes: nodes.collect(),
+    })
 }
 
 /// Makes the operators' token, unless it is there.
-fn make_token(path: &Path) -> Result<(), Failure> {
+fn ensure_admin_token(path: &Path) -> Result<(), ExitError> {
     let mut secret = [0; 32];
     getrandom::fill(&mut secret).expect("the operating system gives randomness");
     let text = format!("{}\n", hex::encode(secret));
-    match files::create(path, text.as_bytes(), Access::Private) {
+    match files::create_new(path, text.as_bytes(), FileMode::Private) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error)
             .with_context(|| format!("cannot write {}", path.display()))
-            .or_exit(Reason::DataDirectory),
+            .or_exit(ExitReason::DataDirectory),
         _ => Ok(()),
     }
 }
@@ -465,7 +473,7 @@ fn to_toml(mut config: Config) -> Result<String, toml::ser::Error> {
     let changed = limits.iter().filter(|(key, value)| defaults.get(*key) != Some(value));
     config.cluster.ignore_drift = changed.map(|(key, _)| format!("limits.{key}")).collect();
     let mut table = toml::Table::try_from(&config)?;
-    for key in crate::config::drift::KEYS {
+    for key in crate::config::drift::BOOTSTRAP_KEYS {
         if let Some((section, name)) = key.split_once('.')
             && section != "cluster"
             && !config.cluster.ignore_drift.iter().any(|initial| initial == key)

@@ -26,15 +26,15 @@ use std::fs::{File, OpenOptions, TryLockError};
 
 use anyhow::Context as _;
 
-use self::layout::Layout;
-pub(crate) use self::{args::DevArgs, found::find};
+use self::layout::DevLayout;
+pub(crate) use self::{args::DevArgs, found::read_manifest};
 use crate::{
-    exit::{Failure, OrExit as _, Reason},
+    exit::{ExitError, ExitReason, OrExit as _},
     files,
 };
 
 /// The lock of the whole directory.
-const LOCK: &str = "dev.lock";
+const LOCK_FILE: &str = "dev.lock";
 
 /// Why no cluster was started.
 #[derive(Debug, thiserror::Error)]
@@ -42,14 +42,14 @@ const LOCK: &str = "dev.lock";
 pub(crate) enum DevError {
     /// Another `dev` runs here.
     #[error("a `heliograph dev` runs on {0} already; stop it first, or choose another --data-dir")]
-    Running(std::path::PathBuf),
+    AlreadyRunning(std::path::PathBuf),
 }
 
 /// Runs the command until a signal ends it.
-pub(crate) fn run(args: &DevArgs) -> Result<(), Failure> {
-    let _lock = lock(args)?;
-    let layout = Layout::open(args)?;
-    taken::refuse_taken(&layout)?;
+pub(crate) fn run(args: &DevArgs) -> Result<(), ExitError> {
+    let _lock = acquire_lock(args)?;
+    let layout = DevLayout::open(args)?;
+    taken::ensure_ports_free(&layout)?;
     layout.write_configs()?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
@@ -59,24 +59,24 @@ pub(crate) fn run(args: &DevArgs) -> Result<(), Failure> {
     runtime.block_on(supervisor::run(&layout))
 }
 
-fn lock(args: &DevArgs) -> Result<File, Failure> {
+fn acquire_lock(args: &DevArgs) -> Result<File, ExitError> {
     let dir = &args.data_dir;
-    let unusable = || format!("cannot use the data directory {}", dir.display());
-    files::private_dir(dir).with_context(unusable).or_exit(Reason::DataDirectory)?;
-    let lock = OpenOptions::new()
+    let context = || format!("cannot use the data directory {}", dir.display());
+    files::create_private_dir(dir).with_context(context).or_exit(ExitReason::DataDirectory)?;
+    let file = OpenOptions::new()
         .create(true)
         .truncate(false)
         .write(true)
-        .open(dir.join(LOCK))
-        .with_context(unusable)
-        .or_exit(Reason::DataDirectory)?;
-    match lock.try_lock() {
-        Ok(()) => Ok(lock),
+        .open(dir.join(LOCK_FILE))
+        .with_context(context)
+        .or_exit(ExitReason::DataDirectory)?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => {
-            Err(Failure::new(Reason::DataDirectory, DevError::Running(dir.clone())))
+            Err(ExitError::new(ExitReason::DataDirectory, DevError::AlreadyRunning(dir.clone())))
         }
         Err(TryLockError::Error(error)) => {
-            Err(error).with_context(unusable).or_exit(Reason::DataDirectory)
+            Err(error).with_context(context).or_exit(ExitReason::DataDirectory)
         }
     }
 }

@@ -7,22 +7,26 @@ use std::{
 
 /// Where peer ports are looked for: below the range that systems hand out to outgoing connections
 /// (32768 on Linux), so that a remembered port is still free at the next start.
-const FIRST: u16 = 20_000;
+const PORT_RANGE_START: u16 = 20_000;
 /// The end of that range.
-const END: u16 = 32_000;
+const PORT_RANGE_END: u16 = 32_000;
 /// How many ports are tried for each node before giving up.
-const TRIES: usize = 200;
+const ATTEMPTS_PER_PORT: usize = 200;
 /// Ports that a process looks at first: another one that starts a cluster at the same moment looks
 /// at others, or both might find the same one free.
-const BLOCK: u16 = 48;
+const PORTS_PER_BLOCK: u16 = 48;
 
 /// Picks `count` ports that are free for UDP and TCP.
-pub(super) fn pick(count: u16) -> Option<Vec<u16>> {
+pub(super) fn pick_free(count: u16) -> Option<Vec<u16>> {
     let mut picked = Vec::with_capacity(usize::from(count));
-    let blocks = u32::from((END - FIRST) / BLOCK);
-    let own = u16::try_from(std::process::id() % blocks).expect("fewer blocks than ports");
-    let mut ranges = vec![(FIRST + own * BLOCK, BLOCK); TRIES / 2];
-    ranges.resize(usize::from(count) * TRIES, (FIRST, END - FIRST));
+    let blocks = u32::from((PORT_RANGE_END - PORT_RANGE_START) / PORTS_PER_BLOCK);
+    let block = u16::try_from(std::process::id() % blocks).expect("fewer blocks than ports");
+    let mut ranges =
+        vec![(PORT_RANGE_START + block * PORTS_PER_BLOCK, PORTS_PER_BLOCK); ATTEMPTS_PER_PORT / 2];
+    ranges.resize(
+        usize::from(count) * ATTEMPTS_PER_PORT,
+        (PORT_RANGE_START, PORT_RANGE_END - PORT_RANGE_START),
+    );
     for (first, length) in ranges {
         if picked.len() == usize::from(count) {
             break;
@@ -30,7 +34,7 @@ pub(super) fn pick(count: u16) -> Option<Vec<u16>> {
         let mut bytes = [0; 2];
         getrandom::fill(&mut bytes).expect("the operating system gives randomness");
         let port = first + u16::from_le_bytes(bytes) % length;
-        if !picked.contains(&port) && bind_both((Ipv4Addr::LOCALHOST, port).into()).is_ok() {
+        if !picked.contains(&port) && bind_tcp_and_udp((Ipv4Addr::LOCALHOST, port).into()).is_ok() {
             picked.push(port);
         }
     }
@@ -38,7 +42,7 @@ pub(super) fn pick(count: u16) -> Option<Vec<u16>> {
 }
 
 /// Fails where either protocol has the port.
-pub(super) fn bind_both(address: SocketAddr) -> io::Result<()> {
+pub(super) fn bind_tcp_and_udp(address: SocketAddr) -> io::Result<()> {
     let _tcp = TcpListener::bind(address)?;
     UdpSocket::bind(address).map(drop)
 }
@@ -49,17 +53,17 @@ mod tests {
 
     #[test]
     fn picked_ports_are_distinct_and_free() {
-        let ports = pick(9).unwrap();
+        let ports = pick_free(9).unwrap();
         let distinct: std::collections::BTreeSet<_> = ports.iter().collect();
         assert_eq!(distinct.len(), 9);
-        assert!(ports.iter().all(|port| (FIRST..END).contains(port)));
+        assert!(ports.iter().all(|port| (PORT_RANGE_START..PORT_RANGE_END).contains(port)));
     }
 
     #[test]
-    fn a_port_taken_by_either_protocol_is_taken() {
+    fn bind_fails_if_tcp_or_udp_port_is_in_use() {
         let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        assert!(bind_both(tcp.local_addr().unwrap()).is_err());
+        assert!(bind_tcp_and_udp(tcp.local_addr().unwrap()).is_err());
         let udp = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        assert!(bind_both(udp.local_addr().unwrap()).is_err());
+        assert!(bind_tcp_and_udp(udp.local_addr().unwrap()).is_err());
     }
 }

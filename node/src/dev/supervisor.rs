@@ -19,51 +19,51 @@ use tokio::{
 };
 
 use super::{
-    child::{NodeProcess, Wanted, tail},
+    child::{DesiredState, NodeProcess, tail_log},
     conversation,
-    layout::{Layout, NODE_SHUTDOWN, NodeLayout},
-    ready::{self, Answer},
+    layout::{DevLayout, NODE_SHUTDOWN_TIMEOUT, NodeLayout},
+    ready::{self, Readiness},
 };
 use crate::{
-    console::{self, say},
-    exit::{Failure, OrExit as _, Reason},
-    files::{self, Access},
+    console::{self, outln},
+    exit::{ExitError, ExitReason, OrExit as _},
+    files::{self, FileMode},
     signals::Signals,
 };
 
 /// How long the nodes are waited for before they are killed: their own deadline and a little.
-const STOP_DEADLINE: Duration = NODE_SHUTDOWN.saturating_add(Duration::from_secs(3));
+const STOP_TIMEOUT: Duration = NODE_SHUTDOWN_TIMEOUT.saturating_add(Duration::from_secs(3));
 /// How long until all nodes must be ready. An unoptimised build on a busy machine that has much
 /// log to replay needs most of it.
-const READY_DEADLINE: Duration = Duration::from_secs(120);
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Why the cluster does not run (any more).
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum SupervisorError {
     /// A node ended before all were ready.
-    #[error("node {node} ended ({how}) before the cluster was ready; its log is {log}")]
-    EndedEarly {
+    #[error("node {node} ended ({exit_status}) before the cluster was ready; its log is {log}")]
+    ExitedEarly {
         /// Which.
         node: u16,
         /// How.
-        how: String,
+        exit_status: String,
         /// Where to look.
         log: PathBuf,
     },
     /// Not all nodes got ready.
-    #[error("node {node} was not ready after {} seconds: {why}; its log is {log}", READY_DEADLINE.as_secs())]
+    #[error("node {node} was not ready after {} seconds: {reason}; its log is {log}", READY_TIMEOUT.as_secs())]
     NotReady {
         /// Which.
         node: u16,
         /// What it said last.
-        why: String,
+        reason: String,
         /// Where to look.
         log: PathBuf,
     },
     /// No node is left.
     #[error("all nodes have ended; start again on the same --data-dir to go on")]
-    NoneLeft,
+    AllNodesExited,
     /// A second signal came.
     #[error("interrupted: the nodes were killed")]
     Interrupted,
@@ -71,15 +71,15 @@ pub(crate) enum SupervisorError {
 
 /// What is in `cluster.json`.
 #[derive(Serialize)]
-struct Cluster {
+struct ManifestFile {
     format: u32,
     admin_token_file: PathBuf,
     mosaic_key: Option<String>,
-    nodes: Vec<Running>,
+    nodes: Vec<ManifestEntry>,
 }
 
 #[derive(Serialize)]
-struct Running {
+struct ManifestEntry {
     id: u16,
     pid: u32,
     http_url: String,
@@ -91,74 +91,74 @@ struct Running {
     log: PathBuf,
 }
 
-type Ended = (u16, io::Result<ExitStatus>);
+type NodeExit = (u16, io::Result<ExitStatus>);
 
 struct Supervisor<'a> {
-    layout: &'a Layout,
+    layout: &'a DevLayout,
     program: PathBuf,
     pids: BTreeMap<u16, u32>,
-    running: JoinSet<Ended>,
-    wanted: watch::Sender<Wanted>,
+    processes: JoinSet<NodeExit>,
+    desired_state: watch::Sender<DesiredState>,
     /// By what Mosaic clients know the cluster.
     mosaic_key: Option<String>,
     /// Asks for the nodes that have ended.
-    bring_back: Signal,
+    restart_signal: Signal,
 }
 
 /// Runs the cluster until a signal, or until no node is left.
-pub(super) async fn run(layout: &Layout) -> Result<(), Failure> {
+pub(super) async fn run(layout: &DevLayout) -> Result<(), ExitError> {
     let mut signals = Signals::listen().context("cannot listen for signals")?;
     let program = std::env::current_exe().context("cannot find this program's own file")?;
-    remove(&layout.cluster_file())?;
+    remove_if_exists(&layout.manifest_path())?;
     let mut supervisor = Supervisor {
         layout,
         program,
         pids: BTreeMap::new(),
-        running: JoinSet::new(),
-        wanted: watch::Sender::new(Wanted::Run),
+        processes: JoinSet::new(),
+        desired_state: watch::Sender::new(DesiredState::Run),
         mosaic_key: None,
-        bring_back: signal(SignalKind::user_defined1()).context("cannot listen for signals")?,
+        restart_signal: signal(SignalKind::user_defined1()).context("cannot listen for signals")?,
     };
-    let outcome = supervisor.start_and_watch(&mut signals).await;
+    let result = supervisor.start_and_watch(&mut signals).await;
     let stopped = supervisor.stop(&mut signals).await;
-    let removed = remove(&layout.cluster_file());
-    outcome.and(stopped).and(removed)
+    let removed = remove_if_exists(&layout.manifest_path());
+    result.and(stopped).and(removed)
 }
 
 impl Supervisor<'_> {
-    async fn start_and_watch(&mut self, signals: &mut Signals) -> Result<(), Failure> {
-        say!("Starting {} nodes on {} …", self.layout.nodes.len(), self.layout.dir.display());
+    async fn start_and_watch(&mut self, signals: &mut Signals) -> Result<(), ExitError> {
+        outln!("Starting {} nodes on {} …", self.layout.nodes.len(), self.layout.dir.display());
         self.start_missing()?;
-        if !self.get_ready(signals).await? {
+        if !self.wait_until_ready(signals).await? {
             return Ok(());
         }
-        self.mosaic_key = ready::mosaic_key(self.layout.nodes[0].http).await;
-        self.write_cluster_file()?;
+        self.mosaic_key = ready::wait_for_mosaic_key(self.layout.nodes[0].http).await;
+        self.write_manifest()?;
         conversation::print(self.layout, &self.pids);
         self.watch(signals).await
     }
 
     /// Starts all nodes that do not run.
-    fn start_missing(&mut self) -> Result<Vec<u16>, Failure> {
+    fn start_missing(&mut self) -> Result<Vec<u16>, ExitError> {
         let layout = self.layout;
         let missing = layout.nodes.iter().filter(|node| !self.pids.contains_key(&node.id));
         let missing: Vec<&NodeLayout> = missing.collect();
         for node in &missing {
-            let process = NodeProcess::start(&self.program, node)
+            let process = NodeProcess::spawn(&self.program, node)
                 .with_context(|| format!("cannot start node {}", node.id))?;
             self.pids.insert(node.id, process.pid);
-            self.running.spawn(process.run(self.wanted.subscribe()));
+            self.processes.spawn(process.run(self.desired_state.subscribe()));
         }
         Ok(missing.iter().map(|node| node.id).collect())
     }
 
     /// Waits until all nodes are ready; answers false when a signal came first.
-    async fn get_ready(&mut self, signals: &mut Signals) -> Result<bool, Failure> {
-        let deadline = Instant::now() + READY_DEADLINE;
-        let mut waiting = JoinSet::new();
+    async fn wait_until_ready(&mut self, signals: &mut Signals) -> Result<bool, ExitError> {
+        let deadline = Instant::now() + READY_TIMEOUT;
+        let mut probes = JoinSet::new();
         for (index, node) in self.layout.nodes.iter().enumerate() {
             let address = node.http;
-            waiting.spawn(async move { (index, ready::wait(address, deadline).await) });
+            probes.spawn(async move { (index, ready::wait_until_ready(address, deadline).await) });
         }
         let bar = console::progress_bar(
             "  {spinner} {pos} of {len} nodes ready ({elapsed})",
@@ -168,20 +168,20 @@ impl Supervisor<'_> {
             tokio::select! {
                 // A person's wish first, then bad news, then good.
                 biased;
-                _ = signals.next() => return Ok(false),
-                Some(ended) = self.running.join_next() => {
+                _ = signals.recv() => return Ok(false),
+                Some(exit) = self.processes.join_next() => {
                     bar.finish_and_clear();
-                    let (node, status) = ended.context("the watch over a node failed")?;
-                    return Err(self.ended_early(node, &status));
+                    let (node, status) = exit.context("the watch over a node failed")?;
+                    return Err(self.early_exit_error(node, &status));
                 }
-                answer = waiting.join_next() => match answer {
+                readiness = probes.join_next() => match readiness {
                     None => break,
-                    Some(answer) => {
-                        let (index, answer) = answer.context("asking a node failed")?;
+                    Some(readiness) => {
+                        let (index, readiness) = readiness.context("asking a node failed")?;
                         let node = &self.layout.nodes[index];
-                        refuse_unready(node, answer)?;
+                        ensure_ready(node, readiness)?;
                         bar.inc(1);
-                        bar.suspend(|| say!("  node {} is ready: {}", node.id, node.http_url()));
+                        bar.suspend(|| outln!("  node {} is ready: {}", node.id, node.http_url()));
                     }
                 },
             }
@@ -190,54 +190,54 @@ impl Supervisor<'_> {
         Ok(true)
     }
 
-    async fn watch(&mut self, signals: &mut Signals) -> Result<(), Failure> {
+    async fn watch(&mut self, signals: &mut Signals) -> Result<(), ExitError> {
         loop {
             tokio::select! {
                 biased;
-                _ = signals.next() => return Ok(()),
-                ended = self.running.join_next() => {
-                    let Some(ended) = ended else {
-                        return Err(Failure::new(Reason::Failed, SupervisorError::NoneLeft));
+                _ = signals.recv() => return Ok(()),
+                exit = self.processes.join_next() => {
+                    let Some(exit) = exit else {
+                        return Err(ExitError::new(ExitReason::RuntimeFailure, SupervisorError::AllNodesExited));
                     };
-                    let (id, status) = ended.context("the watch over a node failed")?;
+                    let (id, status) = exit.context("the watch over a node failed")?;
                     self.pids.remove(&id);
-                    self.report_end(id, &status);
+                    self.report_exit(id, &status);
                 }
-                _ = self.bring_back.recv() => {
+                _ = self.restart_signal.recv() => {
                     for id in self.start_missing()? {
-                        say!("node {id} starts again");
+                        outln!("node {id} starts again");
                     }
-                    self.write_cluster_file()?;
+                    self.write_manifest()?;
                 }
             }
         }
     }
 
     /// Stops what runs: cleanly, then by force.
-    async fn stop(&mut self, signals: &mut Signals) -> Result<(), Failure> {
-        if self.running.is_empty() {
+    async fn stop(&mut self, signals: &mut Signals) -> Result<(), ExitError> {
+        if self.processes.is_empty() {
             return Ok(());
         }
-        say!("\nStopping {} nodes …", self.running.len());
-        self.wanted.send_replace(Wanted::Terminate);
-        let deadline = Instant::now() + STOP_DEADLINE;
+        outln!("\nStopping {} nodes …", self.processes.len());
+        self.desired_state.send_replace(DesiredState::Terminate);
+        let deadline = Instant::now() + STOP_TIMEOUT;
         loop {
             tokio::select! {
                 biased;
-                ended = self.running.join_next() => match ended {
+                exit = self.processes.join_next() => match exit {
                     None => return Ok(()),
                     Some(Ok((id, status))) if !status.as_ref().is_ok_and(ExitStatus::success) => {
-                        self.report_end(id, &status);
+                        self.report_exit(id, &status);
                     }
                     Some(_) => {}
                 },
-                _ = signals.next() => {
+                _ = signals.recv() => {
                     self.kill().await;
-                    return Err(Failure::new(Reason::Interrupted, SupervisorError::Interrupted));
+                    return Err(ExitError::new(ExitReason::Interrupted, SupervisorError::Interrupted));
                 }
                 () = tokio::time::sleep_until(deadline) => {
-                    let late = self.running.len();
-                    say!("{late} nodes did not stop within {} s: killed", STOP_DEADLINE.as_secs());
+                    let remaining = self.processes.len();
+                    outln!("{remaining} nodes did not stop within {} s: killed", STOP_TIMEOUT.as_secs());
                     self.kill().await;
                     return Ok(());
                 }
@@ -246,8 +246,8 @@ impl Supervisor<'_> {
     }
 
     async fn kill(&mut self) {
-        self.wanted.send_replace(Wanted::Kill);
-        while self.running.join_next().await.is_some() {}
+        self.desired_state.send_replace(DesiredState::Kill);
+        while self.processes.join_next().await.is_some() {}
     }
 
     fn node(&self, id: u16) -> &NodeLayout {
@@ -255,62 +255,68 @@ impl Supervisor<'_> {
         self.layout.nodes.iter().find(find).expect("only nodes of the layout are started")
     }
 
-    fn ended_early(&self, id: u16, status: &io::Result<ExitStatus>) -> Failure {
-        let log = self.node(id).log();
+    fn early_exit_error(&self, id: u16, status: &io::Result<ExitStatus>) -> ExitError {
+        let log = self.node(id).log_path();
         print_tail(&log);
-        let how = describe(status);
-        Failure::new(Reason::Failed, SupervisorError::EndedEarly { node: id, how, log })
+        let exit_status = format_exit_status(status);
+        ExitError::new(
+            ExitReason::RuntimeFailure,
+            SupervisorError::ExitedEarly { node: id, exit_status, log },
+        )
     }
 
-    fn report_end(&self, id: u16, status: &io::Result<ExitStatus>) {
+    fn report_exit(&self, id: u16, status: &io::Result<ExitStatus>) {
         let node = self.node(id);
-        say!("\nnode {id} has ended: {}. Its last log lines:", describe(status));
-        print_tail(&node.log());
-        if *self.wanted.borrow() == Wanted::Run {
-            say!("{} nodes go on. To bring it back:", self.running.len());
-            say!("  kill -USR1 {}", std::process::id());
+        outln!("\nnode {id} has ended: {}. Its last log lines:", format_exit_status(status));
+        print_tail(&node.log_path());
+        if *self.desired_state.borrow() == DesiredState::Run {
+            outln!("{} nodes go on. To bring it back:", self.processes.len());
+            outln!("  kill -USR1 {}", std::process::id());
         }
     }
 
-    fn write_cluster_file(&self) -> Result<(), Failure> {
-        let running = |node: &NodeLayout| Running {
+    fn write_manifest(&self) -> Result<(), ExitError> {
+        let entry = |node: &NodeLayout| ManifestEntry {
             id: node.id,
             pid: self.pids.get(&node.id).copied().unwrap_or_default(),
             http_url: node.http_url(),
             admin_url: node.admin_url(),
             mqtt_url: node.mqtt_url(),
             mosaic_url: node.mosaic_url(),
-            data_dir: node.data(),
-            config: node.config(),
-            log: node.log(),
+            data_dir: node.data_dir(),
+            config: node.config_path(),
+            log: node.log_path(),
         };
-        let cluster = Cluster {
+        let manifest = ManifestFile {
             format: 1,
-            admin_token_file: self.layout.token_file(),
+            admin_token_file: self.layout.token_path(),
             mosaic_key: self.mosaic_key.clone(),
-            nodes: self.layout.nodes.iter().map(running).collect(),
+            nodes: self.layout.nodes.iter().map(entry).collect(),
         };
-        let mut json = serde_json::to_vec_pretty(&cluster).context("cannot write JSON")?;
+        let mut json = serde_json::to_vec_pretty(&manifest).context("cannot write JSON")?;
         json.push(b'\n');
-        let path = self.layout.cluster_file();
-        files::replace(&path, &json, Access::Public)
+        let path = self.layout.manifest_path();
+        files::write_atomic(&path, &json, FileMode::Public)
             .with_context(|| format!("cannot write {}", path.display()))
-            .or_exit(Reason::DataDirectory)
+            .or_exit(ExitReason::DataDirectory)
     }
 }
 
-fn refuse_unready(node: &NodeLayout, answer: Answer) -> Result<(), Failure> {
-    let why = match answer {
-        Answer::Ready => return Ok(()),
-        Answer::NotReady(why) => why,
-        Answer::Silent => "it does not answer".to_owned(),
+fn ensure_ready(node: &NodeLayout, readiness: Readiness) -> Result<(), ExitError> {
+    let reason = match readiness {
+        Readiness::Ready => return Ok(()),
+        Readiness::NotReady(reason) => reason,
+        Readiness::Unreachable => "it does not answer".to_owned(),
     };
-    let log = node.log();
+    let log = node.log_path();
     print_tail(&log);
-    Err(Failure::new(Reason::Cluster, SupervisorError::NotReady { node: node.id, why, log }))
+    Err(ExitError::new(
+        ExitReason::Cluster,
+        SupervisorError::NotReady { node: node.id, reason, log },
+    ))
 }
 
-fn describe(status: &io::Result<ExitStatus>) -> String {
+fn format_exit_status(status: &io::Result<ExitStatus>) -> String {
     match status {
         Ok(status) => status.to_string(),
         Err(error) => error.to_string(),
@@ -318,16 +324,16 @@ fn describe(status: &io::Result<ExitStatus>) -> String {
 }
 
 fn print_tail(log: &Path) {
-    for line in tail(log) {
-        say!("  | {line}");
+    for line in tail_log(log) {
+        outln!("  | {line}");
     }
 }
 
-fn remove(path: &Path) -> Result<(), Failure> {
+fn remove_if_exists(path: &Path) -> Result<(), ExitError> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error)
             .with_context(|| format!("cannot remove {}", path.display()))
-            .or_exit(Reason::DataDirectory),
+            .or_exit(ExitReason::DataDirectory),
         _ => Ok(()),
     }
 }

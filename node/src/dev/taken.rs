@@ -5,13 +5,13 @@ use std::{
     net::{SocketAddr, TcpListener},
 };
 
-use super::{layout::Layout, ports::bind_both};
-use crate::exit::{Failure, Reason};
+use super::{layout::DevLayout, ports::bind_tcp_and_udp};
+use crate::exit::{ExitError, ExitReason};
 
 /// A port that is taken.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub(crate) enum PortError {
+pub(crate) enum PortInUseError {
     /// Clients could not reach a node.
     #[error("node {node} needs port {} for HTTP, and it is taken ({source}); stop what uses it, or choose other ports with --http-port", .address.port())]
     Http {
@@ -45,20 +45,24 @@ pub(crate) enum PortError {
 }
 
 /// Refuses to start when any port of the cluster is taken.
-pub(super) fn refuse_taken(layout: &Layout) -> Result<(), Failure> {
+pub(super) fn ensure_ports_free(layout: &DevLayout) -> Result<(), ExitError> {
     for node in &layout.nodes {
         let (node, http, peer, admin) = (node.id, node.http, node.peer, node.admin);
         TcpListener::bind(http)
             .map(drop)
-            .map_err(|source| PortError::Http { node, address: http, source })
+            .map_err(|source| PortInUseError::Http { node, address: http, source })
             .and_then(|()| {
-                bind_both(peer).map_err(|source| PortError::Peer { node, address: peer, source })
+                bind_tcp_and_udp(peer).map_err(|source| PortInUseError::Peer {
+                    node,
+                    address: peer,
+                    source,
+                })
             })
             .and_then(|()| {
-                let taken = |source| PortError::Admin { node, address: admin, source };
-                TcpListener::bind(admin).map(drop).map_err(taken)
+                let in_use = |source| PortInUseError::Admin { node, address: admin, source };
+                TcpListener::bind(admin).map(drop).map_err(in_use)
             })
-            .map_err(|error| Failure::new(Reason::AddressInUse, error))?;
+            .map_err(|error| ExitError::new(ExitReason::AddressInUse, error))?;
     }
     Ok(())
 }

@@ -23,9 +23,9 @@ pub(super) enum DevicesCommand {
     /// List invitations
     Invitations(ListArgs),
     /// Withdraw an invitation; who came in by it stays
-    Withdraw(WithdrawArgs),
+    Withdraw(RevokeInvitationArgs),
     /// Let a phone in whose device id belongs to another key: it shows a code
-    Release(ReleaseArgs),
+    Release(ApproveTakeoverArgs),
     /// List phones that wait for that
     Waiting(ListArgs),
     /// List registered devices
@@ -86,23 +86,23 @@ pub(super) struct QuotaArgs {
     #[arg(value_name = "ID")]
     pub(super) device: String,
     /// Messages of it that may wait for others: a number, or none for no bound
-    #[arg(long, value_name = "COUNT", value_parser = count_or_none)]
-    pub(super) stored_messages: Option<Granted<u32>>,
+    #[arg(long, value_name = "COUNT", value_parser = parse_count_or_none)]
+    pub(super) stored_messages: Option<QuotaValue<u32>>,
     /// What they may take: a size such as 1GiB, or none for no bound
-    #[arg(long, value_name = "SIZE", value_parser = size_or_none)]
-    pub(super) stored_size: Option<Granted<u64>>,
+    #[arg(long, value_name = "SIZE", value_parser = parse_size_or_none)]
+    pub(super) stored_size: Option<QuotaValue<u64>>,
     /// What files of it may take: a size, or none for no bound
-    #[arg(long, value_name = "SIZE", value_parser = size_or_none)]
-    pub(super) files_size: Option<Granted<u64>>,
+    #[arg(long, value_name = "SIZE", value_parser = parse_size_or_none)]
+    pub(super) files_size: Option<QuotaValue<u64>>,
     /// Messages that may wait for it
-    #[arg(long, value_name = "COUNT", value_parser = count)]
-    pub(super) mailbox_messages: Option<Granted<u32>>,
+    #[arg(long, value_name = "COUNT", value_parser = parse_count)]
+    pub(super) mailbox_messages: Option<QuotaValue<u32>>,
     /// What they may take
-    #[arg(long, value_name = "SIZE", value_parser = size)]
-    pub(super) mailbox_size: Option<Granted<u64>>,
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    pub(super) mailbox_size: Option<QuotaValue<u64>>,
     /// Bytes a second at one node, each way, or none for no bound
-    #[arg(long, value_name = "SIZE", value_parser = size_or_none)]
-    pub(super) rate: Option<Granted<u64>>,
+    #[arg(long, value_name = "SIZE", value_parser = parse_size_or_none)]
+    pub(super) rate: Option<QuotaValue<u64>>,
     /// Give all of it back
     #[arg(long)]
     pub(super) default: bool,
@@ -113,54 +113,56 @@ pub(super) struct QuotaArgs {
 
 /// A value of its own, or `None` for what all have.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Granted<T>(pub(super) Option<T>);
+pub(super) struct QuotaValue<T>(pub(super) Option<T>);
 
-fn granted<T>(
+fn parse_quota_value<T>(
     text: &str,
-    read: impl Fn(&str) -> Option<T>,
-    like: &str,
-) -> Result<Granted<T>, String> {
+    parse: impl Fn(&str) -> Option<T>,
+    expected: &str,
+) -> Result<QuotaValue<T>, String> {
     if text == "default" {
-        return Ok(Granted(None));
+        return Ok(QuotaValue(None));
     }
-    read(text).map(|value| Granted(Some(value))).ok_or_else(|| format!("write {like}, or default"))
+    parse(text)
+        .map(|value| QuotaValue(Some(value)))
+        .ok_or_else(|| format!("write {expected}, or default"))
 }
 
-fn count(text: &str) -> Result<Granted<u32>, String> {
-    granted(text, |text| text.parse().ok(), "a whole number")
+fn parse_count(text: &str) -> Result<QuotaValue<u32>, String> {
+    parse_quota_value(text, |text| text.parse().ok(), "a whole number")
 }
 
-fn count_or_none(text: &str) -> Result<Granted<u32>, String> {
-    let read = |text: &str| if text == "none" { Some(0) } else { text.parse().ok() };
-    granted(text, read, "a whole number, none")
+fn parse_count_or_none(text: &str) -> Result<QuotaValue<u32>, String> {
+    let parse = |text: &str| if text == "none" { Some(0) } else { text.parse().ok() };
+    parse_quota_value(text, parse, "a whole number, none")
 }
 
-fn size(text: &str) -> Result<Granted<u64>, String> {
-    granted(text, |text| text.parse().ok().map(Size::bytes), "a size such as 64MiB")
+fn parse_size(text: &str) -> Result<QuotaValue<u64>, String> {
+    parse_quota_value(text, |text| text.parse().ok().map(Size::bytes), "a size such as 64MiB")
 }
 
-fn size_or_none(text: &str) -> Result<Granted<u64>, String> {
-    let read = |text: &str| match text {
+fn parse_size_or_none(text: &str) -> Result<QuotaValue<u64>, String> {
+    let parse = |text: &str| match text {
         "none" => Some(0),
         text => text.parse().ok().map(Size::bytes),
     };
-    granted(text, read, "a size such as 64KiB, none")
+    parse_quota_value(text, parse, "a size such as 64KiB, none")
 }
 
 impl QuotaArgs {
     /// What the device has from now on, where it has `quota` now.
     pub(super) fn apply(&self, quota: Quota) -> Quota {
-        fn pick<T>(granted: Option<Granted<T>>, now: Option<T>) -> Option<T> {
-            granted.map_or(now, |Granted(value)| value)
+        fn pick<T>(requested: Option<QuotaValue<T>>, current: Option<T>) -> Option<T> {
+            requested.map_or(current, |QuotaValue(value)| value)
         }
-        let now = if self.default { Quota::default() } else { quota };
+        let current = if self.default { Quota::default() } else { quota };
         Quota {
-            stored_messages: pick(self.stored_messages, now.stored_messages),
-            stored_bytes: pick(self.stored_size, now.stored_bytes),
-            mailbox_messages: pick(self.mailbox_messages, now.mailbox_messages),
-            mailbox_bytes: pick(self.mailbox_size, now.mailbox_bytes),
-            rate: pick(self.rate, now.rate),
-            file_bytes: pick(self.files_size, now.file_bytes),
+            stored_messages: pick(self.stored_messages, current.stored_messages),
+            stored_bytes: pick(self.stored_size, current.stored_bytes),
+            mailbox_messages: pick(self.mailbox_messages, current.mailbox_messages),
+            mailbox_bytes: pick(self.mailbox_size, current.mailbox_bytes),
+            rate: pick(self.rate, current.rate),
+            file_bytes: pick(self.files_size, current.file_bytes),
         }
     }
 }
@@ -192,7 +194,7 @@ pub(super) struct ListArgs {
 
 /// Arguments of `devices withdraw`.
 #[derive(Debug, Args)]
-pub(super) struct WithdrawArgs {
+pub(super) struct RevokeInvitationArgs {
     /// The invitation's id, as the list shows it
     #[arg(value_name = "ID")]
     pub(super) id: String,
@@ -203,7 +205,7 @@ pub(super) struct WithdrawArgs {
 
 /// Arguments of `devices release`.
 #[derive(Debug, Args)]
-pub(super) struct ReleaseArgs {
+pub(super) struct ApproveTakeoverArgs {
     /// The code that the phone shows, such as 1234-5678
     #[arg(value_name = "CODE")]
     pub(super) code: String,

@@ -15,9 +15,9 @@ use serde_json::json;
 
 use crate::{
     clock,
-    config::{Config, drift::InForce},
-    console::{Output, say},
-    exit::{Failure, Reason},
+    config::{Config, drift::EffectiveConfig},
+    console::{OutputFormat, outln},
+    exit::{ExitError, ExitReason},
     pki::certificate,
     serve,
 };
@@ -29,99 +29,113 @@ pub(crate) struct DoctorArgs {
     #[arg(long, value_name = "FILE", default_value = "/etc/heliograph/heliograph.toml")]
     config: PathBuf,
     /// Lines for people, or one JSON object a line
-    #[arg(long, value_enum, default_value_t = Output::Text)]
-    output: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
+    output: OutputFormat,
 }
 
 /// How it is about something.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum State {
+enum Severity {
     Ok,
     /// The node works, and not as well as it could; or not for long.
     Warning,
     /// The node does not start, or is of no use.
-    Wrong,
+    #[serde(rename = "wrong")]
+    Error,
 }
 
 /// What was found, and what to do about it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 struct Finding {
-    what: &'static str,
-    state: State,
-    says: String,
+    #[serde(rename = "what")]
+    check: &'static str,
+    #[serde(rename = "state")]
+    severity: Severity,
+    #[serde(rename = "says")]
+    message: String,
     advice: Option<String>,
 }
 
 impl Finding {
-    fn ok(what: &'static str, says: impl Into<String>) -> Self {
-        Self { what, state: State::Ok, says: says.into(), advice: None }
+    fn ok(check: &'static str, message: impl Into<String>) -> Self {
+        Self { check, severity: Severity::Ok, message: message.into(), advice: None }
     }
 
-    fn warning(what: &'static str, says: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self { what, state: State::Warning, says: says.into(), advice: Some(advice.into()) }
+    fn warning(check: &'static str, message: impl Into<String>, advice: impl Into<String>) -> Self {
+        Self {
+            check,
+            severity: Severity::Warning,
+            message: message.into(),
+            advice: Some(advice.into()),
+        }
     }
 
-    fn wrong(what: &'static str, says: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self { what, state: State::Wrong, says: says.into(), advice: Some(advice.into()) }
+    fn error(check: &'static str, message: impl Into<String>, advice: impl Into<String>) -> Self {
+        Self {
+            check,
+            severity: Severity::Error,
+            message: message.into(),
+            advice: Some(advice.into()),
+        }
     }
 }
 
 /// Too much is wrong for a node.
 #[derive(Debug, thiserror::Error)]
 #[error("what is WRONG keeps the node from doing its work")]
-struct Sick;
+struct ChecksFailed;
 
 /// Runs the command.
-pub(crate) fn run(args: &DoctorArgs) -> Result<(), Failure> {
-    let mut is_sick = false;
+pub(crate) fn run(args: &DoctorArgs) -> Result<(), ExitError> {
+    let mut has_errors = false;
     let mut lacks_quorum = false;
-    let mut tell = |finding: Finding| {
-        is_sick |= finding.state == State::Wrong;
-        lacks_quorum |= finding.what == network::QUORUM;
-        print(args.output, &finding);
+    let mut report = |finding: Finding| {
+        has_errors |= finding.severity == Severity::Error;
+        lacks_quorum |= finding.check == network::QUORUM_CHECK;
+        print_finding(args.output, &finding);
     };
     match serve::load_config(&args.config) {
         Ok(config) => {
-            tell(files(&args.config, &config));
-            drift(&config).into_iter().for_each(&mut tell);
-            certificates(&config).into_iter().for_each(&mut tell);
-            machine::look(&config).into_iter().for_each(&mut tell);
-            network::look(&config, tell);
+            report(check_config(&args.config, &config));
+            check_drift(&config).into_iter().for_each(&mut report);
+            check_certificates(&config).into_iter().for_each(&mut report);
+            machine::run_checks(&config).into_iter().for_each(&mut report);
+            network::run_checks(&config, report);
         }
         Err(failure) => {
-            tell(Finding::wrong("configuration", failure.to_string(), "mend it, then ask again"));
+            report(Finding::error("configuration", failure.to_string(), "mend it, then ask again"));
         }
     }
     if lacks_quorum {
-        return Err(Failure::new(Reason::Unavailable, Sick));
+        return Err(ExitError::new(ExitReason::Unavailable, ChecksFailed));
     }
-    if is_sick {
-        return Err(Failure::new(Reason::Configuration, Sick));
+    if has_errors {
+        return Err(ExitError::new(ExitReason::Configuration, ChecksFailed));
     }
     Ok(())
 }
 
-fn print(output: Output, finding: &Finding) {
-    let Finding { what, state, says, advice } = finding;
-    if output == Output::Json {
-        return say!("{}", json!(finding));
+fn print_finding(output: OutputFormat, finding: &Finding) {
+    let Finding { check, severity, message, advice } = finding;
+    if output == OutputFormat::Json {
+        return outln!("{}", json!(finding));
     }
-    let state = match state {
-        State::Ok => "ok",
-        State::Warning => "warning",
-        State::Wrong => "WRONG",
+    let severity = match severity {
+        Severity::Ok => "ok",
+        Severity::Warning => "warning",
+        Severity::Error => "WRONG",
     };
-    say!("{state:<8} {what:<14} {says}");
+    outln!("{severity:<8} {check:<14} {message}");
     if let Some(advice) = advice {
-        say!("{:<8} {:<14} -> {advice}", "", "");
+        outln!("{:<8} {:<14} -> {advice}", "", "");
     }
 }
 
-fn files(path: &std::path::Path, config: &Config) -> Finding {
-    match serve::check(config) {
+fn check_config(path: &std::path::Path, config: &Config) -> Finding {
+    match serve::validate_files(config) {
         Ok(()) => Finding::ok("configuration", path.display().to_string()),
-        Err(failure) => Finding::wrong(
+        Err(failure) => Finding::error(
             "configuration",
             failure.to_string(),
             "mend what it names; files must be readable for the user that runs the node",
@@ -130,40 +144,42 @@ fn files(path: &std::path::Path, config: &Config) -> Finding {
 }
 
 /// Compares the configuration with the values that the node last saw in force.
-fn drift(config: &Config) -> Vec<Finding> {
-    const WHAT: &str = "drift";
+fn check_drift(config: &Config) -> Vec<Finding> {
+    const CHECK: &str = "drift";
     // A node that has not joined a cluster has nothing to compare with.
-    let Some(in_force) = InForce::load(&config.node.data_dir) else { return Vec::new() };
-    let drift = in_force.drift(config);
+    let Some(effective) = EffectiveConfig::load(&config.node.data_dir) else { return Vec::new() };
+    let drift = effective.drift(config);
     if drift.is_empty() {
-        return vec![Finding::ok(WHAT, "the configuration matches the cluster")];
+        return vec![Finding::ok(CHECK, "the configuration matches the cluster")];
     }
-    drift.into_iter().map(|drift| Finding::warning(WHAT, drift.problem, drift.fix)).collect()
+    drift.into_iter().map(|drift| Finding::warning(CHECK, drift.problem, drift.fix)).collect()
 }
 
-fn certificates(config: &Config) -> Vec<Finding> {
+fn check_certificates(config: &Config) -> Vec<Finding> {
     let now = clock::since_epoch().as_secs();
-    let end = |path: &PathBuf| certificate::first_end(&fs::read(path).ok()?).ok();
+    let not_after = |path: &PathBuf| certificate::earliest_expiry(&fs::read(path).ok()?).ok();
     // What cannot be read was told already.
-    let known = serve::certificate_files(config).into_iter();
-    let known = known.filter_map(|(which, path)| Some((which, end(&path)?, path)));
-    let judge = known.map(|(which, end, path)| {
-        let of = match which {
+    let files = serve::certificate_files(config).into_iter();
+    let files = files.filter_map(|(kind, path)| Some((kind, not_after(&path)?, path)));
+    let findings = files.map(|(kind, not_after, path)| {
+        let label = match kind {
             CertificateKind::Peer => "for peers",
             CertificateKind::Ca => "authority",
             _ => "for clients",
         };
-        let days = end.saturating_sub(now) / clock::DAY;
-        let says = format!("{of}: ends in {days} days ({})", path.display());
+        let days = not_after.saturating_sub(now) / clock::SECS_PER_DAY;
+        let message = format!("{label}: ends in {days} days ({})", path.display());
         let advice = "renew it: docs/operations.md, Certificates";
         match () {
-            () if end <= now => {
-                let says = format!("{of}: has ended ({})", path.display());
-                Finding::wrong("certificate", says, advice)
+            () if not_after <= now => {
+                let message = format!("{label}: has ended ({})", path.display());
+                Finding::error("certificate", message, advice)
             }
-            () if days < certificate::WARNING_DAYS => Finding::warning("certificate", says, advice),
-            () => Finding::ok("certificate", says),
+            () if days < certificate::EXPIRY_WARNING_DAYS => {
+                Finding::warning("certificate", message, advice)
+            }
+            () => Finding::ok("certificate", message),
         }
     });
-    judge.collect()
+    findings.collect()
 }

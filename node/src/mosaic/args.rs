@@ -3,9 +3,9 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{ArgGroup, Args, Subcommand};
-use heliograph_mosaic_wire::{PublicKey, Reference, Role};
+use heliograph_mosaic_wire::{PublicKey, Reference, ServerRole};
 
-use crate::{cluster::AdminArgs, console::Output};
+use crate::{cluster::AdminArgs, console::OutputFormat};
 
 /// Arguments of `mosaic`.
 #[derive(Debug, Args)]
@@ -82,7 +82,7 @@ pub(super) enum MosaicCommand {
             value_delimiter = ',',
             default_value = "outbox,inbox,encryption"
         )]
-        roles: Vec<Role>,
+        roles: Vec<ServerRole>,
         /// A user or a server (mopub0…)
         #[arg(value_name = "KEY", required_unless_present = "key_file")]
         key: Option<PublicKey>,
@@ -99,7 +99,7 @@ pub(super) enum MosaicCommand {
         #[arg(long, conflicts_with_all = ["records", "blobs"])]
         everything: bool,
         /// A blob that you brought, by its hash (64 hexadecimal digits); may be repeated
-        #[arg(long = "blob", value_name = "HASH", value_parser = blob)]
+        #[arg(long = "blob", value_name = "HASH", value_parser = parse_blob_hash)]
         blobs: Vec<Reference>,
         /// Records or addresses (moref0…), up to 100
         #[arg(value_name = "ID", required_unless_present_any = ["everything", "blobs"])]
@@ -254,9 +254,9 @@ pub(super) enum UserCommand {
     },
 }
 
-fn blob(hash: &str) -> Result<Reference, &'static str> {
+fn parse_blob_hash(hash: &str) -> Result<Reference, &'static str> {
     let hash = hex::FromHex::from_hex(hash).map_err(|_| "a hash is 64 hexadecimal digits")?;
-    Ok(Reference::of_blob(&hash))
+    Ok(Reference::from_blob_hash(&hash))
 }
 
 /// Which server, and who asks.
@@ -276,6 +276,6 @@ pub(super) struct ServerArgs {
     #[arg(long, value_name = "FILE")]
     pub(super) as_key_file: Option<PathBuf>,
     /// Lines for people, or one JSON object a line
-    #[arg(long, value_enum, default_value_t = Output::Text)]
-    pub(super) output: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
+    pub(super) output: OutputFormat,
 }

@@ -1,112 +1,132 @@
 //! Which servers users have, and where those are: the DHT of BitTorrent says so, and a server looks there.
 
 use anyhow::{Context as _, anyhow};
-use heliograph_mosaic_client::Connection;
+use heliograph_mosaic_client::MosaicConnection;
 use heliograph_mosaic_wire::{
-    About, Bootstrap, Kind, Message, Outcome, PublicKey, Role, SecretKey, Used, read_places,
+    Bootstrap, BootstrapKind, Kind, MosaicMessage, PublicKey, ResultCode, SecretKey, ServerRole,
+    ServerUsage, parse_server_urls,
 };
 use serde_json::json;
 
-use super::{PATIENCE, args::ServerArgs, draft, open, place::connect, refused, submit};
+use super::{
+    REQUEST_TIMEOUT, args::ServerArgs, connect_for_reading, new_draft, place::connect,
+    rejection_error, submit,
+};
 use crate::{
     clock,
-    console::{Output, say, shown},
-    exit::{Failure, OrExit as _, Reason},
+    console::{OutputFormat, outln, sanitize},
+    exit::{ExitError, ExitReason, OrExit as _},
 };
 
 /// Names the server as one's own.
-pub(super) async fn name(
+pub(super) async fn publish_server_list(
     args: &ServerArgs,
-    own: &SecretKey,
-    roles: &[Role],
-) -> Result<(), Failure> {
-    let connection = connect(args, Some(own)).await?;
-    let server = connection.server();
-    let known = text(&connection, About::User, own.public()).await?;
-    let known = known.and_then(|text| Used::read(&text).ok()).unwrap_or_default();
-    let others = known.into_iter().filter(|used| used.server != server);
+    secret_key: &SecretKey,
+    roles: &[ServerRole],
+) -> Result<(), ExitError> {
+    let connection = connect(args, Some(secret_key)).await?;
+    let server = connection.server_key();
+    let current = dht_lookup(&connection, BootstrapKind::User, secret_key.public_key()).await?;
+    let current = current.and_then(|text| ServerUsage::parse_list(&text).ok()).unwrap_or_default();
+    let others = current.into_iter().filter(|entry| entry.server != server);
     let roles = roles.iter().copied().collect();
-    let all: Vec<Used> = [Used { server, roles }].into_iter().chain(others).collect();
+    let servers: Vec<ServerUsage> =
+        [ServerUsage { server, roles }].into_iter().chain(others).collect();
     // It rises with each text.
-    let number = i64::try_from(clock::since_epoch().as_secs()).unwrap_or(i64::MAX);
-    let told = Bootstrap::sign(own, About::User, number, Used::write(&all)).handed();
-    let request = draft(own, Kind::BOOTSTRAP, &[], &told);
-    let request = request.sign(own).context("it is too long").or_exit(Reason::Configuration)?;
+    let seq = i64::try_from(clock::since_epoch().as_secs()).unwrap_or(i64::MAX);
+    let payload =
+        Bootstrap::sign(secret_key, BootstrapKind::User, seq, ServerUsage::format_list(&servers))
+            .to_payload();
+    let request = new_draft(secret_key, Kind::BOOTSTRAP, &[], &payload);
+    let request =
+        request.sign(secret_key).context("it is too long").or_exit(ExitReason::Configuration)?;
     // The server tells it at once, which takes some seconds.
-    let outcome = submit(&connection, &request, 3 * PATIENCE).await?;
+    let outcome = submit(&connection, &request, 3 * REQUEST_TIMEOUT).await?;
     connection.close().await;
     match outcome {
-        Outcome::ACCEPTED => {}
-        Outcome::UNAUTHORIZED => {
-            let why =
+        ResultCode::ACCEPTED => {}
+        ResultCode::UNAUTHORIZED => {
+            let reason =
                 "the server is not yours, or not for all of that: name what it is to you with --as";
-            return Err(Failure::new(Reason::Remote, anyhow!(why)));
+            return Err(ExitError::new(ExitReason::Remote, anyhow!(reason)));
         }
-        Outcome::DUPLICATE => {
-            let why = "others were told something newer: is the clock of this machine right?";
-            return Err(Failure::new(Reason::Remote, anyhow!(why)));
+        ResultCode::DUPLICATE => {
+            let reason = "others were told something newer: is the clock of this machine right?";
+            return Err(ExitError::new(ExitReason::Remote, anyhow!(reason)));
         }
-        outcome => return refused(outcome),
+        outcome => return rejection_error(outcome),
     }
-    all.iter().for_each(|used| print(args.output, used, &[]));
+    servers.iter().for_each(|entry| print_server(args.output, entry, &[]));
     Ok(())
 }
 
 /// Prints what is known of a key.
-pub(super) async fn look(args: &ServerArgs, key: PublicKey) -> Result<(), Failure> {
-    let connection = open(args).await?;
-    let places = places(&connection, key).await?;
-    let servers = text(&connection, About::User, key).await?;
-    let servers = servers.and_then(|text| Used::read(&text).ok()).unwrap_or_default();
-    if places.is_empty() && servers.is_empty() {
-        return Err(Failure::new(Reason::Remote, anyhow!("nobody tells anything of {key}")));
+pub(super) async fn lookup(args: &ServerArgs, key: PublicKey) -> Result<(), ExitError> {
+    let connection = connect_for_reading(args).await?;
+    let urls = lookup_server_urls(&connection, key).await?;
+    let servers = dht_lookup(&connection, BootstrapKind::User, key).await?;
+    let servers = servers.and_then(|text| ServerUsage::parse_list(&text).ok()).unwrap_or_default();
+    if urls.is_empty() && servers.is_empty() {
+        return Err(ExitError::new(ExitReason::Remote, anyhow!("nobody tells anything of {key}")));
     }
-    for url in places {
+    for url in urls {
         match args.output {
-            Output::Text => say!("{}", shown(&url)),
-            Output::Json => say!("{}", json!({ "url": url })),
+            OutputFormat::Text => outln!("{}", sanitize(&url)),
+            OutputFormat::Json => outln!("{}", json!({ "url": url })),
         }
     }
-    for used in servers {
-        print(args.output, &used, &self::places(&connection, used.server).await?);
+    for entry in servers {
+        print_server(
+            args.output,
+            &entry,
+            &self::lookup_server_urls(&connection, entry.server).await?,
+        );
     }
     connection.close().await;
     Ok(())
 }
 
 /// Prints a server that somebody has, and where it is.
-fn print(output: Output, used: &Used, urls: &[String]) {
-    let (server, roles) = (used.server.to_string(), &used.roles);
+fn print_server(output: OutputFormat, entry: &ServerUsage, urls: &[String]) {
+    let (server, roles) = (entry.server.to_string(), &entry.roles);
     match output {
-        Output::Text => {
-            let roles: Vec<_> = roles.iter().map(Role::to_string).collect();
-            say!("{server}  {}", roles.join(", "));
-            urls.iter().for_each(|url| say!("  {}", shown(url)));
+        OutputFormat::Text => {
+            let roles: Vec<_> = roles.iter().map(ServerRole::to_string).collect();
+            outln!("{server}  {}", roles.join(", "));
+            urls.iter().for_each(|url| outln!("  {}", sanitize(url)));
         }
-        Output::Json => say!("{}", json!({ "server": server, "roles": roles, "urls": urls })),
+        OutputFormat::Json => {
+            outln!("{}", json!({ "server": server, "roles": roles, "urls": urls }))
+        }
     }
 }
 
 /// Where a server is, as far as somebody says so.
-async fn places(connection: &Connection, server: PublicKey) -> Result<Vec<String>, Failure> {
-    let text = text(connection, About::Server, server).await?;
-    Ok(text.and_then(|text| read_places(&text).ok()).unwrap_or_default())
+async fn lookup_server_urls(
+    connection: &MosaicConnection,
+    server: PublicKey,
+) -> Result<Vec<String>, ExitError> {
+    let text = dht_lookup(connection, BootstrapKind::Server, server).await?;
+    Ok(text.and_then(|text| parse_server_urls(&text).ok()).unwrap_or_default())
 }
 
-async fn text(
-    connection: &Connection,
-    about: About,
+async fn dht_lookup(
+    connection: &MosaicConnection,
+    subject: BootstrapKind,
     key: PublicKey,
-) -> Result<Option<String>, Failure> {
-    let ask = async { connection.ask(&Message::DhtLookup(about, key)).await?.next().await };
-    let answer = tokio::time::timeout(2 * PATIENCE, ask).await;
-    let answer = answer.context("the server takes too long").or_exit(Reason::Remote)?;
-    match answer.context("the server did not answer").or_exit(Reason::Remote)? {
-        Message::DhtResponse(Outcome::SUCCESS, text) => Ok(String::from_utf8(text.to_vec()).ok()),
-        Message::DhtResponse(Outcome::NOT_FOUND, _) => Ok(None),
-        Message::DhtResponse(outcome, _) | Message::Closing(outcome) => {
-            refused(outcome).map(|()| None)
+) -> Result<Option<String>, ExitError> {
+    let request =
+        async { connection.request(&MosaicMessage::DhtLookup(subject, key)).await?.recv().await };
+    let response = tokio::time::timeout(2 * REQUEST_TIMEOUT, request).await;
+    let response = response.context("the server takes too long").or_exit(ExitReason::Remote)?;
+    match response.context("the server did not answer").or_exit(ExitReason::Remote)? {
+        MosaicMessage::DhtResponse(ResultCode::SUCCESS, text) => {
+            Ok(String::from_utf8(text.to_vec()).ok())
         }
-        _ => Err(Failure::new(Reason::Remote, anyhow!("the server does not know lookups"))),
+        MosaicMessage::DhtResponse(ResultCode::NOT_FOUND, _) => Ok(None),
+        MosaicMessage::DhtResponse(outcome, _) | MosaicMessage::Closing(outcome) => {
+            rejection_error(outcome).map(|()| None)
+        }
+        _ => Err(ExitError::new(ExitReason::Remote, anyhow!("the server does not know lookups"))),
     }
 }

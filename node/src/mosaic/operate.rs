@@ -7,42 +7,53 @@ use serde_json::json;
 use super::args::UserCommand;
 use crate::{
     clock,
-    cluster::{AdminArgs, Target},
-    console::{Output, done, in_words, say, shown},
-    exit::Failure,
+    cluster::{AdminArgs, ClusterClient},
+    console::{OutputFormat, format_duration, outln, print_done, sanitize},
+    exit::ExitError,
 };
 
 /// Lists what is hidden.
-pub(super) async fn hidden(admin: &AdminArgs) -> Result<(), Failure> {
-    let hidden = Target::find(admin)?.hidden_records().await?;
-    if admin.output == Output::Json {
-        say!("{}", json!({ "hidden": hidden }));
+pub(super) async fn list_hidden(admin: &AdminArgs) -> Result<(), ExitError> {
+    let entries = ClusterClient::from_args(admin)?.hidden_records().await?;
+    if admin.output == OutputFormat::Json {
+        outln!("{}", json!({ "hidden": entries }));
         return Ok(());
     }
-    if hidden.is_empty() {
-        say!("nothing is hidden");
+    if entries.is_empty() {
+        outln!("nothing is hidden");
     }
-    for one in hidden {
-        let note = if one.removed { ", removed" } else { "" };
-        say!("{}\n  {} ({} ago{note})", one.key, shown(&one.reason), age(one.since));
+    for entry in entries {
+        let note = if entry.removed { ", removed" } else { "" };
+        outln!(
+            "{}\n  {} ({} ago{note})",
+            entry.key,
+            sanitize(&entry.reason),
+            format_age(entry.since)
+        );
     }
     Ok(())
 }
 
 /// Lists what waits for a moderator.
-pub(super) async fn unapproved(admin: &AdminArgs) -> Result<(), Failure> {
-    let records = Target::find(admin)?.unapproved_records().await?;
-    if admin.output == Output::Json {
-        say!("{}", json!({ "records": records }));
+pub(super) async fn list_unapproved(admin: &AdminArgs) -> Result<(), ExitError> {
+    let records = ClusterClient::from_args(admin)?.unapproved_records().await?;
+    if admin.output == OutputFormat::Json {
+        outln!("{}", json!({ "records": records }));
         return Ok(());
     }
     if records.is_empty() {
-        say!("nothing waits");
+        outln!("nothing waits");
     }
-    for one in records {
-        say!("{}\n  by {}, {} ago, {} bytes", one.id, one.author, age(one.since), one.bytes);
-        for line in one.text.iter().flat_map(|text| text.lines()) {
-            say!("  > {}", shown(line));
+    for entry in records {
+        outln!(
+            "{}\n  by {}, {} ago, {} bytes",
+            entry.id,
+            entry.author,
+            format_age(entry.since),
+            entry.bytes
+        );
+        for line in entry.text.iter().flat_map(|text| text.lines()) {
+            outln!("  > {}", sanitize(line));
         }
     }
     Ok(())
@@ -52,92 +63,94 @@ pub(super) async fn unapproved(admin: &AdminArgs) -> Result<(), Failure> {
 pub(super) async fn moderate(
     admin: &AdminArgs,
     records: &[Reference],
-    approves: bool,
-) -> Result<(), Failure> {
-    let target = Target::find(admin)?;
+    approve: bool,
+) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(admin)?;
     for id in records {
-        target.moderate_record(&id.to_string(), approves).await?;
-        done(admin.output, if approves { "approved" } else { "declined" });
+        client.moderate_record(&id.to_string(), approve).await?;
+        print_done(admin.output, if approve { "approved" } else { "declined" });
     }
     Ok(())
 }
 
 /// Prints what moderators did.
-pub(super) async fn log(admin: &AdminArgs) -> Result<(), Failure> {
-    let target = Target::find(admin)?;
-    let mut page = target.moderations(u64::MAX).await?;
-    if page.is_empty() && admin.output == Output::Text {
-        say!("no moderator has done anything yet");
+pub(super) async fn print_moderation_log(admin: &AdminArgs) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(admin)?;
+    let mut page = client.moderations(u64::MAX).await?;
+    if page.is_empty() && admin.output == OutputFormat::Text {
+        outln!("no moderator has done anything yet");
     }
     while let Some(last) = page.last() {
-        for one in &page {
+        for entry in &page {
             match admin.output {
-                Output::Json => say!("{}", json!(one)),
-                Output::Text => say!(
+                OutputFormat::Json => outln!("{}", json!(entry)),
+                OutputFormat::Text => outln!(
                     "{} {} ago  {}\n  {}",
-                    one.action,
-                    age(one.time),
-                    shown(&one.reason),
-                    one.key
+                    entry.action,
+                    format_age(entry.time),
+                    sanitize(&entry.reason),
+                    entry.key
                 ),
             }
         }
-        page = target.moderations(last.number).await?;
+        page = client.moderations(last.number).await?;
     }
     Ok(())
 }
 
 /// Changes or lists whose server it is.
-pub(super) async fn user(command: &UserCommand) -> Result<(), Failure> {
+pub(super) async fn run_user_command(command: &UserCommand) -> Result<(), ExitError> {
     match command {
-        UserCommand::Add { term, key, admin } => {
-            let until = term.map(|term| clock::since_epoch().saturating_add(term).as_secs());
-            Target::find(admin)?.add_mosaic_user(&key.to_string(), until).await?;
-            done(admin.output, "added");
+        UserCommand::Add { term: ttl, key, admin } => {
+            let until = ttl.map(|ttl| clock::since_epoch().saturating_add(ttl).as_secs());
+            ClusterClient::from_args(admin)?.add_mosaic_user(&key.to_string(), until).await?;
+            print_done(admin.output, "added");
         }
         UserCommand::Remove { key, admin } => {
-            Target::find(admin)?.remove_mosaic_user(&key.to_string()).await?;
-            done(admin.output, "removed; what is there stays");
+            ClusterClient::from_args(admin)?.remove_mosaic_user(&key.to_string()).await?;
+            print_done(admin.output, "removed; what is there stays");
         }
-        UserCommand::List { admin } => list(admin).await?,
+        UserCommand::List { admin } => list_users(admin).await?,
     }
     Ok(())
 }
 
-async fn list(admin: &AdminArgs) -> Result<(), Failure> {
-    let (target, mut after) = (Target::find(admin)?, None);
+async fn list_users(admin: &AdminArgs) -> Result<(), ExitError> {
+    let (client, mut cursor) = (ClusterClient::from_args(admin)?, None);
     let mut is_first = true;
     loop {
-        let page = target.mosaic_users(after.as_deref()).await?;
-        if is_first && admin.output == Output::Text {
+        let page = client.mosaic_users(cursor.as_deref()).await?;
+        if is_first && admin.output == OutputFormat::Text {
             match (&page.serves[..], page.users.is_empty()) {
-                ("added", true) => say!("nobody was added yet, so the server takes nothing"),
+                ("added", true) => outln!("nobody was added yet, so the server takes nothing"),
                 ("added", false) => {}
-                _ => say!(
+                _ => outln!(
                     "the server is everybody's; `mosaic.users = \"added\"` makes it theirs alone who are listed"
                 ),
             }
         }
         is_first = false;
         for MosaicUser { key, since, until } in page.users {
-            let term = match until.map(|until| until.saturating_sub(clock::since_epoch().as_secs()))
-            {
-                None => String::new(),
-                Some(0) => ", over".to_owned(),
-                Some(left) => format!(", {} left", in_words(left)),
-            };
+            let expiry =
+                match until.map(|until| until.saturating_sub(clock::since_epoch().as_secs())) {
+                    None => String::new(),
+                    Some(0) => ", over".to_owned(),
+                    Some(remaining) => format!(", {} left", format_duration(remaining)),
+                };
             match admin.output {
-                Output::Text => say!("{key}  {} ago{term}", age(since)),
-                Output::Json => say!("{}", json!({ "key": key, "since": since, "until": until })),
+                OutputFormat::Text => outln!("{key}  {} ago{expiry}", format_age(since)),
+                OutputFormat::Json => {
+                    outln!("{}", json!({ "key": key, "since": since, "until": until }))
+                }
             }
         }
-        after = page.next;
-        if after.is_none() {
+        cursor = page.next;
+        if cursor.is_none() {
             return Ok(());
         }
     }
 }
 
-fn age(since: u64) -> String {
-    in_words(clock::since_epoch().as_secs().saturating_sub(since))
+fn format_age(since: u64) -> String {
+    format_duration(clock::since_epoch().as_secs().saturating_sub(since))
 }

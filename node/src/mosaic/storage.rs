@@ -8,23 +8,23 @@ use serde_json::json;
 
 use super::args::SelectorArgs;
 use crate::{
-    cluster::{AdminArgs, Target},
-    console::{Output, say},
-    exit::Failure,
+    cluster::{AdminArgs, ClusterClient},
+    console::{OutputFormat, outln},
+    exit::ExitError,
 };
 
 /// Rows that `prune` prints. They fit on one screen, and the total covers the rest.
-const PRUNE_ROWS: usize = 20;
+const MAX_PRUNE_ROWS: usize = 20;
 
 /// Prints the selected data.
 pub(super) async fn usage(
     admin: &AdminArgs,
     selector: &SelectorArgs,
     top: usize,
-) -> Result<(), Failure> {
-    let (target, selector) = (Target::find(admin)?, selector.into());
-    let usage = collect(async |cursor| target.mosaic_usage(&selector, cursor).await).await?;
-    print(admin.output, usage, top, "Total");
+) -> Result<(), ExitError> {
+    let (client, selector) = (ClusterClient::from_args(admin)?, selector.into());
+    let usage = collect_usage(async |cursor| client.mosaic_usage(&selector, cursor).await).await?;
+    print_usage(admin.output, usage, top, "Total");
     Ok(())
 }
 
@@ -33,11 +33,16 @@ pub(super) async fn prune(
     admin: &AdminArgs,
     selector: &SelectorArgs,
     dry_run: bool,
-) -> Result<(), Failure> {
-    let (target, selector) = (Target::find(admin)?, selector.into());
+) -> Result<(), ExitError> {
+    let (client, selector) = (ClusterClient::from_args(admin)?, selector.into());
     let usage =
-        collect(async |cursor| target.prune_mosaic(&selector, dry_run, cursor).await).await?;
-    print(admin.output, usage, PRUNE_ROWS, if dry_run { "Would remove" } else { "Removed" });
+        collect_usage(async |cursor| client.prune_mosaic(&selector, dry_run, cursor).await).await?;
+    print_usage(
+        admin.output,
+        usage,
+        MAX_PRUNE_ROWS,
+        if dry_run { "Would remove" } else { "Removed" },
+    );
     Ok(())
 }
 
@@ -48,9 +53,9 @@ impl From<&SelectorArgs> for MosaicSelector {
 }
 
 /// Fetches all pages, and returns their totals by key and kind, largest first.
-async fn collect(
-    fetch: impl AsyncFn(Option<&str>) -> Result<MosaicUsagePage, Failure>,
-) -> Result<Vec<MosaicUsage>, Failure> {
+async fn collect_usage(
+    fetch: impl AsyncFn(Option<&str>) -> Result<MosaicUsagePage, ExitError>,
+) -> Result<Vec<MosaicUsage>, ExitError> {
     let (mut totals, mut cursor) = (BTreeMap::<_, (u64, u64)>::new(), None);
     loop {
         let page = fetch(cursor.as_deref()).await?;
@@ -70,23 +75,23 @@ async fn collect(
     Ok(rows)
 }
 
-fn print(output: Output, mut rows: Vec<MosaicUsage>, top: usize, label: &str) {
+fn print_usage(output: OutputFormat, mut rows: Vec<MosaicUsage>, top: usize, label: &str) {
     let items: u64 = rows.iter().map(|row| row.items).sum();
     let bytes: u64 = rows.iter().map(|row| row.bytes).sum();
     let omitted = if top == 0 { 0 } else { rows.len().saturating_sub(top) };
     rows.truncate(rows.len() - omitted);
-    if output == Output::Json {
-        say!("{}", json!({ "usage": rows, "omitted": omitted, "items": items, "bytes": bytes }));
+    if output == OutputFormat::Json {
+        outln!("{}", json!({ "usage": rows, "omitted": omitted, "items": items, "bytes": bytes }));
         return;
     }
     if !rows.is_empty() {
-        say!("{:<58}  {:<16}  {:>8}  {:>11}", "KEY", "KIND", "ITEMS", "SIZE");
+        outln!("{:<58}  {:<16}  {:>8}  {:>11}", "KEY", "KIND", "ITEMS", "SIZE");
     }
     for MosaicUsage { key, kind, items, bytes } in rows {
-        say!("{key:<58}  {kind:<16}  {items:>8}  {:>11}", HumanBytes(bytes).to_string());
+        outln!("{key:<58}  {kind:<16}  {items:>8}  {:>11}", HumanBytes(bytes).to_string());
     }
     if omitted > 0 {
-        say!("({omitted} smaller rows are not shown)");
+        outln!("({omitted} smaller rows are not shown)");
     }
-    say!("{label}: {items} {}, {}", if items == 1 { "item" } else { "items" }, HumanBytes(bytes));
+    outln!("{label}: {items} {}, {}", if items == 1 { "item" } else { "items" }, HumanBytes(bytes));
 }

@@ -4,7 +4,7 @@ use std::{fmt, path::PathBuf, str::FromStr};
 
 use clap::Args;
 
-use super::authority::LEAF_DAYS;
+use super::authority::LEAF_VALIDITY_DAYS;
 use crate::config::is_host;
 
 /// Arguments of `init-tls`.
@@ -41,8 +41,8 @@ pub(crate) struct InitTlsArgs {
     /// How many days the certificates of nodes and client ports are good
     #[arg(
         long,
-        default_value_t = LEAF_DAYS,
-        value_parser = clap::value_parser!(u64).range(1..=LEAF_DAYS)
+        default_value_t = LEAF_VALIDITY_DAYS,
+        value_parser = clap::value_parser!(u64).range(1..=LEAF_VALIDITY_DAYS)
     )]
     pub(crate) days: u64,
 }
@@ -61,24 +61,24 @@ pub(crate) struct NodeSpec {
 pub(crate) enum NodeSpecError {
     /// There is no `=`.
     #[error("write it as ID=HOST, for example 1=relay-1.example.org")]
-    Shape,
+    MissingSeparator,
     /// The id is not a number from 1 to 65535.
     #[error("the node id before '=' must be a number from 1 to 65535")]
-    Id,
+    InvalidId,
     /// A host name is empty or has white space, a slash or a port.
     #[error("each host must be a plain name or IP address, without port or scheme")]
-    Host,
+    InvalidHost,
 }
 
 impl FromStr for NodeSpec {
     type Err = NodeSpecError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (id, hosts) = text.split_once('=').ok_or(NodeSpecError::Shape)?;
-        let id = id.trim().parse().ok().filter(|id| *id > 0).ok_or(NodeSpecError::Id)?;
+        let (id, hosts) = text.split_once('=').ok_or(NodeSpecError::MissingSeparator)?;
+        let id = id.trim().parse().ok().filter(|id| *id > 0).ok_or(NodeSpecError::InvalidId)?;
         let hosts: Vec<String> = hosts.split(',').map(|host| host.trim().to_owned()).collect();
         if !hosts.iter().all(|host| is_host(host)) {
-            return Err(NodeSpecError::Host);
+            return Err(NodeSpecError::InvalidHost);
         }
         Ok(Self { id, hosts })
     }
@@ -95,18 +95,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_specs_are_checked() {
+    fn node_spec_parsing_validates_id_and_hosts() {
         assert_eq!(
             "2=a.example,10.0.0.2".parse(),
             Ok(NodeSpec { id: 2, hosts: vec!["a.example".into(), "10.0.0.2".into()] })
         );
         assert_eq!("1=::1".parse::<NodeSpec>().map(|spec| spec.hosts), Ok(vec!["::1".into()]));
-        assert_eq!("host".parse::<NodeSpec>(), Err(NodeSpecError::Shape));
+        assert_eq!("host".parse::<NodeSpec>(), Err(NodeSpecError::MissingSeparator));
         for id in ["=a", "0=a", "x=a", "65536=a", "-1=a"] {
-            assert_eq!(id.parse::<NodeSpec>(), Err(NodeSpecError::Id), "{id}");
+            assert_eq!(id.parse::<NodeSpec>(), Err(NodeSpecError::InvalidId), "{id}");
         }
         for host in ["1=", "1=a,", "1=a b", "1=https://a", "1=a:7400", "1=-a", "1=a_b"] {
-            assert_eq!(host.parse::<NodeSpec>(), Err(NodeSpecError::Host), "{host}");
+            assert_eq!(host.parse::<NodeSpec>(), Err(NodeSpecError::InvalidHost), "{host}");
         }
     }
 }

@@ -8,19 +8,19 @@ use rcgen::{
 };
 
 use super::{certificate, renewal};
-use crate::clock::DAY;
+use crate::clock::SECS_PER_DAY;
 
 /// How long an authority is good: replacing one touches every node, so seldom.
-const AUTHORITY_DAYS: u64 = 3_650;
+const CA_VALIDITY_DAYS: u64 = 3_650;
 /// How long what it signs is good at most. 397 days: the longest that common clients accept of a
 /// server.
-pub(crate) const LEAF_DAYS: u64 = 397;
+pub(crate) const LEAF_VALIDITY_DAYS: u64 = 397;
 /// How far a certificate reaches back: clocks of machines differ.
 const BACKDATE: Duration = Duration::from_secs(3_600);
 
 /// A certificate and its key, PEM.
 #[derive(Clone)]
-pub(crate) struct Pair {
+pub(crate) struct CertifiedKeyPem {
     /// The certificate.
     pub(crate) certificate: String,
     /// The key.
@@ -31,46 +31,51 @@ pub(crate) struct Pair {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Validity {
     /// Since the Unix epoch.
-    pub(crate) now: Duration,
+    pub(crate) start: Duration,
     /// How many days.
     pub(crate) days: u64,
 }
 
 impl From<Duration> for Validity {
-    fn from(now: Duration) -> Self {
-        Self { now, days: LEAF_DAYS }
+    fn from(start: Duration) -> Self {
+        Self { start, days: LEAF_VALIDITY_DAYS }
     }
 }
 
 /// A certificate authority.
-pub(crate) struct Authority {
+pub(crate) struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     /// When it ends, since the Unix epoch: nothing that it signs is good for longer.
-    end: Duration,
+    not_after: Duration,
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Makes a new one, named `name`, at `now` (since the Unix epoch).
-    pub(crate) fn create(name: &str, now: Duration) -> Result<(Self, Pair), rcgen::Error> {
-        let end = now + Duration::from_secs(AUTHORITY_DAYS * DAY);
-        let mut params = params(name, Vec::new(), now, end)?;
+    pub(crate) fn create(
+        name: &str,
+        now: Duration,
+    ) -> Result<(Self, CertifiedKeyPem), rcgen::Error> {
+        let not_after = now + Duration::from_secs(CA_VALIDITY_DAYS * SECS_PER_DAY);
+        let mut params = base_params(name, Vec::new(), now, not_after)?;
         // It signs leaves alone.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let key = key()?;
+        let key = generate_key()?;
         let key_pem = key.serialize_pem();
         let certified = CertifiedIssuer::self_signed(params, key)?;
-        let pair = Pair { certificate: certified.pem(), key: key_pem };
+        let pair = CertifiedKeyPem { certificate: certified.pem(), key: key_pem };
         Ok((Self::load(&pair)?, pair))
     }
 
     /// Takes an existing one: the first in its file, where a former one stands behind it.
-    pub(crate) fn load(pair: &Pair) -> Result<Self, rcgen::Error> {
+    pub(crate) fn load(pair: &CertifiedKeyPem) -> Result<Self, rcgen::Error> {
         let key = KeyPair::from_pem(&pair.key)?;
-        let end = certificate::first_end(renewal::first(&pair.certificate).as_bytes());
-        let end = end.map_err(|_| rcgen::Error::CouldNotParseCertificate)?;
+        let not_after = certificate::earliest_expiry(
+            renewal::first_pem_certificate(&pair.certificate).as_bytes(),
+        );
+        let not_after = not_after.map_err(|_| rcgen::Error::CouldNotParseCertificate)?;
         let issuer = Issuer::from_ca_cert_pem(&pair.certificate, key)?;
-        Ok(Self { issuer, end: Duration::from_secs(end) })
+        Ok(Self { issuer, not_after: Duration::from_secs(not_after) })
     }
 
     /// Signs a node: it dials and it is dialled, so both usages.
@@ -78,7 +83,7 @@ impl Authority {
         &self,
         dns_name: String,
         validity: Validity,
-    ) -> Result<Pair, rcgen::Error> {
+    ) -> Result<CertifiedKeyPem, rcgen::Error> {
         let usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         // A common name holds 64 characters, the DNS name has more: the first label is enough.
         let common_name = dns_name.split('.').next().unwrap_or_default().to_owned();
@@ -91,7 +96,7 @@ impl Authority {
         common_name: &str,
         hosts: Vec<String>,
         validity: Validity,
-    ) -> Result<Pair, rcgen::Error> {
+    ) -> Result<CertifiedKeyPem, rcgen::Error> {
         self.sign(common_name, hosts, vec![ExtendedKeyUsagePurpose::ServerAuth], validity)
     }
 
@@ -100,36 +105,36 @@ impl Authority {
         common_name: &str,
         names: Vec<String>,
         usages: Vec<ExtendedKeyUsagePurpose>,
-        Validity { now, days }: Validity,
-    ) -> Result<Pair, rcgen::Error> {
-        let end = self.end.min(now + Duration::from_secs(days * DAY));
-        let mut params = params(common_name, names, now, end)?;
+        Validity { start, days }: Validity,
+    ) -> Result<CertifiedKeyPem, rcgen::Error> {
+        let not_after = self.not_after.min(start + Duration::from_secs(days * SECS_PER_DAY));
+        let mut params = base_params(common_name, names, start, not_after)?;
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = usages;
         params.use_authority_key_identifier_extension = true;
-        let key = key()?;
+        let key = generate_key()?;
         let certificate = params.signed_by(&key, &self.issuer)?;
-        Ok(Pair { certificate: certificate.pem(), key: key.serialize_pem() })
+        Ok(CertifiedKeyPem { certificate: certificate.pem(), key: key.serialize_pem() })
     }
 }
 
 /// P-256: rustls, browsers, curl and phones all take it; not all of them take Ed25519.
-fn key() -> Result<KeyPair, rcgen::Error> {
+fn generate_key() -> Result<KeyPair, rcgen::Error> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }
 
-fn params(
+fn base_params(
     common_name: &str,
     names: Vec<String>,
     now: Duration,
-    end: Duration,
+    not_after: Duration,
 ) -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::new(names)?;
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);
     let epoch = date_time_ymd(1970, 1, 1);
     params.not_before = epoch + now.saturating_sub(BACKDATE);
-    params.not_after = epoch + end;
+    params.not_after = epoch + not_after;
     Ok(params)
 }

@@ -6,39 +6,41 @@ use rustls_pki_types::{CertificateDer, pem::PemObject as _};
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
 /// From when on it is said that a certificate ends, in days before: time enough to renew it by hand, also in holidays.
-pub(crate) const WARNING_DAYS: u64 = 30;
+pub(crate) const EXPIRY_WARNING_DAYS: u64 = 30;
 
 /// Why a certificate cannot be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("there is no certificate in PEM")]
-pub(crate) struct NoCertificate;
+pub(crate) struct ParseCertificateError;
 
 /// When the first of the certificates in `pem` ends, in seconds since the Unix epoch.
-pub(crate) fn first_end(pem: &[u8]) -> Result<u64, NoCertificate> {
-    let mut first: Option<u64> = None;
+pub(crate) fn earliest_expiry(pem: &[u8]) -> Result<u64, ParseCertificateError> {
+    let mut earliest: Option<u64> = None;
     for certificate in CertificateDer::pem_slice_iter(pem) {
-        let certificate = certificate.map_err(|_| NoCertificate)?;
+        let certificate = certificate.map_err(|_| ParseCertificateError)?;
         let (_, certificate) =
-            X509Certificate::from_der(&certificate).map_err(|_| NoCertificate)?;
-        let end = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0);
-        first = Some(first.map_or(end, |first| first.min(end)));
+            X509Certificate::from_der(&certificate).map_err(|_| ParseCertificateError)?;
+        let not_after = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0);
+        earliest = Some(earliest.map_or(not_after, |earliest| earliest.min(not_after)));
     }
-    first.ok_or(NoCertificate)
+    earliest.ok_or(ParseCertificateError)
 }
 
 /// From when on the first certificate in `pem` is good, in seconds since the Unix epoch.
-pub(crate) fn begin(pem: &[u8]) -> Result<u64, NoCertificate> {
-    let certificate = CertificateDer::from_pem_slice(pem).map_err(|_| NoCertificate)?;
-    let (_, certificate) = X509Certificate::from_der(&certificate).map_err(|_| NoCertificate)?;
+pub(crate) fn not_before(pem: &[u8]) -> Result<u64, ParseCertificateError> {
+    let certificate = CertificateDer::from_pem_slice(pem).map_err(|_| ParseCertificateError)?;
+    let (_, certificate) =
+        X509Certificate::from_der(&certificate).map_err(|_| ParseCertificateError)?;
     Ok(u64::try_from(certificate.validity().not_before.timestamp()).unwrap_or(0))
 }
 
 /// The host names and addresses of the first certificate in `pem`.
-pub(crate) fn hosts(pem: &[u8]) -> Result<Vec<String>, NoCertificate> {
-    let certificate = CertificateDer::from_pem_slice(pem).map_err(|_| NoCertificate)?;
-    let (_, certificate) = X509Certificate::from_der(&certificate).map_err(|_| NoCertificate)?;
-    let names = certificate.subject_alternative_name().map_err(|_| NoCertificate)?;
-    let names = names.ok_or(NoCertificate)?.value.general_names.iter();
+pub(crate) fn hosts(pem: &[u8]) -> Result<Vec<String>, ParseCertificateError> {
+    let certificate = CertificateDer::from_pem_slice(pem).map_err(|_| ParseCertificateError)?;
+    let (_, certificate) =
+        X509Certificate::from_der(&certificate).map_err(|_| ParseCertificateError)?;
+    let names = certificate.subject_alternative_name().map_err(|_| ParseCertificateError)?;
+    let names = names.ok_or(ParseCertificateError)?.value.general_names.iter();
     let host = |name: &GeneralName<'_>| match name {
         GeneralName::DNSName(name) => Some((*name).to_owned()),
         GeneralName::IPAddress(bytes) => {

@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 use super::NodeSpec;
 use crate::{
     cluster_id,
-    config::{Config, PEER_PORT},
+    config::{Config, DEFAULT_PEER_PORT},
 };
 
 /// The cluster's id and first members.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Roster {
+pub(crate) struct ClusterFile {
     /// The cluster's id.
     pub(crate) cluster_id: [u8; 16],
     /// (node id, peer address).
@@ -20,23 +20,23 @@ pub(crate) struct Roster {
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct File {
-    cluster: Section,
+struct RawClusterFile {
+    cluster: RawClusterSection,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Section {
+struct RawClusterSection {
     id: String,
     /// In place of the usual three, where there are too few members for them.
     #[serde(skip_serializing_if = "Option::is_none")]
     replicas: Option<u8>,
-    members: Vec<Member>,
+    members: Vec<RawMember>,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Member {
+struct RawMember {
     id: u16,
     address: String,
 }
@@ -44,16 +44,16 @@ struct Member {
 /// Why a text is not a roster.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub(crate) enum RosterError {
+pub(crate) enum ClusterFileError {
     /// It is not the TOML that `init-tls` writes.
     #[error("not the file that `heliograph init-tls` wrote")]
-    Shape(#[from] toml::de::Error),
+    Parse(#[from] toml::de::Error),
     /// The cluster id is not one.
     #[error("`cluster.id` must be 32 hexadecimal digits")]
-    ClusterId,
+    InvalidClusterId,
 }
 
-impl Roster {
+impl ClusterFile {
     /// A roster of `nodes`, each at its first host and the usual port.
     pub(crate) fn new(cluster_id: [u8; 16], nodes: &[NodeSpec]) -> Self {
         let members = nodes.iter().map(|node| (node.id, peer_address(node))).collect();
@@ -65,26 +65,28 @@ impl Roster {
         format!(
             "# The cluster {cluster_name}, made by `heliograph init-tls`.\n\
              # This belongs, as it is, into the configuration of every node.\n\n{}",
-            self.section(None)
+            self.cluster_section(None)
         )
     }
 
     /// The section `[cluster]` of every node's configuration.
-    fn section(&self, replicas: Option<u8>) -> String {
+    fn cluster_section(&self, replicas: Option<u8>) -> String {
         let members = self
             .members
             .iter()
-            .map(|(id, address)| Member { id: *id, address: address.clone() })
+            .map(|(id, address)| RawMember { id: *id, address: address.clone() })
             .collect();
-        let file =
-            File { cluster: Section { id: hex::encode(self.cluster_id), replicas, members } };
+        let file = RawClusterFile {
+            cluster: RawClusterSection { id: hex::encode(self.cluster_id), replicas, members },
+        };
         toml::to_string(&file).expect("strings and integers are always TOML")
     }
 
     /// A whole configuration of one node, for a machine of its own. Its files lie beside it.
-    pub(crate) fn configuration(&self, id: u16, has_admin_token: bool) -> String {
-        let is_first = self.members.iter().any(|(member, _)| *member == id);
-        let joins = if is_first { "" } else { "join-token-file = \"join-token\"\n" };
+    pub(crate) fn node_config(&self, id: u16, has_admin_token: bool) -> String {
+        let is_initial_member = self.members.iter().any(|(member, _)| *member == id);
+        let join_token_line =
+            if is_initial_member { "" } else { "join-token-file = \"join-token\"\n" };
         let admin = match has_admin_token {
             true => "[admin]\ntoken-file = \"admin-token\"\n\n",
             false => "",
@@ -92,25 +94,26 @@ impl Roster {
         format!(
             "# Node {id}, made by `heliograph init-tls`: /etc/heliograph/heliograph.toml on its machine.\n\
              # What else can be said here: docs/operations.md, \"Configuration\".\n\n\
-             [node]\nid = {id}\ndata-dir = \"/var/lib/heliograph\"\n{joins}\n\
+             [node]\nid = {id}\ndata-dir = \"/var/lib/heliograph\"\n{join_token_line}\n\
              [peer]\ncertificate-file = \"node-{id}.crt\"\nprivate-key-file = \"node-{id}.key\"\n\
              ca-file = \"cluster-ca.crt\"\n\n\
              [client]\ncertificate-file = \"node-{id}-https.crt\"\n\
              private-key-file = \"node-{id}-https.key\"\n\n{admin}{}",
-            self.section((self.members.len() < 3).then_some(1))
+            self.cluster_section((self.members.len() < 3).then_some(1))
         )
     }
 
     /// Reads the file's text.
-    pub(crate) fn parse(text: &str) -> Result<Self, RosterError> {
-        let file: File = toml::from_str(text)?;
-        let cluster_id = cluster_id::parse(&file.cluster.id).ok_or(RosterError::ClusterId)?;
+    pub(crate) fn parse(text: &str) -> Result<Self, ClusterFileError> {
+        let file: RawClusterFile = toml::from_str(text)?;
+        let cluster_id =
+            cluster_id::parse(&file.cluster.id).ok_or(ClusterFileError::InvalidClusterId)?;
         let members = file.cluster.members.into_iter().map(|m| (m.id, m.address)).collect();
         Ok(Self { cluster_id, members })
     }
 }
 
-impl From<&Config> for Roster {
+impl From<&Config> for ClusterFile {
     fn from(config: &Config) -> Self {
         Self {
             cluster_id: cluster_id::parse(&config.cluster.id)
@@ -123,5 +126,9 @@ impl From<&Config> for Roster {
 /// Where peers reach `node`: its first host, the usual port.
 pub(crate) fn peer_address(node: &NodeSpec) -> String {
     let host = node.hosts.first().map_or("localhost", String::as_str);
-    if host.contains(':') { format!("[{host}]:{PEER_PORT}") } else { format!("{host}:{PEER_PORT}") }
+    if host.contains(':') {
+        format!("[{host}]:{DEFAULT_PEER_PORT}")
+    } else {
+        format!("{host}:{DEFAULT_PEER_PORT}")
+    }
 }

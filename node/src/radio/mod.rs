@@ -6,26 +6,28 @@ mod place;
 use std::{fs, io, thread, time::Duration};
 
 use anyhow::Context as _;
-use heliograph_mesh_radio::{Config, Event, Handle, Refusal, listen, start};
-use heliograph_mesh_wire::NodeNumber;
+use heliograph_mesh_radio::{
+    ConnectRejection, RadioSimConfig, RadioSimEvent, RadioSimHandle, listen, start,
+};
+use heliograph_mesh_wire::NodeNum;
 use tokio::{net::TcpListener, sync::mpsc};
 
 pub(crate) use args::RadioArgs;
 
-use self::place::Place;
+use self::place::RadioSetup;
 use crate::{
-    console::{say, shown},
-    exit::{Failure, OrExit as _, Reason},
+    console::{outln, sanitize},
+    exit::{ExitError, ExitReason, OrExit as _},
     signals::Signals,
 };
 
 /// A real one waits for half a minute; whoever tries it does not want to.
-const PAUSE: Duration = Duration::from_secs(2);
+const RECONNECT_DELAY: Duration = Duration::from_secs(2);
 /// Lines that were typed and are not sent yet.
-const LINES_MAX: usize = 16;
+const MAX_QUEUED_LINES: usize = 16;
 
 /// Runs the command.
-pub(crate) fn run(args: &RadioArgs) -> Result<(), Failure> {
+pub(crate) fn run(args: &RadioArgs) -> Result<(), ExitError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -34,145 +36,167 @@ pub(crate) fn run(args: &RadioArgs) -> Result<(), Failure> {
         let mut signals = Signals::listen().context("cannot listen for signals")?;
         tokio::select! {
             biased; // Ctrl-C is how it ends
-            _ = signals.next() => Ok(()),
-            outcome = be_a_radio(args) => outcome,
+            _ = signals.recv() => Ok(()),
+            result = simulate(args) => result,
         }
     })
 }
 
-async fn be_a_radio(args: &RadioArgs) -> Result<(), Failure> {
-    let place = Place::find(args)?;
-    let mut config =
-        Config { name: args.name.clone(), nodes: args.nodes, pause: PAUSE, ..Config::default() };
+async fn simulate(args: &RadioArgs) -> Result<(), ExitError> {
+    let setup = RadioSetup::from_args(args)?;
+    let mut config = RadioSimConfig {
+        name: args.name.clone(),
+        nodes: args.nodes,
+        reconnect_delay: RECONNECT_DELAY,
+        ..RadioSimConfig::default()
+    };
     if let Some(path) = &args.password_file {
         let password = fs::read_to_string(path)
             .with_context(|| format!("--password-file: {}", path.display()))
-            .or_exit(Reason::Configuration)?;
+            .or_exit(ExitReason::Configuration)?;
         config.password = password.trim().to_owned();
     }
     let radio = match args.listen {
         Some(address) => {
             let listener = TcpListener::bind(address).await;
             let listener = listener.with_context(|| format!("--listen {address}"));
-            listen(config, &place.seed, listener.or_exit(Reason::AddressInUse)?)
+            listen(config, &setup.seed, listener.or_exit(ExitReason::AddressInUse)?)
                 .map_err(anyhow::Error::new)
         }
-        None => start(config, &place.seed, place.mqtt_urls.clone()).map_err(anyhow::Error::new),
+        None => start(config, &setup.seed, setup.mqtt_urls.clone()).map_err(anyhow::Error::new),
     };
-    let mut radio = radio.context("no radio is like that").or_exit(Reason::Configuration)?;
-    introduce(args, &place, radio.numbers());
-    let other = if args.listen.is_some() { "bridge" } else { "node" };
-    let mut person = Person { answer: args.answer.clone(), last: None, other, is_online: false };
-    let mut lines = typed();
+    let mut radio = radio.context("no radio is like that").or_exit(ExitReason::Configuration)?;
+    print_banner(args, &setup, radio.node_numbers());
+    let upstream = if args.listen.is_some() { "bridge" } else { "node" };
+    let mut console = RadioConsole {
+        auto_reply: args.answer.clone(),
+        last_sender: None,
+        upstream,
+        is_online: false,
+    };
+    let mut lines = spawn_stdin_reader();
     loop {
         tokio::select! {
             biased; // what came shows before what is typed goes to whoever wrote
-            event = radio.event() => match event {
-                Some(event) => person.sees(event, &radio).await?,
+            event = radio.next_event() => match event {
+                Some(event) => console.on_event(event, &radio).await?,
                 None => return Ok(()),
             },
-            Some(line) = lines.recv() => person.says(&line, &radio).await,
+            Some(line) = lines.recv() => console.on_input(&line, &radio).await,
         }
     }
 }
 
 /// What it is, where to write to it from, and how to answer.
-fn introduce(args: &RadioArgs, place: &Place, numbers: &[NodeNumber]) {
-    say!("This is a Meshtastic radio, simulated. On the list of radios it is \"{}\".\n", args.name);
-    if let Some(url) = &place.http_url {
-        say!("  write to it   {url}/messages");
+fn print_banner(args: &RadioArgs, setup: &RadioSetup, numbers: &[NodeNum]) {
+    outln!(
+        "This is a Meshtastic radio, simulated. On the list of radios it is \"{}\".\n",
+        args.name
+    );
+    if let Some(url) = &setup.http_url {
+        outln!("  write to it   {url}/messages");
     }
     for (index, number) in numbers.iter().enumerate() {
         match index {
-            0 => say!("  its id        {number}"),
-            _ => say!("  behind it     {number}  \"{} {}\"", args.name, index + 1),
+            0 => outln!("  its id        {number}"),
+            _ => outln!("  behind it     {number}  \"{} {}\"", args.name, index + 1),
         }
     }
     if let Some(address) = args.listen {
-        say!(
+        outln!(
             "  its cable     heliograph-bridge --radio {address} --relay URL --password-file FILE"
         );
     }
-    say!();
+    outln!();
     match &args.answer {
-        Some(_) => say!("It answers each message by itself. What you type goes to who wrote last."),
-        None => say!("What comes shows here. To answer, type a line and press Enter."),
+        Some(_) => {
+            outln!("It answers each message by itself. What you type goes to who wrote last.")
+        }
+        None => outln!("What comes shows here. To answer, type a line and press Enter."),
     }
-    say!("Ctrl-C switches it off.\n");
+    outln!("Ctrl-C switches it off.\n");
 }
 
 /// Lines from the terminal. A thread waits for them: nothing else can.
-fn typed() -> mpsc::Receiver<String> {
-    let (lines, typed) = mpsc::channel(LINES_MAX);
+fn spawn_stdin_reader() -> mpsc::Receiver<String> {
+    let (tx, rx) = mpsc::channel(MAX_QUEUED_LINES);
     thread::spawn(move || {
         for line in io::stdin().lines().map_while(Result::ok) {
-            if lines.blocking_send(line).is_err() {
+            if tx.blocking_send(line).is_err() {
                 return;
             }
         }
     });
-    typed
+    rx
 }
 
 /// Who sits in front of the radio.
-struct Person {
-    answer: Option<String>,
+struct RadioConsole {
+    auto_reply: Option<String>,
     /// Which of the radios got the last message, from whom, and their name.
-    last: Option<(usize, NodeNumber, String)>,
+    last_sender: Option<(usize, NodeNum, String)>,
     /// What it is connected to.
-    other: &'static str,
+    upstream: &'static str,
     is_online: bool,
 }
 
-impl Person {
-    async fn sees(&mut self, event: Event, radio: &Handle) -> Result<(), Failure> {
+impl RadioConsole {
+    async fn on_event(
+        &mut self,
+        event: RadioSimEvent,
+        radio: &RadioSimHandle,
+    ) -> Result<(), ExitError> {
         match event {
-            Event::Connected if !self.is_online => {
+            RadioSimEvent::Connected if !self.is_online => {
                 self.is_online = true;
-                say!("(connected)");
+                outln!("(connected)");
             }
-            Event::Disconnected if self.is_online => {
+            RadioSimEvent::Disconnected if self.is_online => {
                 self.is_online = false;
-                say!("(its {} is gone: it looks for another one)", self.other);
+                outln!("(its {} is gone: it looks for another one)", self.upstream);
             }
-            Event::Unreachable => say!("(no node answers: it tries again until one does)"),
-            Event::Refused(refusal @ (Refusal::Login | Refusal::NotAllowed)) => {
+            RadioSimEvent::Unreachable => {
+                outln!("(no node answers: it tries again until one does)")
+            }
+            RadioSimEvent::Rejected(
+                rejection @ (ConnectRejection::BadCredentials | ConnectRejection::NotAuthorized),
+            ) => {
                 let hint = format!(
                     "`heliograph mesh gateway add '{}'` gives a password for --password-file",
-                    radio.numbers()[0]
+                    radio.node_numbers()[0]
                 );
-                let error = anyhow::Error::new(refusal).context(hint);
-                return Err(Failure::new(Reason::Remote, error));
+                let error = anyhow::Error::new(rejection).context(hint);
+                return Err(ExitError::new(ExitReason::Remote, error));
             }
-            Event::Refused(refusal) => say!("({refusal}: it tries again)"),
-            Event::Text { radio: at, from, name, text } => {
+            RadioSimEvent::Rejected(rejection) => outln!("({rejection}: it tries again)"),
+            RadioSimEvent::Text { radio: index, from, name, text } => {
                 let name = name.unwrap_or_else(|| from.to_string());
-                let to = if radio.numbers().len() > 1 {
-                    format!(" to {}", radio.numbers()[at])
+                let to = if radio.node_numbers().len() > 1 {
+                    format!(" to {}", radio.node_numbers()[index])
                 } else {
                     String::new()
                 };
-                say!("{}{to}: {}", shown(&name), shown(&text));
-                self.last = Some((at, from, name));
-                if let Some(answer) = &self.answer {
-                    radio.write(at, from, answer).await;
-                    say!("> {}", shown(answer));
+                outln!("{}{to}: {}", sanitize(&name), sanitize(&text));
+                self.last_sender = Some((index, from, name));
+                if let Some(auto_reply) = &self.auto_reply {
+                    radio.send_text(index, from, auto_reply).await;
+                    outln!("> {}", sanitize(auto_reply));
                 }
             }
-            Event::Arrived { .. } => say!("  (arrived)"),
-            Event::Lost { loss, .. } => say!("  (did not arrive: {loss})"),
+            RadioSimEvent::Delivered { .. } => outln!("  (arrived)"),
+            RadioSimEvent::Failed { reason, .. } => outln!("  (did not arrive: {reason})"),
             _ => {}
         }
         Ok(())
     }
 
-    async fn says(&self, line: &str, radio: &Handle) {
+    async fn on_input(&self, line: &str, radio: &RadioSimHandle) {
         if line.trim().is_empty() {
             return;
         }
-        match &self.last {
-            Some((at, to, _)) => radio.write(*at, *to, line).await,
-            None => say!("(nobody has written yet: write to this radio first, then answer)"),
+        match &self.last_sender {
+            Some((index, to, _)) => radio.send_text(*index, *to, line).await,
+            None => outln!("(nobody has written yet: write to this radio first, then answer)"),
         }
     }
 }

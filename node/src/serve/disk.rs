@@ -20,28 +20,28 @@ use anyhow::Context as _;
 use super::service;
 use crate::{
     config::Config,
-    exit::{Failure, Reason},
+    exit::{ExitError, ExitReason},
 };
 
 /// The pause before the first try: an error that was a moment's (a path that failed over) is over.
-const PAUSE_FIRST: Duration = Duration::from_secs(1);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// The longest pause: a disk that was repaired is noticed this soon.
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// A process that served this long begins counting its new beginnings anew.
-const CALM: Duration = Duration::from_secs(600);
+const RESTART_COUNT_RESET_AFTER: Duration = Duration::from_secs(600);
 /// What a try writes: more than fits into an inode.
 const PROBE_BYTES: usize = 64 << 10;
 /// The file it writes to, in the data directory.
 const PROBE_FILE: &str = "probe";
 /// Tells the new beginning how many there were in a row.
-const BEGUN_VARIABLE: &str = "HELIOGRAPH_BEGUN_ANEW";
+const RESTART_COUNT_ENV: &str = "HELIOGRAPH_BEGUN_ANEW";
 /// A segment that is full and the next one, at least, must fit.
-const SEGMENTS_MIN: u64 = 2;
+const MIN_FREE_SEGMENTS: u64 = 2;
 
 /// How often in a row this process has begun anew.
-pub(super) fn begun_anew(served: Duration) -> u32 {
-    let begun = std::env::var(BEGUN_VARIABLE).ok().and_then(|text| text.parse().ok());
-    if served >= CALM { 0 } else { begun.unwrap_or(0) }
+pub(super) fn restart_count(uptime: Duration) -> u32 {
+    let restarts = std::env::var(RESTART_COUNT_ENV).ok().and_then(|text| text.parse().ok());
+    if uptime >= RESTART_COUNT_RESET_AFTER { 0 } else { restarts.unwrap_or(0) }
 }
 
 /// Runs `open` off the async threads; where the disk is what hinders it, waits until the disk is well
@@ -49,22 +49,22 @@ pub(super) fn begun_anew(served: Duration) -> u32 {
 ///
 /// # Errors
 /// What `open` answers, if it is not the disk's fault.
-pub(super) async fn when_well<T: Send + 'static>(
+pub(super) async fn open_when_healthy<T: Send + 'static>(
     config: &Config,
-    open: impl Fn() -> Result<T, Failure> + Send + Sync + 'static,
-) -> Result<T, Failure> {
+    open: impl Fn() -> Result<T, ExitError> + Send + Sync + 'static,
+) -> Result<T, ExitError> {
     let open = Arc::new(open);
-    for tries in 0.. {
-        let opening = Arc::clone(&open);
-        let opened = tokio::task::spawn_blocking(move || opening()).await;
-        match opened.context("opening the stores panicked")? {
-            Err(failure) if failure.is_of_disk() => {
+    for attempts in 0.. {
+        let open_fn = Arc::clone(&open);
+        let result = tokio::task::spawn_blocking(move || open_fn()).await;
+        match result.context("opening the stores panicked")? {
+            Err(failure) if failure.is_disk_failure() => {
                 tracing::error!(%failure, "the disk is not well: the node starts once it is");
                 // Whoever waits for the start may have to mend the disk first.
-                service::started("waiting until the disk is well");
-                Probe::of(config, tries).until_well().await;
+                service::notify_ready("waiting until the disk is well");
+                DiskProbe::new(config, attempts).wait_until_healthy().await;
             }
-            opened => return opened,
+            result => return result,
         }
     }
     unreachable!("the disk is tried without end")
@@ -72,55 +72,55 @@ pub(super) async fn when_well<T: Send + 'static>(
 
 /// Tries the disk.
 #[derive(Clone, Debug)]
-pub(super) struct Probe {
+pub(super) struct DiskProbe {
     dir: PathBuf,
-    free_min: u64,
-    pause: Duration,
+    min_free_bytes: u64,
+    backoff: Duration,
 }
 
-impl Probe {
+impl DiskProbe {
     /// For the data directory of `config`; the more often it was tried in vain before, the longer it
     /// waits.
-    pub(super) fn of(config: &Config, tries: u32) -> Self {
+    pub(super) fn new(config: &Config, attempts: u32) -> Self {
         let storage = &config.storage;
-        let segments = SEGMENTS_MIN * storage.log_segment_size.bytes();
+        let segments = MIN_FREE_SEGMENTS * storage.log_segment_size.bytes();
         Self {
             dir: config.node.data_dir.clone(),
-            free_min: storage.disk_free_min.bytes().max(segments),
-            pause: (PAUSE_FIRST * 2_u32.saturating_pow(tries.min(16))).min(PAUSE_MAX),
+            min_free_bytes: storage.disk_free_min.bytes().max(segments),
+            backoff: (INITIAL_BACKOFF * 2_u32.saturating_pow(attempts.min(16))).min(MAX_BACKOFF),
         }
     }
 
     /// Waits until the disk takes a file, makes it durable and gives it back, and has room.
-    pub(super) async fn until_well(mut self) {
-        let mut said = None;
+    pub(super) async fn wait_until_healthy(mut self) {
+        let mut last_logged = None;
         loop {
             // Nodes on one storage system do not all come back at the same moment.
             let mut jitter = [0];
             getrandom::fill(&mut jitter).expect("the operating system gives randomness after boot");
             let jitter = 0.5 + f64::from(jitter[0]) / 256.0;
-            tokio::time::sleep(self.pause.mul_f64(jitter)).await;
+            tokio::time::sleep(self.backoff.mul_f64(jitter)).await;
             let probe = self.clone();
-            let tried = tokio::task::spawn_blocking(move || probe.try_disk()).await;
-            let error = match tried {
+            let result = tokio::task::spawn_blocking(move || probe.check()).await;
+            let error = match result {
                 Ok(Ok(())) => return,
                 Ok(Err(error)) => error,
                 Err(panic) => io::Error::other(panic),
             };
             let error = error.to_string();
-            if said.as_ref() != Some(&error) {
+            if last_logged.as_ref() != Some(&error) {
                 tracing::warn!(%error, dir = %self.dir.display(), "the disk is not well yet");
-                said = Some(error);
+                last_logged = Some(error);
             }
-            self.pause = (self.pause * 2).min(PAUSE_MAX);
+            self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
         }
     }
 
-    fn try_disk(&self) -> io::Result<()> {
-        let system = rustix::fs::statvfs(&self.dir)?;
-        let free = system.f_bavail * system.f_frsize;
-        if free < self.free_min {
-            let text = format!("{free} bytes are free, {} are needed", self.free_min);
+    fn check(&self) -> io::Result<()> {
+        let stats = rustix::fs::statvfs(&self.dir)?;
+        let free = stats.f_bavail * stats.f_frsize;
+        if free < self.min_free_bytes {
+            let text = format!("{free} bytes are free, {} are needed", self.min_free_bytes);
             return Err(io::Error::new(io::ErrorKind::StorageFull, text));
         }
         let path = self.dir.join(PROBE_FILE);
@@ -149,7 +149,7 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
 
 /// Replaces this process by a new one of the same binary, arguments and id. Returns only when that
 /// does not work.
-pub(super) fn begin_anew(begun: u32) -> Failure {
+pub(super) fn reexec(restarts: u32) -> ExitError {
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_else(|| "heliograph".into());
     // The path names the process; the link works where the binary was replaced meanwhile.
@@ -158,32 +158,32 @@ pub(super) fn begin_anew(begun: u32) -> Failure {
     let error = Command::new(path)
         .arg0(name)
         .args(arguments)
-        .env(BEGUN_VARIABLE, begun.saturating_add(1).to_string())
+        .env(RESTART_COUNT_ENV, restarts.saturating_add(1).to_string())
         .exec();
     let error = anyhow::Error::new(error).context("the disk is well, but cannot begin anew");
-    Failure::new(Reason::Failed, error)
+    ExitError::new(ExitReason::RuntimeFailure, error)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn probe(dir: &Path, free_min: u64) -> Probe {
-        Probe { dir: dir.to_owned(), free_min, pause: PAUSE_FIRST }
+    fn probe(dir: &Path, min_free_bytes: u64) -> DiskProbe {
+        DiskProbe { dir: dir.to_owned(), min_free_bytes, backoff: INITIAL_BACKOFF }
     }
 
     #[test]
-    fn a_sound_disk_is_well_and_keeps_nothing_of_the_try() {
+    fn probe_passes_on_healthy_disk_and_leaves_no_files() {
         let dir = tempfile::tempdir().unwrap();
-        probe(dir.path(), 0).try_disk().unwrap();
+        probe(dir.path(), 0).check().unwrap();
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 
     #[test]
-    fn a_full_or_missing_disk_is_not_well() {
+    fn probe_fails_on_full_or_missing_disk() {
         let dir = tempfile::tempdir().unwrap();
-        let error = probe(dir.path(), u64::MAX).try_disk().unwrap_err();
+        let error = probe(dir.path(), u64::MAX).check().unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::StorageFull);
-        assert!(probe(&dir.path().join("gone"), 0).try_disk().is_err());
+        assert!(probe(&dir.path().join("gone"), 0).check().is_err());
     }
 }

@@ -8,7 +8,7 @@ use heliograph_contracts::admin::{AlarmKind, Alarms};
 use crate::{
     config::{
         Config,
-        drift::{Drift, InForce, KEYS},
+        drift::{BOOTSTRAP_KEYS, Drift, EffectiveConfig},
     },
     metrics::CONFIG_DRIFT,
 };
@@ -22,7 +22,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Compares the configuration with the cluster's metadata whenever that changes.
 pub(super) async fn watch(node: &Node, config: &Config) -> Infallible {
     let data_dir = config.node.data_dir.clone();
-    let loaded = tokio::task::spawn_blocking(move || InForce::load(&data_dir)).await;
+    let loaded = tokio::task::spawn_blocking(move || EffectiveConfig::load(&data_dir)).await;
     let mut saved = loaded.ok().flatten().unwrap_or_default();
     let _ = tokio::time::timeout(READY_TIMEOUT, node.ready()).await;
     let (mut version, mut reported) = (None, Vec::new());
@@ -30,14 +30,14 @@ pub(super) async fn watch(node: &Node, config: &Config) -> Infallible {
         if let Some(topology) = node.topology()
             && version.replace(topology.version) != Some(topology.version)
         {
-            let in_force = InForce::new(&topology, config, &saved);
-            let drift = in_force.drift(config);
+            let effective = EffectiveConfig::new(&topology, config, &saved);
+            let drift = effective.drift(config);
             report(&node.alarms(), &drift, &reported);
             reported = drift;
-            if in_force != saved {
-                saved = in_force.clone();
+            if effective != saved {
+                saved = effective.clone();
                 let data_dir = config.node.data_dir.clone();
-                let result = tokio::task::spawn_blocking(move || in_force.save(&data_dir)).await;
+                let result = tokio::task::spawn_blocking(move || effective.save(&data_dir)).await;
                 if let Ok(Err(error)) = result {
                     tracing::warn!(%error, "cannot save the values in force for `doctor`");
                 }
@@ -51,7 +51,7 @@ fn report(alarms: &Alarms, drift: &[Drift], reported: &[Drift]) {
     for Drift { key, problem, fix } in drift.iter().filter(|drift| !reported.contains(drift)) {
         tracing::warn!(key, problem, fix, "configured value is not in force");
     }
-    for &key in KEYS {
+    for &key in BOOTSTRAP_KEYS {
         let count = drift.iter().filter(|drift| drift.key == key).count();
         metrics::gauge!(CONFIG_DRIFT, "key" => key).set(count as f64);
     }

@@ -4,35 +4,35 @@ use std::{future::Future, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use heliograph_cluster::{Node, NodeFailure, StartError};
-use heliograph_contracts::{Cluster, Surroundings, entities::Entities};
-use heliograph_server::{Server, StartError as ServerStartError};
+use heliograph_contracts::{Cluster, Env, entities::Entities};
+use heliograph_server::{Server, ServerStartError};
 use heliograph_transport::QuicNetwork;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::{task::JoinHandle, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    certificates::Certificates,
-    disk::{self, Probe},
-    host::Machine,
+    certificates::CertificateMonitor,
+    disk::{self, DiskProbe},
+    host::LocalHost,
     parts, renewal, service,
 };
 use crate::{
     config::{Config, ShutdownSection},
     data_dir::DataDir,
     doors,
-    exit::{Failure, OrExit as _, Reason},
-    signals::{Asked, Signals},
+    exit::{ExitError, ExitReason, OrExit as _},
+    signals::{SignalEvent, Signals},
     telemetry,
 };
 
 /// How often a node that is not ready says why.
-const NOT_READY_NOTICE: Duration = Duration::from_secs(10);
+const NOT_READY_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// How often it says so until a service manager may go on all the same: the first node of a cluster waits
 /// for others, which may be started after it.
-const NOTICES_UNTIL_STARTED: u32 = 3;
+const WARNINGS_BEFORE_NOTIFY_READY: u32 = 3;
 /// How long a node that failed may take to close: nothing that was accepted depends on it.
-const FAILED_CLOSE: Duration = Duration::from_secs(3);
+const FAILURE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Why the node does not serve (any more).
 #[derive(Debug, thiserror::Error)]
@@ -44,46 +44,46 @@ enum LifecycleError {
 }
 
 /// A running node.
-struct Running {
+struct RunningNode {
     node: Node,
     entities: Entities,
     network: Arc<QuicNetwork>,
-    certificates: Arc<Certificates>,
+    certificates: Arc<CertificateMonitor>,
     server: Server,
     /// Falls when the node goes away.
-    stopping: CancellationToken,
-    upkeep: JoinHandle<()>,
+    shutdown: CancellationToken,
+    metrics_task: JoinHandle<()>,
     /// Hands traces to a collector.
-    traces: Option<JoinHandle<()>>,
+    trace_exporter: Option<JoinHandle<()>>,
     /// Held for as long as anything may write there.
     _data_dir: Arc<DataDir>,
 }
 
 /// How long a stopping node waits for who takes its traces.
-const LAST_TRACES: Duration = Duration::from_secs(1);
+const TRACE_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How serving ended.
-enum End {
+enum StopCause {
     /// As it was asked.
-    Asked,
+    ShutdownRequested,
     /// By itself.
     Failed(NodeFailure),
     /// The disk failed, and is well again.
-    DiskWell {
+    DiskRecovered {
         /// How often in a row the process has begun anew.
-        begun: u32,
+        restarts: u32,
     },
 }
 
 /// What the process does next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Next {
+pub(super) enum ExitAction {
     /// Ends.
-    End,
+    Exit,
     /// Begins anew: what was in memory is not trusted after a disk's error.
-    BeginAnew {
+    Reexec {
         /// How often in a row it has done so.
-        begun: u32,
+        restarts: u32,
     },
 }
 
@@ -92,55 +92,58 @@ pub(super) async fn run(
     config: &Config,
     recorder: PrometheusHandle,
     parent: Option<CancellationToken>,
-    read_level: &dyn Fn(),
-) -> Result<Next, Failure> {
+    reload_log_level: &dyn Fn(),
+) -> Result<ExitAction, ExitError> {
     let mut signals = Signals::listen().context("cannot listen for signals")?;
     let running = tokio::select! {
         biased; // who is stopped while starting need not start
-        () = asked_to_end(&mut signals, parent.as_ref()) => return Ok(Next::End),
+        () = wait_for_shutdown_request(&mut signals, parent.as_ref()) => return Ok(ExitAction::Exit),
         running = start(config, recorder) => running?,
     };
-    let end = serve(&running, config, &mut signals, parent.as_ref(), read_level).await;
-    match end {
-        End::Asked => {
+    let cause = serve(&running, config, &mut signals, parent.as_ref(), reload_log_level).await;
+    match cause {
+        StopCause::ShutdownRequested => {
             let ShutdownSection { deadline, notice } = config.shutdown;
             tracing::info!(?notice, ?deadline, "shutting down");
-            service::stopping();
+            service::notify_stopping();
             let stop = async {
                 tokio::time::sleep(notice).await;
                 running.stop(config).await;
             };
-            let Some(()) = unless_asked_again(&mut signals, stop).await else {
-                return Err(Failure::new(Reason::Interrupted, LifecycleError::Interrupted));
+            let Some(()) = unless_interrupted(&mut signals, stop).await else {
+                return Err(ExitError::new(ExitReason::Interrupted, LifecycleError::Interrupted));
             };
             tracing::info!("stopped");
-            Ok(Next::End)
+            Ok(ExitAction::Exit)
         }
-        End::DiskWell { begun } => {
+        StopCause::DiskRecovered { restarts } => {
             tracing::info!("the disk is well: beginning anew");
-            running.stopping.cancel();
+            running.shutdown.cancel();
             // Clients are told to go on elsewhere meanwhile.
             let close = async {
                 running.server.stopped().await;
                 running.node.shutdown(Duration::ZERO).await;
             };
-            if tokio::time::timeout(FAILED_CLOSE, close).await.is_err() {
+            if tokio::time::timeout(FAILURE_SHUTDOWN_TIMEOUT, close).await.is_err() {
                 tracing::warn!("the node did not close in time");
             }
-            Ok(Next::BeginAnew { begun })
+            Ok(ExitAction::Reexec { restarts })
         }
-        End::Failed(failure) => {
-            running.stopping.cancel();
-            let close = tokio::time::timeout(FAILED_CLOSE, running.node.shutdown(Duration::ZERO));
+        StopCause::Failed(failure) => {
+            running.shutdown.cancel();
+            let close = tokio::time::timeout(
+                FAILURE_SHUTDOWN_TIMEOUT,
+                running.node.shutdown(Duration::ZERO),
+            );
             if close.await.is_err() {
                 tracing::warn!("the node did not close in time");
             }
-            Err(failed(failure))
+            Err(map_node_failure(failure))
         }
     }
 }
 
-async fn start(config: &Config, recorder: PrometheusHandle) -> Result<Running, Failure> {
+async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNode, ExitError> {
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         node = config.node.id,
@@ -148,131 +151,138 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<Running, F
         "starting"
     );
     // The cheap and likely failures first: addresses, then the disk.
-    let acme = doors::acme(config)?;
-    let doors = doors::open(config, recorder.clone(), acme.clone(), || {
-        parts::security(config, acme.as_ref())
+    let acme = doors::build_acme(config)?;
+    let frontends = doors::build(config, recorder.clone(), acme.clone(), || {
+        parts::client_security(config, acme.as_ref())
     })?;
-    let opening = config.clone();
-    let data_dir = disk::when_well(config, move || parts::data_dir(&opening)).await?;
+    let owned_config = config.clone();
+    let data_dir =
+        disk::open_when_healthy(config, move || parts::open_data_dir(&owned_config)).await?;
     let data_dir = Arc::new(data_dir);
-    let network = parts::network(config, &data_dir)?;
-    let (opening, dir) = (config.storage.clone(), Arc::clone(&data_dir));
-    let storages = disk::when_well(config, move || parts::storages(&opening, &dir)).await?;
-    let certificates = Arc::new(Certificates::new(acme.clone()));
-    certificates.read(config).or_exit(Reason::Configuration)?;
-    let mut cluster = parts::cluster(config)?;
-    cluster.domains = doors::domains(&doors)?;
-    cluster.host = Arc::new(Machine::new(&config.node.data_dir, Arc::clone(&certificates)));
-    let stopping = CancellationToken::new();
-    let traces = telemetry::traces::start(&config.traces, config.node.id, stopping.clone())
-        .context("`traces.collector-url`")
-        .or_exit(Reason::Configuration)?;
-    let (tracer, traces) = traces.unzip();
-    cluster.traces = tracer;
-    let node = Node::start(cluster, storages, Arc::clone(&network) as _, Surroundings::system())
+    let network = parts::bind_network(config, &data_dir)?;
+    let (owned_config, dir) = (config.storage.clone(), Arc::clone(&data_dir));
+    let stores =
+        disk::open_when_healthy(config, move || parts::open_stores(&owned_config, &dir)).await?;
+    let certificates = Arc::new(CertificateMonitor::new(acme.clone()));
+    certificates.read(config).or_exit(ExitReason::Configuration)?;
+    let mut cluster = parts::cluster_config(config)?;
+    cluster.entity_handlers = doors::entity_handlers(&frontends)?;
+    cluster.host = Arc::new(LocalHost::new(&config.node.data_dir, Arc::clone(&certificates)));
+    let shutdown = CancellationToken::new();
+    let traces =
+        telemetry::traces::spawn_exporter(&config.traces, config.node.id, shutdown.clone())
+            .context("`traces.collector-url`")
+            .or_exit(ExitReason::Configuration)?;
+    let (tracer, trace_exporter) = traces.unzip();
+    cluster.tracer = tracer;
+    let node = Node::start(cluster, stores, Arc::clone(&network) as _, Env::system())
         .await
-        .map_err(not_started)?;
-    tokio::spawn(Arc::clone(&certificates).watch(node.alarms(), stopping.clone()));
-    let upkeep = tokio::spawn(telemetry::upkeep(recorder, stopping.clone()));
+        .map_err(map_start_error)?;
+    tokio::spawn(Arc::clone(&certificates).run(node.alarms(), shutdown.clone()));
+    let metrics_task = tokio::spawn(telemetry::run_metrics_upkeep(recorder, shutdown.clone()));
     let cluster = Cluster {
         alarms: node.alarms(),
         relay: node.relay(),
         entities: node.entities(),
         blobs: node.blobs(),
         admin: node.admin(),
-        surroundings: Surroundings::system(),
+        env: Env::system(),
     };
-    let server =
-        Server::open(parts::ports(config, acme.as_ref()), cluster, doors, stopping.clone());
-    let server = server.map_err(no_port)?;
+    let server = Server::start(
+        parts::server_config(config, acme.as_ref()),
+        cluster,
+        frontends,
+        shutdown.clone(),
+    );
+    let server = server.map_err(map_server_error)?;
     let entities = node.entities();
-    Ok(Running {
+    Ok(RunningNode {
         node,
         entities,
         network,
         certificates,
         server,
-        stopping,
-        upkeep,
-        traces,
+        shutdown,
+        metrics_task,
+        trace_exporter,
         _data_dir: data_dir,
     })
 }
 
 /// Serves; says when it is ready, and why while it is not.
 async fn serve(
-    running: &Running,
+    running: &RunningNode,
     config: &Config,
     signals: &mut Signals,
     parent: Option<&CancellationToken>,
-    read_level: &dyn Fn(),
-) -> End {
+    reload_log_level: &dyn Fn(),
+) -> StopCause {
     let mut becoming_ready = Some(Box::pin(running.node.ready()));
-    let mut disk_well = std::pin::pin!(recovered(running, config));
+    let mut disk_recovery = std::pin::pin!(wait_for_disk_recovery(running, config));
     let mut drift = std::pin::pin!(super::drift::watch(&running.node, config));
-    let renewed = || Box::pin(renewal::renewed(config, &running.entities));
-    let mut renewal = renewed();
-    let mut notice = Instant::now() + NOT_READY_NOTICE;
-    let mut notices = 0;
-    let shares = parts::StopShares::of(config.shutdown.deadline);
+    let next_renewal = || Box::pin(renewal::wait_for_change(config, &running.entities));
+    let mut renewal = next_renewal();
+    let mut next_warning = Instant::now() + NOT_READY_LOG_INTERVAL;
+    let mut warnings = 0;
+    let budget = parts::ShutdownBudget::new(config.shutdown.deadline);
     let mut is_draining = false;
-    let mut sending_off = None;
+    let mut drain = None;
     loop {
         tokio::select! {
             // The end goes before everything; failing before being ready.
             biased;
-            asked = signals.next() => match asked {
-                Asked::Stop => return End::Asked,
-                Asked::Hangup => {
-                    read_level();
-                    running.reload(config);
+            event = signals.recv() => match event {
+                SignalEvent::Shutdown => return StopCause::ShutdownRequested,
+                SignalEvent::Hangup => {
+                    reload_log_level();
+                    running.reload_certificates(config);
                 }
             },
             () = &mut renewal => {
-                running.reload(config);
-                renewal = renewed();
+                running.reload_certificates(config);
+                renewal = next_renewal();
             }
-            () = ended(parent) => return End::Asked,
-            failure = running.node.failed() => return End::Failed(failure),
-            begun = &mut disk_well => return End::DiskWell { begun },
+            () = wait_for_parent_exit(parent) => return StopCause::ShutdownRequested,
+            failure = running.node.failed() => return StopCause::Failed(failure),
+            restarts = &mut disk_recovery => return StopCause::DiskRecovered { restarts },
             never = &mut drift => match never {},
-            ready = pending_unless(&mut becoming_ready) => {
+            ready = await_if_some(&mut becoming_ready) => {
                 becoming_ready = None;
                 if let Err(failure) = ready {
-                    return End::Failed(failure);
+                    return StopCause::Failed(failure);
                 }
                 tracing::info!(address = %running.server.local_addr(), "ready");
-                service::started("ready");
+                service::notify_ready("ready");
             }
             // As for a shutdown, without its end: the node keeps its replicas.
-            () = running.node.asked_to_drain(), if !is_draining => {
+            () = running.node.drain_requested(), if !is_draining => {
                 is_draining = true;
-                service::status("draining");
-                running.server.leave();
-                sending_off = Some(Box::pin(async {
-                    running.node.hand_over(shares.hand_over).await;
-                    running.server.send_off(shares.send_off).await;
+                service::notify_status("draining");
+                running.server.start_drain();
+                drain = Some(Box::pin(async {
+                    running.node.transfer_leaderships(budget.leadership_transfer).await;
+                    running.server.close_connections(budget.connection_drain).await;
                 }));
             }
-            () = running.node.asked_to_stay(), if is_draining => {
-                (is_draining, sending_off) = (false, None);
-                running.server.stay();
-                service::status("ready");
+            () = running.node.drain_canceled(), if is_draining => {
+                (is_draining, drain) = (false, None);
+                running.server.cancel_drain();
+                service::notify_status("ready");
             }
-            () = pending_unless(&mut sending_off) => {
-                sending_off = None;
+            () = await_if_some(&mut drain) => {
+                drain = None;
                 tracing::info!("drained: no leadership and no client is left");
-                service::status("drained");
+                service::notify_status("drained");
             }
-            () = tokio::time::sleep_until(notice), if becoming_ready.is_some() => {
-                notice = Instant::now() + NOT_READY_NOTICE;
+            () = tokio::time::sleep_until(next_warning), if becoming_ready.is_some() => {
+                next_warning = Instant::now() + NOT_READY_LOG_INTERVAL;
                 let reason = running.node.not_ready_reason().unwrap_or("almost ready");
                 tracing::warn!(reason, "not ready yet");
-                notices += 1;
-                if notices == NOTICES_UNTIL_STARTED {
-                    service::started(reason);
+                warnings += 1;
+                if warnings == WARNINGS_BEFORE_NOTIFY_READY {
+                    service::notify_ready(reason);
                 } else {
-                    service::status(reason);
+                    service::notify_status(reason);
                 }
             }
         }
@@ -281,18 +291,18 @@ async fn serve(
 
 /// Waits until the disk has failed and is well again; answers how often in a row the process has
 /// begun anew.
-async fn recovered(running: &Running, config: &Config) -> u32 {
-    let began = Instant::now();
-    let why = running.node.disk_failed().await;
-    tracing::error!(%why, "fail-safe: clients are served through the other nodes");
-    let begun = disk::begun_anew(began.elapsed());
-    Probe::of(config, begun).until_well().await;
-    begun
+async fn wait_for_disk_recovery(running: &RunningNode, config: &Config) -> u32 {
+    let started = Instant::now();
+    let reason = running.node.disk_failed().await;
+    tracing::error!(%reason, "fail-safe: clients are served through the other nodes");
+    let restarts = disk::restart_count(started.elapsed());
+    DiskProbe::new(config, restarts).wait_until_healthy().await;
+    restarts
 }
 
-impl Running {
+impl RunningNode {
     /// Reads all certificates again, for connections to come: nobody is disconnected.
-    fn reload(&self, config: &Config) {
+    fn reload_certificates(&self, config: &Config) {
         match self.certificates.reload(config, &self.network, &self.server) {
             Ok(()) => tracing::info!("the certificates were read again"),
             Err(failure) => {
@@ -305,22 +315,25 @@ impl Running {
     /// other; requests under way are finished and the port closes; the rest is written. All
     /// within the deadline: past it the process ends regardless, and what was accepted is on disk.
     async fn stop(self, config: &Config) {
-        let shares = parts::StopShares::of(config.shutdown.deadline);
+        let budget = parts::ShutdownBudget::new(config.shutdown.deadline);
         let stop = async {
             // Who asks over HTTP is told with the next answer; the port stays open until the end,
             // for balancers that have not noticed yet.
-            self.server.leave();
-            self.node.drain(shares.hand_over).await;
-            tokio::join!(self.server.noticed(shares.notice), self.server.send_off(shares.send_off));
-            self.stopping.cancel();
+            self.server.start_drain();
+            self.node.drain(budget.leadership_transfer).await;
+            tokio::join!(
+                self.server.wait_for_probers(budget.readiness_propagation),
+                self.server.close_connections(budget.connection_drain)
+            );
+            self.shutdown.cancel();
             self.server.stopped().await;
-            self.node.shutdown(shares.close).await;
-            if let Err(error) = self.upkeep.await {
+            self.node.shutdown(budget.node_shutdown).await;
+            if let Err(error) = self.metrics_task.await {
                 tracing::warn!(%error, "the metrics' upkeep had ended before");
             }
-            if let Some(traces) = self.traces {
+            if let Some(trace_exporter) = self.trace_exporter {
                 // A collector that hangs has a stopping node wait for a moment.
-                let _ = tokio::time::timeout(LAST_TRACES, traces).await;
+                let _ = tokio::time::timeout(TRACE_FLUSH_TIMEOUT, trace_exporter).await;
             }
         };
         if tokio::time::timeout(config.shutdown.deadline, stop).await.is_err() {
@@ -330,61 +343,63 @@ impl Running {
 }
 
 /// Waits for a stop signal or the parent's end; other signals mean nothing yet.
-async fn asked_to_end(signals: &mut Signals, parent: Option<&CancellationToken>) {
+async fn wait_for_shutdown_request(signals: &mut Signals, parent: Option<&CancellationToken>) {
     loop {
         tokio::select! {
-            asked = signals.next() => if asked == Asked::Stop { return },
-            () = ended(parent) => return,
+            event = signals.recv() => if event == SignalEvent::Shutdown { return },
+            () = wait_for_parent_exit(parent) => return,
         }
     }
 }
 
 /// Runs `work`; answers none when a signal to stop comes first.
-async fn unless_asked_again(signals: &mut Signals, work: impl Future<Output = ()>) -> Option<()> {
+async fn unless_interrupted(signals: &mut Signals, future: impl Future<Output = ()>) -> Option<()> {
     tokio::select! {
         biased; // a person's impatience first
-        () = asked_to_end(signals, None) => None,
-        () = work => Some(()),
+        () = wait_for_shutdown_request(signals, None) => None,
+        () = future => Some(()),
     }
 }
 
-async fn ended(parent: Option<&CancellationToken>) {
+async fn wait_for_parent_exit(parent: Option<&CancellationToken>) {
     match parent {
         Some(parent) => parent.cancelled().await,
         None => std::future::pending().await,
     }
 }
 
-async fn pending_unless<F: Future + Unpin>(future: &mut Option<F>) -> F::Output {
+async fn await_if_some<F: Future + Unpin>(future: &mut Option<F>) -> F::Output {
     match future {
         Some(future) => future.await,
         None => std::future::pending().await,
     }
 }
 
-fn not_started(error: StartError) -> Failure {
+fn map_start_error(error: StartError) -> ExitError {
     match error {
-        StartError::Failure(failure) => failed(failure),
-        error => Failure::new(Reason::Configuration, error),
+        StartError::Failure(failure) => map_node_failure(failure),
+        error => ExitError::new(ExitReason::Configuration, error),
     }
 }
 
-fn failed(failure: NodeFailure) -> Failure {
+fn map_node_failure(failure: NodeFailure) -> ExitError {
     let reason = match failure {
         NodeFailure::DiskLost
-        | NodeFailure::JoinRefused(_)
-        | NodeFailure::FeaturesMissing { .. } => Reason::Cluster,
-        _ => Reason::Failed,
+        | NodeFailure::JoinRejected(_)
+        | NodeFailure::FeaturesMissing { .. } => ExitReason::Cluster,
+        _ => ExitReason::RuntimeFailure,
     };
-    Failure::new(reason, failure)
+    ExitError::new(reason, failure)
 }
 
-fn no_port(error: ServerStartError) -> Failure {
+fn map_server_error(error: ServerStartError) -> ExitError {
     let reason = match &error {
-        ServerStartError::Listen { source, .. } if parts::is_for_now(source.kind()) => {
-            Reason::AddressInUse
+        ServerStartError::Listen { source, .. }
+            if parts::is_transient_bind_error(source.kind()) =>
+        {
+            ExitReason::AddressInUse
         }
-        _ => Reason::Configuration,
+        _ => ExitReason::Configuration,
     };
-    Failure::new(reason, error)
+    ExitError::new(reason, error)
 }

@@ -27,9 +27,10 @@ mod service;
 pub(crate) use args::ServeArgs;
 pub(crate) use certificates::certificate_files;
 pub(crate) use parts::{
-    check, cluster as cluster_config, data_dir, identity, keyring, keyring_read_only, storages,
+    cluster_config, load_identity, open_data_dir, open_keyring, open_keyring_read_only,
+    open_stores, validate_files,
 };
-pub(crate) use room::places_for_clients;
+pub(crate) use room::max_client_connections;
 
 use std::path::Path;
 
@@ -37,34 +38,34 @@ use anyhow::Context as _;
 
 use crate::{
     config::{self, Config},
-    exit::{Failure, OrExit as _, Reason},
+    exit::{ExitError, ExitReason, OrExit as _},
     metrics, telemetry,
 };
 
 /// Reads the configuration: the file and what overrides it.
-pub(crate) fn load_config(path: &Path) -> Result<Config, Failure> {
+pub(crate) fn load_config(path: &Path) -> Result<Config, ExitError> {
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    config::load(path, environment).or_exit(Reason::Configuration)
+    config::load(path, environment).or_exit(ExitReason::Configuration)
 }
 
 /// Runs the command until a signal or a failure ends it.
-pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
+pub(crate) fn run(args: &ServeArgs) -> Result<(), ExitError> {
     let config = load_config(&args.config)?;
     if args.check {
-        parts::check(&config)?;
+        parts::validate_files(&config)?;
         return Ok(());
     }
-    let level = telemetry::start_logging(&config.log);
-    let read_level = || match load_config(&args.config) {
+    let level = telemetry::init_logging(&config.log);
+    let reload_log_level = || match load_config(&args.config) {
         Ok(config) => level.set(&config.log),
         Err(failure) => {
             tracing::error!(%failure, "the configuration cannot be read again: `log.level` stays");
         }
     };
-    let config = room::fit(config).map_err(Failure::log)?;
-    let recorder = telemetry::start_metrics().context("cannot install the metrics recorder")?;
-    metrics::start(crate::clock::since_epoch().as_secs_f64(), config.storage.key_epoch);
+    let config = room::apply_to_config(config).map_err(ExitError::log)?;
+    let recorder = telemetry::init_metrics().context("cannot install the metrics recorder")?;
+    metrics::register(crate::clock::since_epoch().as_secs_f64(), config.storage.key_epoch);
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     if let Some(count) = config.node.worker_threads {
         runtime.worker_threads(usize::from(count));
@@ -73,12 +74,12 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
     let runtime = runtime.context("cannot start the runtime")?;
     let parent = args.until_stdin_ends.then(parent::watch).transpose();
     let parent = parent.context("cannot watch standard input")?;
-    let outcome = runtime.block_on(lifecycle::run(&config, recorder, parent, &read_level));
+    let result = runtime.block_on(lifecycle::run(&config, recorder, parent, &reload_log_level));
     // What still runs is blocking work that was told to end; it is not waited for.
     runtime.shutdown_background();
-    match outcome {
-        Ok(lifecycle::Next::End) => Ok(()),
-        Ok(lifecycle::Next::BeginAnew { begun }) => Err(disk::begin_anew(begun).log()),
+    match result {
+        Ok(lifecycle::ExitAction::Exit) => Ok(()),
+        Ok(lifecycle::ExitAction::Reexec { restarts }) => Err(disk::reexec(restarts).log()),
         Err(failure) => Err(failure.log()),
     }
 }

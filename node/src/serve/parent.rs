@@ -10,14 +10,14 @@ use tokio_util::sync::CancellationToken;
 /// # Errors
 /// When no thread can be started.
 pub(super) fn watch() -> io::Result<CancellationToken> {
-    let ended = CancellationToken::new();
-    let token = ended.clone();
+    let closed = CancellationToken::new();
+    let token = closed.clone();
     // A thread of its own, never joined: nothing interrupts a blocking read.
     std::thread::Builder::new().name("stdin".to_owned()).spawn(move || {
-        let mut ignored = [0; 64];
+        let mut buffer = [0; 64];
         let mut input = io::stdin().lock();
         loop {
-            match input.read(&mut ignored) {
+            match input.read(&mut buffer) {
                 Ok(1..) => {}
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Ok(0) | Err(_) => break,
@@ -25,5 +25,5 @@ pub(super) fn watch() -> io::Result<CancellationToken> {
         }
         token.cancel();
     })?;
-    Ok(ended)
+    Ok(closed)
 }

@@ -3,21 +3,21 @@
 use sd_notify::NotifyState;
 
 /// Says that whoever waited for the start may go on, and how the node does.
-pub(super) fn started(status: &str) {
-    tell(&[NotifyState::Ready, NotifyState::Status(status)]);
+pub(super) fn notify_ready(status: &str) {
+    notify(&[NotifyState::Ready, NotifyState::Status(status)]);
 }
 
 /// Says how the node does.
-pub(super) fn status(status: &str) {
-    tell(&[NotifyState::Status(status)]);
+pub(super) fn notify_status(status: &str) {
+    notify(&[NotifyState::Status(status)]);
 }
 
 /// Says that the node ends.
-pub(super) fn stopping() {
-    tell(&[NotifyState::Stopping, NotifyState::Status("sending clients to other nodes")]);
+pub(super) fn notify_stopping() {
+    notify(&[NotifyState::Stopping, NotifyState::Status("sending clients to other nodes")]);
 }
 
-fn tell(states: &[NotifyState<'_>]) {
+fn notify(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
         tracing::warn!(%error, "the service manager does not hear how this node does");
     }

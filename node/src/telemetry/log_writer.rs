@@ -14,7 +14,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 /// The time that a caller waits for its line. Peers suspect a node that is silent for 1.5 s.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Lines that are kept while the output is blocked, about 1 MB. Further lines are dropped.
-const QUEUE_LINES_MAX: usize = 4096;
+const MAX_QUEUED_LINES: usize = 4096;
 
 #[derive(Default)]
 struct State {
@@ -35,7 +35,7 @@ pub(super) struct LogWriter {
 
 impl LogWriter {
     /// Starts the thread that writes to `output`. The thread runs until the process exits.
-    pub(super) fn start(output: impl io::Write + Send + 'static) -> Arc<Self> {
+    pub(super) fn spawn(output: impl io::Write + Send + 'static) -> Arc<Self> {
         let writer = Arc::new(Self::default());
         let shared = Arc::clone(&writer);
         let thread = std::thread::Builder::new().name("stderr-writer".into());
@@ -69,7 +69,7 @@ impl LogWriter {
 impl io::Write for &LogWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let mut state = self.state.lock();
-        if state.queue.len() >= QUEUE_LINES_MAX {
+        if state.queue.len() >= MAX_QUEUED_LINES {
             state.dropped += 1;
             return Ok(line.len());
         }
@@ -96,15 +96,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocked_output_does_not_block_callers_and_keeps_the_oldest_lines() {
+    fn blocked_output_keeps_oldest_lines_without_blocking_callers() {
         let (reader, pipe) = io::pipe().unwrap();
-        let writer = LogWriter::start(pipe);
+        let writer = LogWriter::spawn(pipe);
         // This is far more than the pipe holds, and nothing reads the pipe yet.
-        for number in 0..2 * QUEUE_LINES_MAX {
+        for number in 0..2 * MAX_QUEUED_LINES {
             (&*writer).write_all(format!("{number:01000}\n").as_bytes()).unwrap();
         }
         assert!(writer.state.lock().dropped > 0);
-        let lines = BufReader::new(reader).lines().take(QUEUE_LINES_MAX);
-        assert!(lines.map(|line| line.unwrap().parse::<usize>().unwrap()).eq(0..QUEUE_LINES_MAX));
+        let lines = BufReader::new(reader).lines().take(MAX_QUEUED_LINES);
+        assert!(lines.map(|line| line.unwrap().parse::<usize>().unwrap()).eq(0..MAX_QUEUED_LINES));
     }
 }

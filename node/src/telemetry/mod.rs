@@ -15,22 +15,22 @@ use tracing_subscriber::{
 
 use crate::{
     config::{LogFormat, LogSection},
-    doors::LONG_WAITS,
+    doors::LONG_DURATION_HISTOGRAMS,
 };
 
 /// How often the recorder folds what was measured into its buckets: often enough that nothing
 /// piles up between two scrapes that never come.
-const UPKEEP: Duration = Duration::from_secs(5);
+const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// The buckets of every duration, in seconds: a sync on fast flash (0.1 ms) to the longest deadline.
-const SECONDS: [f64; 16] = [
+const DURATION_BUCKETS: [f64; 16] = [
     0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
     5.0, 10.0,
 ];
 /// The buckets of long waits, in seconds: a packet's time in the air to the day after which nothing waits any more.
-const LONG_SECONDS: [f64; 13] =
+const LONG_DURATION_BUCKETS: [f64; 13] =
     [1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 900.0, 1_800.0, 3_600.0, 10_800.0, 43_200.0, 86_400.0];
 /// The buckets of every size, in bytes: a small frame to the largest batch.
-const BYTES: [f64; 10] = [
+const SIZE_BUCKETS: [f64; 10] = [
     64.0,
     256.0,
     1_024.0,
@@ -43,72 +43,73 @@ const BYTES: [f64; 10] = [
     16_777_216.0,
 ];
 /// The buckets of everything else that is counted: how many in a batch.
-const COUNTS: [f64; 11] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1_024.0];
+const COUNT_BUCKETS: [f64; 11] =
+    [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1_024.0];
 
 /// Reads a log filter.
-pub(crate) fn filter(level: &str) -> Option<Targets> {
+pub(crate) fn parse_log_filter(level: &str) -> Option<Targets> {
     // Any other word would be taken for a module, and nothing else be logged.
-    let is_known = |part: &str| {
+    let is_valid = |part: &str| {
         part.contains('=') || part.starts_with("heliograph") || part.parse::<LevelFilter>().is_ok()
     };
-    if level.trim().is_empty() || !level.split(',').all(is_known) {
+    if level.trim().is_empty() || !level.split(',').all(is_valid) {
         return None;
     }
     level.parse().ok()
 }
 
 /// What is logged, which may change while the process runs.
-pub(crate) struct LogLevel(reload::Handle<Targets, Registry>);
+pub(crate) struct LogLevelHandle(reload::Handle<Targets, Registry>);
 
-impl LogLevel {
+impl LogLevelHandle {
     /// Logs that from now on.
     pub(crate) fn set(&self, config: &LogSection) {
-        let filter = filter(&config.level).expect("the configuration was checked");
+        let filter = parse_log_filter(&config.level).expect("the configuration was checked");
         // It is gone only where the process ends.
         let _ = self.0.reload(filter);
     }
 }
 
 /// Starts logging to standard error.
-pub(crate) fn start_logging(config: &LogSection) -> LogLevel {
-    let filter = filter(&config.level).expect("the configuration was checked");
-    let (filter, level) = reload::Layer::new(filter);
-    let lines = tracing_subscriber::fmt::layer()
-        .with_writer(log_writer::LogWriter::start(std::io::stderr()));
-    let lines = match config.format {
-        LogFormat::Json => lines.json().boxed(),
-        LogFormat::Text => lines.with_ansi(std::io::stderr().is_terminal()).boxed(),
+pub(crate) fn init_logging(config: &LogSection) -> LogLevelHandle {
+    let filter = parse_log_filter(&config.level).expect("the configuration was checked");
+    let (filter, handle) = reload::Layer::new(filter);
+    let layer = tracing_subscriber::fmt::layer()
+        .with_writer(log_writer::LogWriter::spawn(std::io::stderr()));
+    let layer = match config.format {
+        LogFormat::Json => layer.json().boxed(),
+        LogFormat::Text => layer.with_ansi(std::io::stderr().is_terminal()).boxed(),
     };
-    tracing_subscriber::registry().with(lines.with_filter(filter)).init();
-    LogLevel(level)
+    tracing_subscriber::registry().with(layer.with_filter(filter)).init();
+    LogLevelHandle(handle)
 }
 
 /// Installs the process's metrics recorder.
 ///
 /// # Errors
 /// When one is installed already.
-pub(crate) fn start_metrics() -> Result<PrometheusHandle, BuildError> {
+pub(crate) fn init_metrics() -> Result<PrometheusHandle, BuildError> {
     let mut builder = PrometheusBuilder::new()
-        .set_buckets(&COUNTS)?
-        .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &SECONDS)?
-        .set_buckets_for_metric(Matcher::Suffix("_bytes".to_owned()), &BYTES)?;
-    for name in LONG_WAITS {
+        .set_buckets(&COUNT_BUCKETS)?
+        .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &DURATION_BUCKETS)?
+        .set_buckets_for_metric(Matcher::Suffix("_bytes".to_owned()), &SIZE_BUCKETS)?;
+    for name in LONG_DURATION_HISTOGRAMS {
         // A whole name counts before an ending.
-        builder =
-            builder.set_buckets_for_metric(Matcher::Full((*name).to_owned()), &LONG_SECONDS)?;
+        builder = builder
+            .set_buckets_for_metric(Matcher::Full((*name).to_owned()), &LONG_DURATION_BUCKETS)?;
     }
     builder.install_recorder()
 }
 
 /// Keeps the recorder tidy, and tells it of the process, until `stopping`.
-pub(crate) async fn upkeep(recorder: PrometheusHandle, stopping: CancellationToken) {
-    let mut ticks = tokio::time::interval(UPKEEP);
+pub(crate) async fn run_metrics_upkeep(recorder: PrometheusHandle, shutdown: CancellationToken) {
+    let mut ticks = tokio::time::interval(METRICS_UPKEEP_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let process = metrics_process::Collector::default();
     loop {
         tokio::select! {
             biased; // a stopping process needs none
-            () = stopping.cancelled() => return,
+            () = shutdown.cancelled() => return,
             _ = ticks.tick() => {
                 process.collect();
                 recorder.run_upkeep();

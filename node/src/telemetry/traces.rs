@@ -5,8 +5,8 @@ use std::{fmt, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use bytes::Bytes;
 use heliograph_cluster::Tracer;
-use heliograph_contracts::{Fact, Part, Span, TraceSink};
-use heliograph_outgoing::{Bounds, May, Outgoing};
+use heliograph_contracts::{AttributeValue, Span, TraceSink, TraceStage};
+use heliograph_outgoing::{EgressClient, EgressPolicy, RequestLimits};
 use http_body_util::Full;
 use hyper::{Request, Response};
 use opentelemetry::{
@@ -29,25 +29,26 @@ use tokio_util::sync::CancellationToken;
 use crate::{config::TracesSection, metrics};
 
 /// What this module logs under: each span, at debug.
-const TARGET: &str = "heliograph::traces";
+const LOG_TARGET: &str = "heliograph::traces";
 /// Spans that wait for the collector; further ones are dropped and counted. 16,384 take some 10 MB.
-const WAITING_MAX: usize = 16 * 1024;
+const MAX_QUEUED_SPANS: usize = 16 * 1024;
 /// Spans in one request.
-const BATCH_MAX: usize = 512;
+const MAX_BATCH_SPANS: usize = 512;
 /// How long the first of a batch waits for others.
-const GATHER: Duration = Duration::from_secs(1);
-const BOUNDS: Bounds = Bounds { time: Duration::from_secs(10), bytes: 64 * 1024 };
+const BATCH_DELAY: Duration = Duration::from_secs(1);
+const REQUEST_LIMITS: RequestLimits =
+    RequestLimits { timeout: Duration::from_secs(10), max_body_bytes: 64 * 1024 };
 
 /// Follows messages as `config` says, until `stopping`, and has a task that ends once the collector has what there was
 /// by then; `None` where nobody wants to know.
-pub(crate) fn start(
+pub(crate) fn spawn_exporter(
     config: &TracesSection,
     node: u16,
-    stopping: CancellationToken,
+    shutdown: CancellationToken,
 ) -> Result<Option<(Tracer, JoinHandle<()>)>, opentelemetry_otlp::ExporterBuildError> {
     let Some(collector) = &config.collector_url else { return Ok(None) };
     let url = format!("{}/v1/traces", collector.trim_end_matches('/'));
-    let client = Client(Outgoing::new(May::call_all()));
+    let client = OtlpHttpClient(EgressClient::new(EgressPolicy::allow_all()));
     let exporter = SpanExporter::builder().with_http().with_http_client(client);
     let mut exporter = exporter.with_endpoint(url).build()?;
     let resource = Resource::builder_empty().with_attributes([
@@ -56,28 +57,28 @@ pub(crate) fn start(
         KeyValue::new("service.instance.id", node.to_string()),
     ]);
     exporter.set_resource(&resource.build());
-    let (waiting, spans) = mpsc::channel(WAITING_MAX);
-    let exporting = tokio::spawn(export(exporter, spans, stopping));
-    Ok(Some((Tracer::new(config.ratio, Arc::new(Sink { node, waiting })), exporting)))
+    let (queue, spans) = mpsc::channel(MAX_QUEUED_SPANS);
+    let task = tokio::spawn(run_exporter(exporter, spans, shutdown));
+    Ok(Some((Tracer::new(config.ratio, Arc::new(OtlpSink { node, queue })), task)))
 }
 
-struct Sink {
+struct OtlpSink {
     node: u16,
-    waiting: mpsc::Sender<SpanData>,
+    queue: mpsc::Sender<SpanData>,
 }
 
-impl TraceSink for Sink {
-    fn take(&self, span: Span) {
-        let trace = TraceId::from_bytes(span.trace.to_be_bytes());
+impl TraceSink for OtlpSink {
+    fn record(&self, span: Span) {
+        let trace = TraceId::from_bytes(span.trace_id.to_be_bytes());
         tracing::debug!(
-            target: TARGET,
+            target: LOG_TARGET,
             trace_id = %trace,
-            span = span.part.name(),
-            took_ms = span.took.as_secs_f64() * 1e3,
-            facts = ?span.facts,
+            span = span.stage.name(),
+            took_ms = span.duration.as_secs_f64() * 1e3,
+            facts = ?span.attributes,
             "a message on its way"
         );
-        if self.waiting.try_send(data(trace, self.node, span)).is_err() {
+        if self.queue.try_send(to_span_data(trace, self.node, span)).is_err() {
             ::metrics::counter!(metrics::SPANS_DROPPED_TOTAL).increment(1);
         }
     }
@@ -85,38 +86,40 @@ impl TraceSink for Sink {
 
 /// As OpenTelemetry has it. The span of a message's acceptance is the parent of all others, on whichever node they
 /// are: its id follows from the trace's.
-fn data(trace: TraceId, node: u16, span: Span) -> SpanData {
-    let mut first = [0; 8];
-    first.copy_from_slice(&trace.to_bytes()[8..]);
-    let (first, none) = (SpanId::from_bytes(first), SpanId::INVALID);
-    let is_failed = span.facts.iter().any(|(name, _)| *name == "error");
-    let (id, parent) = match span.part {
+fn to_span_data(trace: TraceId, node: u16, span: Span) -> SpanData {
+    let mut root_id = [0; 8];
+    root_id.copy_from_slice(&trace.to_bytes()[8..]);
+    let (root_id, no_parent) = (SpanId::from_bytes(root_id), SpanId::INVALID);
+    let is_failed = span.attributes.iter().any(|(name, _)| *name == "error");
+    let (id, parent) = match span.stage {
         // One that failed may be tried again.
-        Part::Accept if !is_failed => (first, none),
-        _ => (RandomIdGenerator::default().new_span_id(), first),
+        TraceStage::Accept if !is_failed => (root_id, no_parent),
+        _ => (RandomIdGenerator::default().new_span_id(), root_id),
     };
-    let facts = span.facts.into_iter().map(|(name, fact)| {
+    let attributes = span.attributes.into_iter().map(|(name, value)| {
         let name = format!("heliograph.{name}");
-        match fact {
-            Fact::Number(number) => KeyValue::new(name, i64::try_from(number).unwrap_or(i64::MAX)),
-            Fact::Word(word) => KeyValue::new(name, word),
+        match value {
+            AttributeValue::Number(number) => {
+                KeyValue::new(name, i64::try_from(number).unwrap_or(i64::MAX))
+            }
+            AttributeValue::Text(text) => KeyValue::new(name, text),
         }
     });
     let node = KeyValue::new("heliograph.node", i64::from(node));
     #[expect(clippy::disallowed_methods, reason = "a collector compares wall clocks")]
-    let end_time = std::time::SystemTime::now() - span.ago;
+    let end_time = std::time::SystemTime::now() - span.ended_ago;
     SpanData {
         span_context: SpanContext::new(trace, id, TraceFlags::SAMPLED, false, TraceState::NONE),
         parent_span_id: parent,
-        parent_span_is_remote: parent != none,
-        span_kind: match span.part {
-            Part::Accept | Part::Repeat => SpanKind::Server,
+        parent_span_is_remote: parent != no_parent,
+        span_kind: match span.stage {
+            TraceStage::Accept | TraceStage::Duplicate => SpanKind::Server,
             _ => SpanKind::Internal,
         },
-        name: span.part.name().into(),
-        start_time: end_time - span.took,
+        name: span.stage.name().into(),
+        start_time: end_time - span.duration,
         end_time,
-        attributes: std::iter::once(node).chain(facts).collect(),
+        attributes: std::iter::once(node).chain(attributes).collect(),
         dropped_attributes_count: 0,
         events: Default::default(),
         links: Default::default(),
@@ -126,47 +129,47 @@ fn data(trace: TraceId, node: u16, span: Span) -> SpanData {
 }
 
 /// Sends what there is, batch by batch. What a collector does not take is gone: nobody waits for it.
-async fn export(
+async fn run_exporter(
     exporter: SpanExporter,
     mut spans: mpsc::Receiver<SpanData>,
-    stopping: CancellationToken,
+    shutdown: CancellationToken,
 ) {
-    let mut was_taken = true;
-    let mut batch = Vec::with_capacity(BATCH_MAX);
+    let mut last_export_ok = true;
+    let mut batch = Vec::with_capacity(MAX_BATCH_SPANS);
     loop {
-        gather(&mut spans, &mut batch, &stopping).await;
+        collect_batch(&mut spans, &mut batch, &shutdown).await;
         if batch.is_empty() {
             return;
         }
         let count = batch.len() as u64;
-        let sent = exporter.export(std::mem::take(&mut batch)).await;
-        if let Err(error) = &sent {
+        let result = exporter.export(std::mem::take(&mut batch)).await;
+        if let Err(error) = &result {
             ::metrics::counter!(metrics::SPANS_DROPPED_TOTAL).increment(count);
-            if was_taken {
+            if last_export_ok {
                 tracing::warn!(%error, "`traces.collector-url`: the collector takes no traces; they are dropped");
             }
-        } else if !was_taken {
+        } else if !last_export_ok {
             tracing::info!("the collector takes traces again");
         }
-        was_taken = sent.is_ok();
-        if stopping.is_cancelled() && !was_taken {
+        last_export_ok = result.is_ok();
+        if shutdown.is_cancelled() && !last_export_ok {
             return;
         }
     }
 }
 
 /// Waits for spans, and a moment for more. A stopping node waits for none: what it has goes, and then nothing.
-async fn gather(
+async fn collect_batch(
     spans: &mut mpsc::Receiver<SpanData>,
     batch: &mut Vec<SpanData>,
-    stopping: &CancellationToken,
+    shutdown: &CancellationToken,
 ) {
-    let more = async {
-        spans.recv_many(batch, BATCH_MAX).await;
-        let until = Instant::now() + GATHER;
-        while batch.len() < BATCH_MAX {
-            let left = BATCH_MAX - batch.len();
-            match timeout_at(until, spans.recv_many(batch, left)).await {
+    let fill = async {
+        spans.recv_many(batch, MAX_BATCH_SPANS).await;
+        let deadline = Instant::now() + BATCH_DELAY;
+        while batch.len() < MAX_BATCH_SPANS {
+            let remaining = MAX_BATCH_SPANS - batch.len();
+            match timeout_at(deadline, spans.recv_many(batch, remaining)).await {
                 Ok(count) if count > 0 => {}
                 _ => return,
             }
@@ -174,26 +177,26 @@ async fn gather(
     };
     tokio::select! {
         biased; // see above
-        () = stopping.cancelled() => {}
-        () = more => return,
+        () = shutdown.cancelled() => {}
+        () = fill => return,
     }
-    while let Some(span) = spans.try_recv().ok().filter(|_| batch.len() < BATCH_MAX) {
+    while let Some(span) = spans.try_recv().ok().filter(|_| batch.len() < MAX_BATCH_SPANS) {
         batch.push(span);
     }
 }
 
 /// The node's own client.
-struct Client(Outgoing);
+struct OtlpHttpClient(EgressClient);
 
-impl fmt::Debug for Client {
+impl fmt::Debug for OtlpHttpClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Client")
     }
 }
 
 #[async_trait]
-impl HttpClient for Client {
+impl HttpClient for OtlpHttpClient {
     async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
-        Ok(self.0.ask(request.map(Full::new), BOUNDS).await?)
+        Ok(self.0.send(request.map(Full::new), REQUEST_LIMITS).await?)
     }
 }

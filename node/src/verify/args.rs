@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::console::Output;
+use crate::console::OutputFormat;
 
 /// Arguments of `verify`.
 #[derive(Debug, Args)]
@@ -15,8 +15,8 @@ pub(crate) struct VerifyArgs {
     #[arg(value_name = "DIR")]
     pub(crate) dir: PathBuf,
     /// A table for people, or one JSON object
-    #[arg(long, value_enum, default_value_t = Output::Text)]
-    pub(crate) output: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
+    pub(crate) output: OutputFormat,
     /// Where the storage keys lie, if the node has `storage.key-dir`
     #[arg(long, value_name = "DIR")]
     pub(crate) key_dir: Option<PathBuf>,

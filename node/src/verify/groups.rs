@@ -4,47 +4,48 @@
 use std::collections::BTreeSet;
 
 use heliograph_cluster::applied_index;
-use heliograph_storage::{GroupId, OpenReport, SnapshotFinding, StateInspection};
+use heliograph_storage::{GroupId, RecoveryReport, SnapshotReport, StateInspection};
 
 use super::report::{Finding, Report};
 
 /// Compares what each group's files hold.
-pub(super) fn compare(
+pub(super) fn check_groups(
     state: Option<&StateInspection>,
-    log: &OpenReport,
-    snapshots: &[SnapshotFinding],
+    log: &RecoveryReport,
+    snapshots: &[SnapshotReport],
     report: &mut Report,
 ) {
-    let rows = |group: GroupId| {
-        let found = state?.groups.iter().find(|found| found.group == group)?;
-        found.result.as_ref().ok()?;
-        applied_index(found.applied.as_ref()?)
+    let state_index = |group: GroupId| {
+        let finding = state?.groups.iter().find(|finding| finding.group == group)?;
+        finding.result.as_ref().ok()?;
+        applied_index(finding.applied.as_ref()?)
     };
     let snapshot = |group: GroupId| {
         // The newest counts, whether it is sound or not.
-        let newest = snapshots.iter().rev().find(|found| found.group == group)?;
+        let newest = snapshots.iter().rev().find(|finding| finding.group == group)?;
         applied_index(newest.result.as_ref().ok()?)
     };
-    let known = state.into_iter().flat_map(|state| &state.groups).map(|found| found.group);
-    let groups: BTreeSet<GroupId> = known
+    let state_groups =
+        state.into_iter().flat_map(|state| &state.groups).map(|finding| finding.group);
+    let groups: BTreeSet<GroupId> = state_groups
         .chain(log.groups.keys().copied())
-        .chain(snapshots.iter().map(|found| found.group))
+        .chain(snapshots.iter().map(|finding| finding.group))
         .collect();
     for group in groups {
-        if log.damaged.contains_key(&group) {
+        if log.corrupt_groups.contains_key(&group) {
             continue;
         }
-        let held = log.groups.get(&group);
-        let purged = held.and_then(|held| held.purged).map_or(0, |purged| purged.index);
-        let last = held.and_then(|held| held.last).map_or(0, |last| last.index);
+        let range = log.groups.get(&group);
+        let purged = range.and_then(|range| range.purged).map_or(0, |purged| purged.index);
+        let last = range.and_then(|range| range.last).map_or(0, |last| last.index);
         let snapshot = snapshot(group).unwrap_or(0);
-        let applied = rows(group).unwrap_or(0).max(snapshot);
+        let applied = state_index(group).unwrap_or(0).max(snapshot);
         if purged > applied {
-            report.add(Finding::hole(group, purged, applied));
+            report.add(Finding::log_gap(group, purged, applied));
         } else if last < applied {
-            report.add(Finding::short(group, last, applied));
+            report.add(Finding::truncated_log(group, last, applied));
         } else if purged > snapshot {
-            report.add(Finding::no_snapshot(group, purged));
+            report.add(Finding::missing_snapshot(group, purged));
         }
     }
 }

@@ -26,7 +26,7 @@ impl Progress {
     }
 
     /// Removes the bar.
-    pub(super) fn end(&self) {
+    pub(super) fn finish(&self) {
         self.0.finish_and_clear();
     }
 }

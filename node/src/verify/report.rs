@@ -7,17 +7,17 @@ use std::{
 };
 
 use heliograph_cluster::group_name;
-use heliograph_storage::{Damage, Error, GroupId, SnapshotFinding};
+use heliograph_storage::{Corruption, Error, GroupId, SnapshotReport};
 use indicatif::HumanBytes;
 use serde::Serialize;
 
 use crate::data_dir::DataDirError;
 
 /// The files that a start rebuilds by itself.
-const REBUILT: &str = "start the node: it moves state/ aside and rebuilds it from snapshots and \
+const REBUILD_REMEDY: &str = "start the node: it moves state/ aside and rebuilds it from snapshots and \
     log; check this disk";
 /// Files whose loss costs the replica its vote.
-const SEEDED: &str = "start the node: it drops these replicas and seeds them anew from the others, \
+const RESEED_REMEDY: &str = "start the node: it drops these replicas and seeds them anew from the others, \
     as long as most of each group's replicas are sound; check this disk";
 
 /// One damaged place.
@@ -31,98 +31,105 @@ pub(super) struct Finding {
     /// Whom it concerns; empty: nobody, or all.
     groups: Vec<String>,
     /// What is wrong.
-    what: String,
+    #[serde(rename = "what")]
+    problem: String,
     /// What that means.
-    means: &'static str,
+    #[serde(rename = "means")]
+    impact: &'static str,
     /// What to do.
     #[serde(rename = "do")]
     remedy: &'static str,
 }
 
-fn names(groups: &[GroupId]) -> Vec<String> {
+fn group_names(groups: &[GroupId]) -> Vec<String> {
     groups.iter().map(|group| group_name(*group)).collect()
 }
 
 impl Finding {
-    fn new(path: impl Into<PathBuf>, groups: &[GroupId], what: String) -> Self {
-        let groups = names(groups);
-        Self { path: path.into(), offset: None, groups, what, means: "", remedy: SEEDED }
+    fn new(path: impl Into<PathBuf>, groups: &[GroupId], problem: String) -> Self {
+        let groups = group_names(groups);
+        Self { path: path.into(), offset: None, groups, problem, impact: "", remedy: RESEED_REMEDY }
     }
 
-    pub(super) fn identity(error: &DataDirError) -> Self {
+    pub(super) fn corrupt_identity(error: &DataDirError) -> Self {
         Self {
-            means: "it is not certain whose directory this is",
+            impact: "it is not certain whose directory this is",
             remedy: "restore identity.json from a backup, or replace the node",
             ..Self::new("identity.json", &[], error.to_string())
         }
     }
 
     /// The database as a whole.
-    pub(super) fn database(error: &Error) -> Self {
+    pub(super) fn corrupt_database(error: &Error) -> Self {
         Self {
-            means: "a start cannot use it; nothing that was accepted depends on it alone",
-            remedy: REBUILT,
+            impact: "a start cannot use it; nothing that was accepted depends on it alone",
+            remedy: REBUILD_REMEDY,
             ..Self::new("state/db", &[], error.to_string())
         }
     }
 
     /// The rows of one group.
-    pub(super) fn rows(group: GroupId, error: &Error) -> Self {
-        Self { path: "state/db".into(), groups: names(&[group]), ..Self::database(error) }
+    pub(super) fn corrupt_rows(group: GroupId, error: &Error) -> Self {
+        Self {
+            path: "state/db".into(),
+            groups: group_names(&[group]),
+            ..Self::corrupt_database(error)
+        }
     }
 
     /// A place in the log.
-    pub(super) fn log(damage: &Damage, groups: &[GroupId]) -> Self {
-        let means = match groups {
+    pub(super) fn corrupt_log(corruption: &Corruption, groups: &[GroupId]) -> Self {
+        let impact = match groups {
             [] => "nothing that is still needed was there",
             _ => "these replicas lost what they had promised to keep: they do not vote",
         };
-        let remedy = if groups.is_empty() { "check this disk" } else { SEEDED };
-        let finding = Self::new(&damage.path, groups, damage.reason.to_owned());
-        Self { offset: Some(damage.offset), means, remedy, ..finding }
+        let remedy = if groups.is_empty() { "check this disk" } else { RESEED_REMEDY };
+        let finding = Self::new(&corruption.path, groups, corruption.reason.to_owned());
+        Self { offset: Some(corruption.offset), impact, remedy, ..finding }
     }
 
     /// A snapshot file.
-    pub(super) fn snapshot(found: &SnapshotFinding, error: &Error) -> Self {
-        let (offset, what) = match error {
-            Error::Damage { offset, reason, .. } => (Some(*offset), (*reason).to_owned()),
+    pub(super) fn corrupt_snapshot(snapshot: &SnapshotReport, error: &Error) -> Self {
+        let (offset, problem) = match error {
+            Error::Corruption { offset, reason, .. } => (Some(*offset), (*reason).to_owned()),
             error => (None, error.to_string()),
         };
         Self {
             offset,
-            means: "peers cannot be seeded from it, nor rows rebuilt",
+            impact: "peers cannot be seeded from it, nor rows rebuilt",
             remedy: "start the node: it writes another from its rows where those are sound, and is \
                 seeded anew by the others where they are not; check this disk",
-            ..Self::new(&found.path, &[found.group], what)
+            ..Self::new(&snapshot.path, &[snapshot.group], problem)
         }
     }
 
     /// Neither rows nor snapshot reach to where the log begins.
-    pub(super) fn hole(group: GroupId, purged: u64, applied: u64) -> Self {
-        let what =
+    pub(super) fn log_gap(group: GroupId, purged: u64, applied: u64) -> Self {
+        let problem =
             format!("the log begins behind entry {purged}, but rows and snapshot end at {applied}");
         Self {
-            means: "entries between are gone: this replica does not vote",
-            ..Self::new("snapshots", &[group], what)
+            impact: "entries between are gone: this replica does not vote",
+            ..Self::new("snapshots", &[group], problem)
         }
     }
 
     /// The log ends before the rows.
-    pub(super) fn short(group: GroupId, last: u64, applied: u64) -> Self {
-        let what = format!("the log ends at entry {last}, but the rows were applied to {applied}");
+    pub(super) fn truncated_log(group: GroupId, last: u64, applied: u64) -> Self {
+        let problem =
+            format!("the log ends at entry {last}, but the rows were applied to {applied}");
         Self {
-            means: "the log lost its end: this replica does not vote",
-            ..Self::new("log", &[group], what)
+            impact: "the log lost its end: this replica does not vote",
+            ..Self::new("log", &[group], problem)
         }
     }
 
     /// The snapshot that the log was purged behind is not there.
-    pub(super) fn no_snapshot(group: GroupId, purged: u64) -> Self {
-        let what = format!("no sound snapshot reaches to entry {purged}, where the log begins");
+    pub(super) fn missing_snapshot(group: GroupId, purged: u64) -> Self {
+        let problem = format!("no sound snapshot reaches to entry {purged}, where the log begins");
         Self {
-            means: "the rows are the only copy on this node",
+            impact: "the rows are the only copy on this node",
             remedy: "start the node: it writes another from its rows",
-            ..Self::new("snapshots", &[group], what)
+            ..Self::new("snapshots", &[group], problem)
         }
     }
 }
@@ -133,33 +140,34 @@ pub(super) struct Report {
     #[serde(skip)]
     dir: PathBuf,
     files: BTreeMap<PathBuf, u64>,
-    damage: Vec<Finding>,
+    #[serde(rename = "damage")]
+    findings: Vec<Finding>,
     notes: Vec<String>,
 }
 
 impl Report {
     pub(super) fn new(dir: &Path, files: BTreeMap<PathBuf, u64>) -> Self {
-        Self { dir: dir.to_owned(), files, damage: Vec::new(), notes: Vec::new() }
+        Self { dir: dir.to_owned(), files, findings: Vec::new(), notes: Vec::new() }
     }
 
     pub(super) fn add(&mut self, mut finding: Finding) {
-        if let Ok(inside) = finding.path.strip_prefix(&self.dir) {
-            finding.path = inside.to_owned();
+        if let Ok(relative) = finding.path.strip_prefix(&self.dir) {
+            finding.path = relative.to_owned();
         }
-        self.damage.push(finding);
+        self.findings.push(finding);
     }
 
     /// Something to know that is no damage.
-    pub(super) fn note(&mut self, note: &str) {
+    pub(super) fn add_note(&mut self, note: &str) {
         self.notes.push(note.to_owned());
     }
 
-    pub(super) fn damages(&self) -> usize {
-        self.damage.len()
+    pub(super) fn finding_count(&self) -> usize {
+        self.findings.len()
     }
 
     /// One JSON object.
-    pub(super) fn json(&self) -> String {
+    pub(super) fn to_json(&self) -> String {
         let files: Vec<_> = self
             .files
             .iter()
@@ -168,16 +176,16 @@ impl Report {
             })
             .collect();
         serde_json::json!({
-            "sound": self.damage.is_empty(),
+            "sound": self.findings.is_empty(),
             "files": files,
-            "damage": self.damage,
+            "damage": self.findings,
             "notes": self.notes,
         })
         .to_string()
     }
 
     /// A table of the files, and a paragraph for each damage.
-    pub(super) fn text(&self) -> String {
+    pub(super) fn to_text(&self) -> String {
         let width = self.files.keys().map(|path| path.to_string_lossy().chars().count()).max();
         let width = width.unwrap_or(0).max("FILE".len());
         // Writing into a string cannot fail.
@@ -190,7 +198,7 @@ impl Report {
         for note in &self.notes {
             let _ = write!(text, "\nNote: {note}.\n");
         }
-        for finding in &self.damage {
+        for finding in &self.findings {
             let _ = write!(text, "\n{}", finding.path.display());
             if let Some(offset) = finding.offset {
                 let _ = write!(text, ", byte {offset}");
@@ -198,10 +206,10 @@ impl Report {
             if !finding.groups.is_empty() {
                 let _ = write!(text, " ({})", finding.groups.join(", "));
             }
-            let Finding { what, means, remedy, .. } = finding;
-            let _ = write!(text, ": {what}\n  Means: {means}.\n  Do: {remedy}.\n");
+            let Finding { problem, impact, remedy, .. } = finding;
+            let _ = write!(text, ": {problem}\n  Means: {impact}.\n  Do: {remedy}.\n");
         }
-        let _ = match self.damage.len() {
+        let _ = match self.findings.len() {
             0 => write!(text, "\nSound: every byte that counts is what was written.\n"),
             count => write!(text, "\n{count} places are damaged.\n"),
         };
@@ -209,6 +217,6 @@ impl Report {
     }
 
     fn is_ok(&self, path: &Path) -> bool {
-        !self.damage.iter().any(|finding| finding.path == path)
+        !self.findings.iter().any(|finding| finding.path == path)
     }
 }

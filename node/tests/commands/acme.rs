@@ -12,13 +12,13 @@ use serde_json::json;
 
 use crate::{
     support,
-    trio::{self, Node},
+    trio::{self, TlsNode},
 };
 
 /// A process that ends with the test.
-struct Beside(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Beside {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -26,24 +26,32 @@ impl Drop for Beside {
 }
 
 /// A port that nobody listens at.
-const NOBODY: u16 = 9;
+const CLOSED_PORT: u16 = 9;
 
 /// Starts the authority: it finds `trio::HOST` on loopback, and looks at these ports, by plain HTTP and by TLS. Answers
 /// its own two.
-fn authority(dir: &Path, http: u16, tls: u16) -> (u16, u16, Vec<Beside>) {
-    let [names, manage_names, listen, manage] = [0; 4].map(|_| support::free_port());
-    let run = |command: &mut Command, name: &str| {
+fn start_pebble(dir: &Path, http: u16, tls: u16) -> (u16, u16, Vec<KillOnDrop>) {
+    let [dns_port, dns_management_port, acme_port, management_port] =
+        [0; 4].map(|_| support::free_port());
+    let spawn = |command: &mut Command, name: &str| {
         let log = fs::File::create(dir.join(name)).unwrap();
-        let errors = log.try_clone().unwrap();
-        Beside(command.stdin(Stdio::null()).stdout(log).stderr(errors).spawn().unwrap())
+        let stderr = log.try_clone().unwrap();
+        KillOnDrop(command.stdin(Stdio::null()).stdout(log).stderr(stderr).spawn().unwrap())
     };
-    let at = |port: u16| format!("127.0.0.1:{port}");
+    let loopback = |port: u16| format!("127.0.0.1:{port}");
     let mut dns = Command::new("pebble-challtestsrv");
-    dns.args(["-dns01", &at(names), "-management", &at(manage_names), "-defaultIPv6", ""]);
+    dns.args([
+        "-dns01",
+        &loopback(dns_port),
+        "-management",
+        &loopback(dns_management_port),
+        "-defaultIPv6",
+        "",
+    ]);
     dns.args(["-http01", "", "-https01", "", "-tlsalpn01", ""]);
     let config = json!({ "pebble": {
-        "listenAddress": at(listen),
-        "managementListenAddress": at(manage),
+        "listenAddress": loopback(acme_port),
+        "managementListenAddress": loopback(management_port),
         "certificate": dir.join("tls/node-1-https.crt"),
         "privateKey": dir.join("tls/node-1-https.key"),
         "httpPort": http,
@@ -51,68 +59,73 @@ fn authority(dir: &Path, http: u16, tls: u16) -> (u16, u16, Vec<Beside>) {
     }});
     fs::write(dir.join("pebble.json"), config.to_string()).unwrap();
     let mut pebble = Command::new("pebble");
-    pebble.arg("-config").arg(dir.join("pebble.json")).args(["-dnsserver", &at(names)]);
+    pebble.arg("-config").arg(dir.join("pebble.json")).args(["-dnsserver", &loopback(dns_port)]);
     pebble.env("PEBBLE_VA_NOSLEEP", "1");
-    (listen, manage, vec![run(&mut dns, "dns.log"), run(&mut pebble, "pebble.log")])
+    (acme_port, management_port, vec![spawn(&mut dns, "dns.log"), spawn(&mut pebble, "pebble.log")])
 }
 
 /// Three nodes without a certificate get one, each with `more` in its configuration. The authority looks at the ports
 /// that `looks` says.
-fn certified(
+fn start_acme_cluster(
     dir: &Path,
-    looks: impl Fn(&[Node]) -> (u16, u16),
-    more: impl Fn(usize) -> String,
-) -> (Vec<Node>, Vec<Beside>) {
+    challenge_ports: impl Fn(&[TlsNode]) -> (u16, u16),
+    extra_config: impl Fn(usize) -> String,
+) -> (Vec<TlsNode>, Vec<KillOnDrop>) {
     let mut nodes = trio::start(dir, 90);
-    let (http, tls) = looks(&nodes);
-    let (listen, manage, authority) = authority(dir, http, tls);
+    let (http, tls) = challenge_ports(&nodes);
+    let (acme_port, management_port, ca_processes) = start_pebble(dir, http, tls);
     fs::copy(dir.join("tls/client-ca.crt"), dir.join("tls/acme-ca.crt")).unwrap();
     let acme = format!(
-        "\n[acme]\nnames = [\"{}\"]\ndirectory = \"https://127.0.0.1:{listen}/dir\"\n\
+        "\n[acme]\nnames = [\"{}\"]\ndirectory = \"https://127.0.0.1:{acme_port}/dir\"\n\
          contact = \"admin@example.org\"\nca-file = \"acme-ca.crt\"\n",
         trio::HOST
     );
     for node in &mut nodes {
         node.wait_until_ready();
     }
-    for (at, node) in nodes.iter_mut().enumerate() {
+    for (index, node) in nodes.iter_mut().enumerate() {
         node.kill();
         node.reconfigure(|config| {
             let lines = config.lines().filter(|line| !line.contains("-https."));
-            lines.collect::<Vec<_>>().join("\n") + &acme + &more(at)
+            lines.collect::<Vec<_>>().join("\n") + &acme + &extra_config(index)
         });
         node.restart();
     }
     // Whoever believes the authority alone now gets in, at each of them.
-    let root = support::within(30, || {
+    let root = support::eventually(30, || {
         let request = format!("GET /roots/0 HTTP/1.0\r\nhost: {}\r\n\r\n", trio::HOST);
-        let answer = trio::ask(&dir.join("tls"), manage, request.as_bytes());
-        let answer = answer.ok_or("no answer")?;
-        answer.find("-----BEGIN").map(|at| answer[at..].to_owned()).ok_or("no certificate")
+        let response = trio::send_request(&dir.join("tls"), management_port, request.as_bytes());
+        let response = response.ok_or("no answer")?;
+        response
+            .find("-----BEGIN")
+            .map(|index| response[index..].to_owned())
+            .ok_or("no certificate")
     });
     fs::write(dir.join("tls/client-ca.crt"), root).unwrap();
     for node in &nodes {
         node.wait_until_ready();
         assert!(node.days_left("client") > 1.0);
     }
-    let asked = nodes.iter().map(|node| node.log().matches("asking for a certificate").count());
-    assert_eq!(asked.sum::<usize>(), 1, "once for all");
-    (nodes, authority)
+    let order_counts =
+        nodes.iter().map(|node| node.log().matches("asking for a certificate").count());
+    assert_eq!(order_counts.sum::<usize>(), 1, "once for all");
+    (nodes, ca_processes)
 }
 
 #[test]
-fn a_cluster_gets_its_certificate_by_itself() {
-    if !support::has("pebble") {
+fn cluster_obtains_certificate_with_tls_alpn_challenge() {
+    if !support::is_installed("pebble") {
         eprintln!("skipped: there is no pebble");
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    let looks = |nodes: &[Node]| (NOBODY, nodes[2].http);
-    let (mut nodes, _authority) = certified(dir.path(), looks, |_| String::new());
+    let challenge_ports = |nodes: &[TlsNode]| (CLOSED_PORT, nodes[2].http);
+    let (mut nodes, _ca_processes) =
+        start_acme_cluster(dir.path(), challenge_ports, |_| String::new());
     let (url, token) = (format!("http://127.0.0.1:{}", nodes[0].admin), dir.path().join("token"));
-    let ask = ["cluster", "certificates", "--url", &url, "--token-file", token.to_str().unwrap()];
-    let listed = support::heliograph(&ask);
-    assert_eq!(support::text(&listed.stdout).matches("acme ").count(), 3, "{listed:?}");
+    let args = ["cluster", "certificates", "--url", &url, "--token-file", token.to_str().unwrap()];
+    let listed = support::heliograph(&args);
+    assert_eq!(support::utf8(&listed.stdout).matches("acme ").count(), 3, "{listed:?}");
     // It is not asked for again: all know it.
     nodes[0].kill();
     nodes[0].restart();
@@ -121,27 +134,28 @@ fn a_cluster_gets_its_certificate_by_itself() {
 }
 
 #[test]
-fn a_cluster_behind_a_foreign_proxy_gets_it_by_plain_http() {
-    if !support::has("pebble") {
+fn cluster_obtains_certificate_with_http_challenge() {
+    if !support::is_installed("pebble") {
         eprintln!("skipped: there is no pebble");
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    let plain = [0; 3].map(|_| support::free_port());
-    let listen = |at: usize| format!("http-listen = \"127.0.0.1:{}\"\n", plain[at]);
-    let (_nodes, _authority) = certified(dir.path(), |_| (plain[1], NOBODY), listen);
-    for port in plain {
+    let http_ports = [0; 3].map(|_| support::free_port());
+    let listen = |index: usize| format!("http-listen = \"127.0.0.1:{}\"\n", http_ports[index]);
+    let (_nodes, _ca_processes) =
+        start_acme_cluster(dir.path(), |_| (http_ports[1], CLOSED_PORT), listen);
+    for port in http_ports {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
         write!(stream, "GET /x HTTP/1.1\r\nhost: {}\r\n\r\n", trio::HOST).unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        let to = format!("location: https://{}/x\r\n", trio::HOST);
-        assert!(answer.starts_with("HTTP/1.1 308") && answer.contains(&to), "{answer}");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        let location = format!("location: https://{}/x\r\n", trio::HOST);
+        assert!(response.starts_with("HTTP/1.1 308") && response.contains(&location), "{response}");
     }
 }
 
 #[test]
-fn node_without_a_certificate_is_neither_ready_nor_healthy() {
+fn node_without_certificate_is_not_ready_or_healthy() {
     let dir = tempfile::tempdir().unwrap();
     support::init_tls(dir.path());
     let token = dir.path().join("token");
@@ -150,27 +164,28 @@ fn node_without_a_certificate_is_neither_ready_nor_healthy() {
     let sections = format!(
         "[client]\nlisten = \"{client}\"\n[health]\nlisten = \"{health}\"\n\
          [admin]\nlisten = \"{admin}\"\ntoken-file = \"../token\"\n\
-         [acme]\nnames = [\"{}\"]\ndirectory = \"https://127.0.0.1:{NOBODY}/dir\"\n",
+         [acme]\nnames = [\"{}\"]\ndirectory = \"https://127.0.0.1:{CLOSED_PORT}/dir\"\n",
         trio::HOST
     );
-    let _node = Beside(support::serve_alone(dir.path(), "replicas = 1\nshards = 1", &sections));
-    let port = support::HttpNode::new(&format!("http://{health}"));
-    support::within(120, || match port.get("/readyz?exclude=certificate", "") {
+    let _node =
+        KillOnDrop(support::spawn_single_node(dir.path(), "replicas = 1\nshards = 1", &sections));
+    let health_client = support::HttpClient::new(&format!("http://{health}"));
+    support::eventually(120, || match health_client.get("/readyz?exclude=certificate", "") {
         Some((200, _)) => Ok(()),
         other => Err(other),
     });
-    let (code, problem) = port.get("/readyz", "").unwrap();
+    let (code, problem) = health_client.get("/readyz", "").unwrap();
     assert!(code == 503 && problem.to_string().contains("client certificate"), "{problem}");
 
     let url = format!("http://{admin}");
     let args = ["cluster", "status", "--url", &url, "--token-file", token.to_str().unwrap()];
-    let status = || support::text(&support::heliograph(&args).stdout);
+    let status = || support::utf8(&support::heliograph(&args).stdout);
     assert!(status().contains(": degraded, "), "{}", status());
-    support::within(120, || match status() {
+    support::eventually(120, || match status() {
         status if status.contains("ALARM certificate-missing") => Ok(()),
         status => Err(status),
     });
-    let metrics = port.get("/metrics", "").unwrap().1;
+    let metrics = health_client.get("/metrics", "").unwrap().1;
     let alarm = "heliograph_cluster_alarms{kind=\"certificate-missing\"} 1";
     assert!(metrics.as_str().unwrap().contains(alarm));
 }

@@ -16,13 +16,13 @@ use std::{
 
 use crate::{
     strangers,
-    support::{self, Dev, HttpNode, heliograph, text, within},
+    support::{self, DevCluster, HttpClient, eventually, heliograph, utf8},
 };
 use serde_json::Value;
 
 const RECIPIENTS: [&str; 4] = ["bob", "carol", "dave", "erin"];
 /// Messages that wait before the backup begins.
-const BEFORE: usize = 40;
+const MESSAGES_BEFORE_BACKUP: usize = 40;
 
 /// The devices of a cluster, by their keys.
 struct Devices {
@@ -31,7 +31,7 @@ struct Devices {
 }
 
 impl Devices {
-    fn register(node: &HttpNode) -> Self {
+    fn register(node: &HttpClient) -> Self {
         let recipients = RECIPIENTS.map(|name| (name, node.register(name)));
         Self { alice: node.register("alice"), recipients: recipients.into() }
     }
@@ -43,49 +43,50 @@ fn content(id: &str) -> String {
 }
 
 /// Sends message `number` until it is accepted, or `None` where it is not.
-fn send(node: &HttpNode, key: &str, to: &str, id: &str) -> Option<()> {
+fn send(node: &HttpClient, key: &str, to: &str, id: &str) -> Option<()> {
     let content = content(id);
     let body = format!(r#"{{"recipient_id":"{to}","content":"{content}","message_id":"{id}"}}"#);
     matches!(node.post("/api/v1/messages/send", key, &body)?.0, 200..=202).then_some(())
 }
 
 /// All that waits for a device: id and number.
-fn waiting(node: &HttpNode, name: &str, key: &str) -> Vec<(String, u64)> {
-    let mut all: Vec<(String, u64)> = Vec::new();
+fn fetch_pending(node: &HttpClient, name: &str, key: &str) -> Vec<(String, u64)> {
+    let mut messages: Vec<(String, u64)> = Vec::new();
     loop {
-        let after = all.last().map_or(String::new(), |(_, seq)| format!("&after=normal:{seq}"));
+        let after =
+            messages.last().map_or(String::new(), |(_, seq)| format!("&after=normal:{seq}"));
         let path = format!("/api/v1/messages/receive/{name}?limit=100{after}");
-        let (_, answer) = within(60, || match node.get(&path, key) {
-            Some(answer @ (200, _)) => Ok(answer),
+        let (_, response) = eventually(60, || match node.get(&path, key) {
+            Some(response @ (200, _)) => Ok(response),
             other => Err(other),
         });
-        let page = answer.as_array().unwrap();
+        let page = response.as_array().unwrap();
         if page.is_empty() {
-            return all;
+            return messages;
         }
         let item = |message: &Value| {
             let id = message["message_id"].as_str().unwrap().to_owned();
             assert!(message["content"] == content(&id), "{id} says something else");
             (id, message["seq"].as_u64().unwrap())
         };
-        all.extend(page.iter().map(item));
+        messages.extend(page.iter().map(item));
     }
 }
 
 /// Sends to all recipients in turn, one message after the other, until told to end; answers what was
 /// accepted.
-fn traffic(
+fn spawn_sender(
     url: &str,
     key: &str,
-    ends: &Arc<AtomicBool>,
+    stop: &Arc<AtomicBool>,
     count: &Arc<AtomicUsize>,
 ) -> JoinHandle<Vec<(usize, String)>> {
-    let (node, key) = (HttpNode::new(url), key.to_owned());
-    let (ends, count) = (Arc::clone(ends), Arc::clone(count));
+    let (node, key) = (HttpClient::new(url), key.to_owned());
+    let (stop, count) = (Arc::clone(stop), Arc::clone(count));
     thread::spawn(move || {
         let mut accepted = Vec::new();
         for number in 0.. {
-            if ends.load(Ordering::Relaxed) {
+            if stop.load(Ordering::Relaxed) {
                 break;
             }
             let (to, id) = (number % RECIPIENTS.len(), format!("m{number}"));
@@ -98,84 +99,84 @@ fn traffic(
     })
 }
 
-fn json(output: &Output) -> Value {
+fn parse_json(output: &Output) -> Value {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-fn backup(dev: &Path, to: &Path, keys: &Path) -> Value {
+fn run_backup(dev: &Path, to: &Path, keys: &Path) -> Value {
     let [dev, to, keys] = [dev, to, keys].map(|path| path.to_str().unwrap());
     let args = ["backup", "--data-dir", dev, "--to", to, "--keys", keys, "--output", "json"];
-    json(&heliograph(&args))
+    parse_json(&heliograph(&args))
 }
 
 /// A cluster of `nodes` out of the backup: it is formed empty, for its configuration, and its data is
 /// replaced.
-fn restore(dir: &Path, nodes: u16, from: &Path, keys: &Path) -> (Dev, Vec<Value>) {
-    let mut dev = Dev::start(dir, nodes);
-    let formed = dev.wait_until_ready();
+fn restore_cluster(dir: &Path, nodes: u16, from: &Path, keys: &Path) -> (DevCluster, Vec<Value>) {
+    let mut dev = DevCluster::start(dir, nodes);
+    let initial_nodes = dev.wait_until_ready();
     dev.interrupt();
     assert_eq!(dev.wait_for_exit(), Some(0), "{}", dev.output());
     let [from, keys] = [from, keys].map(|path| path.to_str().unwrap());
-    let restore = |keys: &str, config: &str| {
+    let run_restore = |keys: &str, config: &str| {
         let args = ["restore", "--from", from, "--keys", keys, "--config", config];
         heliograph(&[&args[..], &["--output", "json"]].concat())
     };
     // Not into data that somebody may need.
-    let refused = restore(keys, &formed[0].config);
-    assert_eq!(refused.status.code(), Some(4));
-    let stderr = String::from_utf8_lossy(&refused.stderr).into_owned();
+    let rejected = run_restore(keys, &initial_nodes[0].config);
+    assert_eq!(rejected.status.code(), Some(4));
+    let stderr = String::from_utf8_lossy(&rejected.stderr).into_owned();
     assert!(stderr.contains("holds a node's data already"), "{stderr}");
     // Nor without the keys.
     let empty = dir.join("no-keys");
     fs::create_dir(&empty).unwrap();
-    let refused = restore(empty.to_str().unwrap(), &formed[0].config);
-    let stderr = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert_eq!(refused.status.code(), Some(4), "{stderr}");
-    let reports = formed.iter().map(|node| {
+    let rejected = run_restore(empty.to_str().unwrap(), &initial_nodes[0].config);
+    let stderr = String::from_utf8_lossy(&rejected.stderr).into_owned();
+    assert_eq!(rejected.status.code(), Some(4), "{stderr}");
+    let reports = initial_nodes.iter().map(|node| {
         fs::remove_dir_all(&node.data_dir).unwrap();
-        json(&restore(keys, &node.config))
+        parse_json(&run_restore(keys, &node.config))
     });
     let reports = reports.collect();
     fs::remove_file(dir.join("cluster.json")).ok();
-    (Dev::start(dir, nodes), reports)
+    (DevCluster::start(dir, nodes), reports)
 }
 
 #[test]
-fn a_backup_under_traffic_makes_clusters_of_other_sizes() {
+fn backup_under_load_restores_to_different_cluster_sizes() {
     let dir = tempfile::tempdir().unwrap();
-    let place = |name: &str| dir.path().join(name);
-    let mut dev = Dev::start(&place("old"), 3);
+    let path_of = |name: &str| dir.path().join(name);
+    let mut dev = DevCluster::start(&path_of("old"), 3);
     let nodes = dev.wait_until_ready();
-    let node = HttpNode::new(&nodes[1].url);
+    let node = HttpClient::new(&nodes[1].url);
     let devices = Devices::register(&node);
     let bob = &devices.recipients[0].1;
 
     // Some wait, some are acknowledged, others come all the time.
-    let (ends, count) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
-    let sending = traffic(&nodes[0].url, &devices.alice, &ends, &count);
-    within(120, || match count.load(Ordering::Relaxed) >= BEFORE {
+    let (stop, count) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+    let sender = spawn_sender(&nodes[0].url, &devices.alice, &stop, &count);
+    eventually(120, || match count.load(Ordering::Relaxed) >= MESSAGES_BEFORE_BACKUP {
         true => Ok(()),
         false => Err(count.load(Ordering::Relaxed)),
     });
     let acknowledge = |number: usize| {
-        let (id, _) = waiting(&node, "bob", bob).swap_remove(number);
+        let (id, _) = fetch_pending(&node, "bob", bob).swap_remove(number);
         let body = format!(r#"{{"message_ids":["{id}"]}}"#);
-        let answer = node.post("/api/v1/messages/acknowledge", bob, &body);
-        assert!(matches!(answer, Some((200, _))), "{answer:?}");
+        let response = node.post("/api/v1/messages/acknowledge", bob, &body);
+        assert!(matches!(response, Some((200, _))), "{response:?}");
         id
     };
     let acknowledged_before = acknowledge(0);
     let before = count.load(Ordering::Relaxed);
-    let manifest = backup(&place("old"), &place("backup"), &place("keys"));
+    let manifest = run_backup(&path_of("old"), &path_of("backup"), &path_of("keys"));
     let acknowledged_after = acknowledge(0);
     let after = count.load(Ordering::Relaxed);
-    ends.store(true, Ordering::Relaxed);
-    let accepted = sending.join().unwrap();
-    let old_numbers: u64 = devices
+    stop.store(true, Ordering::Relaxed);
+    let accepted = sender.join().unwrap();
+    let old_max_seq: u64 = devices
         .recipients
         .iter()
-        .map(|(name, key)| waiting(&node, name, key).last().map_or(0, |(_, seq)| *seq))
+        .map(|(name, key)| fetch_pending(&node, name, key).last().map_or(0, |(_, seq)| *seq))
         .max()
         .unwrap();
     dev.interrupt();
@@ -186,35 +187,35 @@ fn a_backup_under_traffic_makes_clusters_of_other_sizes() {
     );
 
     assert_eq!(manifest["shards"], support::SHARDS);
-    let in_it = manifest["total"]["messages"].as_u64().unwrap() as usize;
-    assert!((before - 1..=after).contains(&in_it), "{in_it} of {before} to {after}");
+    let backed_up = manifest["total"]["messages"].as_u64().unwrap() as usize;
+    assert!((before - 1..=after).contains(&backed_up), "{backed_up} of {before} to {after}");
     assert_eq!(manifest["total"]["devices"], 5);
 
     for size in [1, 5] {
-        let new = place(&format!("new-{size}"));
-        let (mut dev, reports) = restore(&new, size, &place("backup"), &place("keys"));
+        let new = path_of(&format!("new-{size}"));
+        let (mut dev, reports) = restore_cluster(&new, size, &path_of("backup"), &path_of("keys"));
         assert_eq!(reports.len(), usize::from(size));
         for report in &reports {
-            assert_eq!(report["may_be_delivered_again_max"], in_it);
+            assert_eq!(report["may_be_delivered_again_max"], backed_up);
         }
         let nodes = dev.wait_until_ready();
-        let node = HttpNode::new(&nodes[nodes.len() - 1].url);
+        let node = HttpClient::new(&nodes[nodes.len() - 1].url);
         let mut found = BTreeSet::new();
         for (name, key) in &devices.recipients {
-            found.extend(waiting(&node, name, key).into_iter().map(|(id, _)| id));
+            found.extend(fetch_pending(&node, name, key).into_iter().map(|(id, _)| id));
         }
-        assert_eq!(found.len(), in_it, "{size} nodes hold what the manifest counts");
+        assert_eq!(found.len(), backed_up, "{size} nodes hold what the manifest counts");
         for (_, id) in &accepted[..before] {
-            let is_there = found.contains(id);
-            assert_eq!(is_there, *id != acknowledged_before, "{id} in {size} nodes");
+            let is_restored = found.contains(id);
+            assert_eq!(is_restored, *id != acknowledged_before, "{id} in {size} nodes");
         }
         // It was acknowledged, and comes again: the backup cannot know.
         assert!(found.contains(&acknowledged_after));
         // What is sent now gets numbers that the old cluster gave to nothing.
-        within(60, || send(&node, &devices.alice, "bob", "new").ok_or(()));
-        let (id, seq) = waiting(&node, "bob", bob).pop().unwrap();
+        eventually(60, || send(&node, &devices.alice, "bob", "new").ok_or(()));
+        let (id, seq) = fetch_pending(&node, "bob", bob).pop().unwrap();
         assert_eq!(id, "new");
-        assert!(seq > 1 << 32 && old_numbers < 1 << 32, "{seq} and {old_numbers}");
+        assert!(seq > 1 << 32 && old_max_seq < 1 << 32, "{seq} and {old_max_seq}");
         dev.interrupt();
         assert_eq!(dev.wait_for_exit(), Some(0), "{}", dev.output());
     }
@@ -228,8 +229,8 @@ struct ObjectStore {
 
 impl ObjectStore {
     fn start(dir: &Path) -> Option<Self> {
-        let packages = strangers::packages().join("node_modules");
-        if !support::has("node") || !packages.join("s3rver").exists() {
+        let packages = strangers::packages_dir().join("node_modules");
+        if !support::is_installed("node") || !packages.join("s3rver").exists() {
             eprintln!("skipped: node with s3rver is not there");
             return None;
         }
@@ -255,39 +256,42 @@ impl ObjectStore {
 }
 
 #[test]
-fn backups_go_to_an_object_store_one_after_another() {
+fn s3_backups_are_rotated_authenticated_and_restorable() {
     let dir = tempfile::tempdir().unwrap();
-    let place = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+    let path_of = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     let Some(store) = ObjectStore::start(&dir.path().join("store")) else { return };
-    let mut dev = Dev::start(&dir.path().join("old"), 1);
-    let node = HttpNode::new(&dev.wait_until_ready()[0].url);
+    let mut dev = DevCluster::start(&dir.path().join("old"), 1);
+    let node = HttpClient::new(&dev.wait_until_ready()[0].url);
     let [alice, bob] = ["alice", "bob"].map(|name| node.register(name));
-    let (from, keys) = (place("old"), place("keys"));
+    let (from, keys) = (path_of("old"), path_of("keys"));
     let into = ["backup", "--data-dir", &from, "--into", "s3://backups/heliograph", "--keep", "2"];
     let with_keys = [&into[..], &["--keys", &keys]].concat();
 
-    let refused = store.run("S3RVER", &into);
-    let stderr = text(&refused.stderr);
+    let rejected = store.run("S3RVER", &into);
+    let stderr = utf8(&rejected.stderr);
     assert!(stderr.contains("must not have them"), "{stderr}");
-    let refused = store.run("somebody", &with_keys);
-    assert!(text(&refused.stderr).contains("InvalidAccessKeyId"), "{}", text(&refused.stderr));
+    let rejected = store.run("somebody", &with_keys);
+    assert!(utf8(&rejected.stderr).contains("InvalidAccessKeyId"), "{}", utf8(&rejected.stderr));
     // `m10` is too large for a row.
     for (number, id) in ["m1", "m2", "m10"].into_iter().enumerate() {
-        within(60, || send(&node, &alice, "bob", id).ok_or(()));
-        let told = store.run("S3RVER", &with_keys);
-        let told = (text(&told.stdout), text(&told.stderr));
-        assert!(told.0.contains(&format!("{} messages in s3://backups/", number + 1)), "{told:?}");
+        eventually(60, || send(&node, &alice, "bob", id).ok_or(()));
+        let output = store.run("S3RVER", &with_keys);
+        let output = (utf8(&output.stdout), utf8(&output.stderr));
+        assert!(
+            output.0.contains(&format!("{} messages in s3://backups/", number + 1)),
+            "{output:?}"
+        );
     }
     // All nodes know, for who watches them.
-    within(20, || {
+    eventually(20, || {
         let (_, metrics) = node.get("/metrics", "").ok_or(None)?;
         let line = metrics
             .as_str()
             .unwrap()
             .lines()
             .find(|line| line.starts_with("heliograph_admin_last_backup"));
-        let begun = line.and_then(|line| line.split(' ').nth(1)?.parse::<f64>().ok());
-        if begun > Some(1.7e9) { Ok(()) } else { Err(line.map(str::to_owned)) }
+        let timestamp = line.and_then(|line| line.split(' ').nth(1)?.parse::<f64>().ok());
+        if timestamp > Some(1.7e9) { Ok(()) } else { Err(line.map(str::to_owned)) }
     });
     dev.interrupt();
     dev.wait_for_exit();
@@ -296,12 +300,12 @@ fn backups_go_to_an_object_store_one_after_another() {
     support::init_tls(dir.path());
     let address = format!("127.0.0.1:{}", support::free_port());
     let client = format!("[client]\nlisten = \"{address}\"\ntls = \"off\"\n");
-    let config = support::configure_alone(dir.path(), "replicas = 1", &client);
+    let config = support::configure_single_node(dir.path(), "replicas = 1", &client);
     let restore = |from: &str, keys: &str| {
         let args = ["restore", "--from", from, "--keys", keys, "--config", &config];
         store.run("S3RVER", &[&args[..], &["--output", "json"]].concat())
     };
-    let stderr = text(&restore("s3://backups/heliograph", &keys).stderr);
+    let stderr = utf8(&restore("s3://backups/heliograph", &keys).stderr);
     let (_, names) = stderr.split_once("name one of those below it: ").expect(&stderr);
     let names: Vec<_> = names.trim().split(", ").collect();
     assert_eq!(names.len(), 2, "{names:?}");
@@ -311,49 +315,49 @@ fn backups_go_to_an_object_store_one_after_another() {
     let manifest = fs::read_to_string(dir.path().join(&object)).unwrap();
     fs::write(dir.path().join(&object), manifest.replace("\"messages\": 2", "\"messages\": 0"))
         .unwrap();
-    let refused =
+    let rejected =
         restore(&format!("s3://backups/heliograph/{}", names[0]), &format!("{keys}/{}", names[0]));
-    assert!(text(&refused.stderr).contains("was changed since"), "{}", text(&refused.stderr));
+    assert!(utf8(&rejected.stderr).contains("was changed since"), "{}", utf8(&rejected.stderr));
     let restored =
         restore(&format!("s3://backups/heliograph/{newest}"), &format!("{keys}/{newest}"));
-    assert_eq!(json(&restored)["messages_here"], 3);
-    let _node = support::Serve::start(&config);
-    let node = HttpNode::new(&format!("http://{address}"));
-    within(60, || match node.get("/readyz", "") {
+    assert_eq!(parse_json(&restored)["messages_here"], 3);
+    let _node = support::TestProcess::serve(&config);
+    let node = HttpClient::new(&format!("http://{address}"));
+    eventually(60, || match node.get("/readyz", "") {
         Some((200, _)) => Ok(()),
         other => Err(other),
     });
-    assert_eq!(waiting(&node, "bob", &bob).len(), 3);
+    assert_eq!(fetch_pending(&node, "bob", &bob).len(), 3);
     assert!(fs::read_dir(&keys).unwrap().count() <= 3);
 }
 
 /// Set to a release, its backup is written anew instead of being read.
-const WRITE: &str = "HELIOGRAPH_WRITE_FIXTURES";
+const WRITE_FIXTURES_ENV: &str = "HELIOGRAPH_WRITE_FIXTURES";
 /// Beside a kept backup: the API key of a device that is in it.
-const BOBS_KEY: &str = "backup-bob.api-key";
+const BOB_API_KEY_FILE: &str = "backup-bob.api-key";
 
 /// Keeps a backup of today: two devices, and two messages that wait.
-fn keep(release: &Path) {
+fn write_fixture(release: &Path) {
     let dir = tempfile::tempdir().unwrap();
-    let mut dev = Dev::start(dir.path(), 1);
-    let node = HttpNode::new(&dev.wait_until_ready()[0].url);
+    let mut dev = DevCluster::start(dir.path(), 1);
+    let node = HttpClient::new(&dev.wait_until_ready()[0].url);
     let [alice, bob] = ["alice", "bob"].map(|name| node.register(name));
     for id in ["m1", "m2"] {
-        within(60, || send(&node, &alice, "bob", id).ok_or(()));
+        eventually(60, || send(&node, &alice, "bob", id).ok_or(()));
     }
     let to = release.join("backup");
     fs::remove_dir_all(&to).ok();
-    backup(dir.path(), &to, &to.join("keys"));
+    run_backup(dir.path(), &to, &to.join("keys"));
     fs::remove_file(to.join("keys/lock")).unwrap();
-    fs::write(release.join(BOBS_KEY), bob).unwrap();
+    fs::write(release.join(BOB_API_KEY_FILE), bob).unwrap();
 }
 
 /// Each release's backup stays readable, and a node lives on it. Its messages have expired some day.
 #[test]
-fn backups_of_kept_releases_are_restored_and_served() {
+fn backups_of_past_releases_are_restored_and_served() {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures");
-    if let Ok(release) = std::env::var(WRITE) {
-        return keep(&fixtures.join(release));
+    if let Ok(release) = std::env::var(WRITE_FIXTURES_ENV) {
+        return write_fixture(&fixtures.join(release));
     }
     let mut restored = 0;
     for release in fs::read_dir(fixtures).unwrap() {
@@ -366,25 +370,25 @@ fn backups_of_kept_releases_are_restored_and_served() {
         support::init_tls(dir.path());
         let address = format!("127.0.0.1:{}", support::free_port());
         let client = format!("[client]\nlisten = \"{address}\"\ntls = \"off\"\n");
-        let config = support::configure_alone(dir.path(), "replicas = 1", &client);
+        let config = support::configure_single_node(dir.path(), "replicas = 1", &client);
         let from = from.to_str().unwrap();
         let args = ["restore", "--from", from, "--config", &config, "--output", "json"];
-        let report = json(&heliograph(&args));
+        let report = parse_json(&heliograph(&args));
         assert_eq!((&report["messages"], &report["devices"]), (&2.into(), &2.into()), "{from}");
         let manifest = fs::read(release.join("backup/manifest.json")).unwrap();
         let manifest: Value = serde_json::from_slice(&manifest).unwrap();
         let groups = manifest["groups"].as_array().unwrap().len();
         assert_eq!((&report["messages_here"], &report["groups_here"]), (&2.into(), &groups.into()));
 
-        let _node = support::Serve::start(&config);
-        let node = HttpNode::new(&format!("http://{address}"));
-        within(60, || match node.get("/readyz", "") {
+        let _node = support::TestProcess::serve(&config);
+        let node = HttpClient::new(&format!("http://{address}"));
+        eventually(60, || match node.get("/readyz", "") {
             Some((200, _)) => Ok(()),
             other => Err(other),
         });
-        let bob = fs::read_to_string(release.join(BOBS_KEY)).unwrap();
-        within(60, || send(&node, &bob, "bob", "new").ok_or(()));
-        assert_eq!(waiting(&node, "bob", &bob).pop().unwrap().0, "new");
+        let bob = fs::read_to_string(release.join(BOB_API_KEY_FILE)).unwrap();
+        eventually(60, || send(&node, &bob, "bob", "new").ok_or(()));
+        assert_eq!(fetch_pending(&node, "bob", &bob).pop().unwrap().0, "new");
         restored += 1;
     }
     assert!(restored > 0);

@@ -5,12 +5,12 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-use crate::support::{self, HttpNode, text};
+use crate::support::{self, HttpClient, utf8};
 
 /// A TURN server with the configuration of the guide. Dropping it ends it.
-struct Turn(Child);
+struct TurnServer(Child);
 
-impl Turn {
+impl TurnServer {
     fn start(config: &str, port: u16) -> Self {
         let mut command = Command::new("turnserver");
         command.args(["-c", config, "-L", "127.0.0.1", "-p", &port.to_string()]);
@@ -21,7 +21,7 @@ impl Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for TurnServer {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -29,28 +29,31 @@ impl Drop for Turn {
 }
 
 #[test]
-fn status_opens_the_turn_server_of_the_guide_to_devices_alone() {
-    if !support::has("turnserver") {
+fn status_issues_working_turn_credentials_to_devices_only() {
+    if !support::is_installed("turnserver") {
         eprintln!("skipped: there is no coturn");
         return;
     }
     const SECRET: &str = "0123456789abcdef";
     let dir = tempfile::tempdir().unwrap();
     let (http, turn) = (support::free_port(), support::free_port());
-    let guide = include_str!("../../../docs/turnserver.conf");
+    let documented_config = include_str!("../../../docs/turnserver.conf");
     let config = dir.path().join("turnserver.conf");
-    fs::write(&config, guide.replace("CHANGE-THIS-SECRET", SECRET)).unwrap();
+    fs::write(&config, documented_config.replace("CHANGE-THIS-SECRET", SECRET)).unwrap();
     fs::write(dir.path().join("turn-secret"), format!("{SECRET}\n")).unwrap();
-    let _turn = Turn::start(config.to_str().unwrap(), turn);
+    let _turn = TurnServer::start(config.to_str().unwrap(), turn);
     support::init_tls(dir.path());
     let sections = format!(
         "[client]\nlisten = \"127.0.0.1:{http}\"\ntls = \"off\"\n\n\
          [calls]\nstun-urls = [\"stun:127.0.0.1:{turn}\"]\nturn-urls = [\"turn:127.0.0.1:{turn}\"]\n\
          turn-secret-file = \"../turn-secret\"\n"
     );
-    let _node =
-        support::Serve::start(&support::configure_alone(dir.path(), "replicas = 1", &sections));
-    let node = HttpNode::new(&format!("http://127.0.0.1:{http}"));
+    let _node = support::TestProcess::serve(&support::configure_single_node(
+        dir.path(),
+        "replicas = 1",
+        &sections,
+    ));
+    let node = HttpClient::new(&format!("http://127.0.0.1:{http}"));
     let key = node.register("alice");
     let servers = |key: &str| {
         let (_, status) = node.get("/api/v1/gateway/status", key).unwrap();
@@ -58,20 +61,20 @@ fn status_opens_the_turn_server_of_the_guide_to_devices_alone() {
     };
     assert_eq!(servers("").len(), 1, "TURN servers are for devices");
     // Once all of the cluster knows how to name a device without saying who it is.
-    let told = support::within(20, || {
-        servers(&key).pop().filter(|told| !told["username"].is_null()).ok_or(())
+    let ice_server = support::eventually(20, || {
+        servers(&key).pop().filter(|ice_server| !ice_server["username"].is_null()).ok_or(())
     });
-    let name = told["username"].as_str().unwrap();
-    assert!(!name.contains("alice"), "{name}");
+    let username = ice_server["username"].as_str().unwrap();
+    assert!(!username.contains("alice"), "{username}");
     let call = |password: &str| {
         let port = turn.to_string();
-        let arguments = ["-p", &port, "-u", name, "-w", password, "-n", "1", "-y", "127.0.0.1"];
-        let output = Command::new("turnutils_uclient").args(arguments).output().unwrap();
-        (output.status.success(), text(&output.stdout) + &text(&output.stderr))
+        let args = ["-p", &port, "-u", username, "-w", password, "-n", "1", "-y", "127.0.0.1"];
+        let output = Command::new("turnutils_uclient").args(args).output().unwrap();
+        (output.status.success(), utf8(&output.stdout) + &utf8(&output.stderr))
     };
-    let password = told["credential"].as_str().unwrap();
-    support::within(20, || match call(password) {
-        (true, said) if said.contains("Total lost packets 0") => Ok(()),
+    let password = ice_server["credential"].as_str().unwrap();
+    support::eventually(20, || match call(password) {
+        (true, output) if output.contains("Total lost packets 0") => Ok(()),
         other => Err(other),
     });
     assert!(!call("another").0);

@@ -1,12 +1,12 @@
 //! A running cluster gets new certificates, and new authorities, and nobody is disconnected.
 
 use crate::{
-    support::{self, text},
-    trio::{self, Node, init_tls},
+    support::{self, utf8},
+    trio::{self, TlsNode, init_tls},
 };
 
 #[test]
-fn certificates_and_authorities_are_renewed_while_the_cluster_runs() {
+fn certificate_and_ca_rotation_keeps_peers_connected() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = trio::start(dir.path(), 2);
     for node in &nodes {
@@ -20,13 +20,14 @@ fn certificates_and_authorities_are_renewed_while_the_cluster_runs() {
     let url = format!("http://127.0.0.1:{}", nodes[0].admin);
     let token = dir.path().join("token");
     let status = ["cluster", "status", "--url", &url, "--token-file", token.to_str().unwrap()];
-    let status = text(&support::heliograph(&status).stdout);
-    let says = |days: u8| status.contains(&format!("ends in {days} days: renew it, with `"));
-    assert!(says(1) || says(2), "{status}");
-    let connects = |nodes: &[Node]| -> f64 {
+    let status = utf8(&support::heliograph(&status).stdout);
+    let reports_expiry_in =
+        |days: u8| status.contains(&format!("ends in {days} days: renew it, with `"));
+    assert!(reports_expiry_in(1) || reports_expiry_in(2), "{status}");
+    let connects = |nodes: &[TlsNode]| -> f64 {
         nodes.iter().map(|node| node.metric("heliograph_transport_connects_total")).sum()
     };
-    let connected = connects(&nodes);
+    let connects_before = connects(&nodes);
 
     // New authorities beside the old ones, certificates by the new ones, the old ones go.
     for step in ["--new-authorities", "--renew", "--retire-authorities"] {
@@ -39,7 +40,7 @@ fn certificates_and_authorities_are_renewed_while_the_cluster_runs() {
         assert!(node.days_left("peer") > 390.0 && node.days_left("client") > 390.0);
         assert!(node.get("/readyz").unwrap().starts_with("HTTP/1.1 200"));
     }
-    assert_eq!(connects(&nodes), connected, "nobody was disconnected");
+    assert_eq!(connects(&nodes), connects_before, "nobody was disconnected");
 
     // A process that knows the new authorities alone is one of them.
     nodes[2].kill();
@@ -48,24 +49,24 @@ fn certificates_and_authorities_are_renewed_while_the_cluster_runs() {
 }
 
 #[test]
-fn nodes_renew_their_certificates_once_the_cluster_has_their_authority() {
+fn nodes_renew_peer_certificates_once_cluster_stores_ca() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = trio::start(dir.path(), 2);
-    nodes.iter().for_each(Node::wait_until_ready);
+    nodes.iter().for_each(TlsNode::wait_until_ready);
     let url = format!("http://127.0.0.1:{}", nodes[0].admin);
     let (token, tls) = (dir.path().join("token"), dir.path().join("tls"));
     let cluster = |command: &[&str]| {
         let target = ["--url", &url, "--token-file", token.to_str().unwrap()];
-        let said = support::heliograph(&[&["cluster"], command, &target].concat());
-        assert!(said.status.success(), "{said:?}");
-        text(&said.stdout)
+        let output = support::heliograph(&[&["cluster"], command, &target].concat());
+        assert!(output.status.success(), "{output:?}");
+        utf8(&output.stdout)
     };
     assert!(cluster(&["certificates"]).contains("with --keep nodes renew"));
     cluster(&["certificates", "--keep", tls.to_str().unwrap()]);
     for node in &nodes {
-        support::within(30, || match node.days_left("peer") {
-            left if left > 390.0 => Ok(()),
-            left => Err(left),
+        support::eventually(30, || match node.days_left("peer") {
+            days if days > 390.0 => Ok(()),
+            days => Err(days),
         });
         assert!(node.days_left("client") < 3.0, "that is somebody else's business");
     }
@@ -84,8 +85,8 @@ fn nodes_renew_their_certificates_once_the_cluster_has_their_authority() {
     // Other files are found without a signal. Nodes look each minute, and at once when the authority changes.
     init_tls(dir.path(), &["--renew"]);
     cluster(&["certificates", "--forget"]);
-    support::within(90, || match nodes[0].days_left("client") {
-        left if left > 390.0 => Ok(()),
-        left => Err(left),
+    support::eventually(90, || match nodes[0].days_left("client") {
+        days if days > 390.0 => Ok(()),
+        days => Err(days),
     });
 }

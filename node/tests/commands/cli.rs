@@ -12,20 +12,20 @@ fn heliograph(args: &[&str]) -> Output {
 }
 
 /// Exit code and standard error, with the directory's name taken out.
-fn refusal(dir: &Path, args: &[&str]) -> (i32, String) {
+fn exit_code_and_stderr(dir: &Path, args: &[&str]) -> (i32, String) {
     let output = heliograph(args);
     let stderr = String::from_utf8(output.stderr).unwrap();
     (output.status.code().unwrap(), stderr.replace(&format!("{}/", dir.display()), ""))
 }
 
-fn text(path: &Path) -> String {
+fn path_string(path: &Path) -> String {
     path.to_str().unwrap().to_owned()
 }
 
 #[test]
-fn init_tls_makes_what_serve_accepts_and_refuses_to_overwrite() {
+fn init_tls_writes_valid_config_and_does_not_overwrite() {
     let dir = tempfile::tempdir().unwrap();
-    let tls = text(&dir.path().join("tls"));
+    let tls = path_string(&dir.path().join("tls"));
     let init = ["init-tls", "--dir", &tls, "--cluster-name", "t", "--node", "1=127.0.0.1"];
     let output = heliograph(&init);
     assert!(output.status.success());
@@ -33,20 +33,20 @@ fn init_tls_makes_what_serve_accepts_and_refuses_to_overwrite() {
     assert!(stdout.contains("node-1.crt, .key"), "{stdout}");
     assert!(stdout.contains("heliograph serve --config"), "{stdout}");
 
-    let (code, stderr) = refusal(dir.path(), &init);
+    let (code, stderr) = exit_code_and_stderr(dir.path(), &init);
     assert_eq!(code, 3);
     assert!(stderr.starts_with("heliograph: tls/cluster.toml exists already"), "{stderr}");
 
     // What it wrote for the node is all that the node needs.
-    let check = ["serve", "--check", "--config", &text(&dir.path().join("tls/node-1.toml"))];
-    let (code, stderr) = refusal(dir.path(), &check);
+    let check = ["serve", "--check", "--config", &path_string(&dir.path().join("tls/node-1.toml"))];
+    let (code, stderr) = exit_code_and_stderr(dir.path(), &check);
     assert_eq!((code, stderr.as_str()), (0, ""));
 }
 
 #[test]
-fn add_node_signs_one_more() {
+fn init_tls_add_node_issues_new_certificate() {
     let dir = tempfile::tempdir().unwrap();
-    let tls = text(&dir.path().join("tls"));
+    let tls = path_string(&dir.path().join("tls"));
     assert!(heliograph(&["init-tls", "--dir", &tls, "--node", "1=a"]).status.success());
     let output = heliograph(&["init-tls", "--dir", &tls, "--add-node", "2=b"]);
     let stdout = String::from_utf8(output.stdout).unwrap();
@@ -56,9 +56,9 @@ fn add_node_signs_one_more() {
 }
 
 #[test]
-fn wrong_command_lines_are_explained() {
+fn invalid_arguments_print_usage_errors() {
     let dir = tempfile::tempdir().unwrap();
-    let tls = text(&dir.path().join("tls"));
+    let tls = path_string(&dir.path().join("tls"));
     let cases: [(&[&str], &str); 6] = [
         (&["init-tls", "--dir", &tls, "--node", "one"], "write it as ID=HOST"),
         (&["init-tls", "--dir", &tls, "--node", "0=a"], "must be a number from 1 to 65535"),
@@ -68,17 +68,17 @@ fn wrong_command_lines_are_explained() {
         (&["serve"], "--config <FILE>"),
     ];
     for (args, expected) in cases {
-        let (code, stderr) = refusal(dir.path(), args);
+        let (code, stderr) = exit_code_and_stderr(dir.path(), args);
         assert_eq!(code, 2, "{stderr}");
         assert!(stderr.contains(expected), "{stderr}");
     }
 }
 
 #[test]
-fn serve_names_a_missing_configuration() {
+fn serve_reports_missing_config_file() {
     let dir = tempfile::tempdir().unwrap();
-    let config = text(&dir.path().join("none.toml"));
-    let (code, stderr) = refusal(dir.path(), &["serve", "--config", &config]);
+    let config = path_string(&dir.path().join("none.toml"));
+    let (code, stderr) = exit_code_and_stderr(dir.path(), &["serve", "--config", &config]);
     assert_eq!(code, 3);
     assert!(
         stderr.starts_with("heliograph: cannot read the configuration file none.toml: No such")
@@ -86,13 +86,13 @@ fn serve_names_a_missing_configuration() {
 }
 
 #[test]
-fn dev_refuses_a_taken_port_before_anything_starts() {
+fn dev_fails_before_startup_if_port_is_in_use() {
     let dir = tempfile::tempdir().unwrap();
-    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = taken.local_addr().unwrap().port().to_string();
-    let data = text(&dir.path().join("data"));
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port().to_string();
+    let data = path_string(&dir.path().join("data"));
     let args = ["dev", "--nodes", "1", "--data-dir", &data, "--http-port", &port];
-    let (code, stderr) = refusal(dir.path(), &args);
+    let (code, stderr) = exit_code_and_stderr(dir.path(), &args);
     assert_eq!(code, 5);
     assert!(stderr.contains(&format!("node 1 needs port {port} for HTTP")), "{stderr}");
     assert!(stderr.contains("choose other ports with --http-port"), "{stderr}");
@@ -103,9 +103,12 @@ fn dev_refuses_a_taken_port_before_anything_starts() {
 #[test]
 #[cfg(not(feature = "injected-bugs"))]
 fn ordinary_build_has_no_injected_bugs() {
-    let contains = |text: &str| {
+    let contains = |path_string: &str| {
         let mut grep = std::process::Command::new("grep");
-        grep.args(["-qaF", text, env!("CARGO_BIN_EXE_heliograph")]).status().unwrap().success()
+        grep.args(["-qaF", path_string, env!("CARGO_BIN_EXE_heliograph")])
+            .status()
+            .unwrap()
+            .success()
     };
     assert!(contains("HELIOGRAPH_"));
     assert!(!contains("HELIOGRAPH_MUTANT"));

@@ -11,13 +11,13 @@ use serde_json::Value;
 use crate::support;
 
 /// A node of its own, with TLS. Dropping it kills it.
-struct Served {
+struct HttpsNode {
     child: Child,
     url: String,
     dir: tempfile::TempDir,
 }
 
-impl Drop for Served {
+impl Drop for HttpsNode {
     fn drop(&mut self) {
         // It may have ended already.
         let _ = self.child.kill();
@@ -25,7 +25,7 @@ impl Drop for Served {
     }
 }
 
-impl Served {
+impl HttpsNode {
     fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
         support::init_tls(dir.path());
@@ -34,13 +34,13 @@ impl Served {
             "[client]\nlisten = \"127.0.0.1:{https}\"\ncertificate-file = \"node-1-https.crt\"\n\
              private-key-file = \"node-1-https.key\"\n\n[log]\nformat = \"json\"\n"
         );
-        let child = support::serve_alone(dir.path(), "replicas = 1", &sections);
-        let served = Self { child, url: format!("https://127.0.0.1:{https}"), dir };
-        support::within(150, || match served.log().find("\"ready\"") {
+        let child = support::spawn_single_node(dir.path(), "replicas = 1", &sections);
+        let node = Self { child, url: format!("https://127.0.0.1:{https}"), dir };
+        support::eventually(150, || match node.log().find("\"ready\"") {
             Some(_) => Ok(()),
-            None => Err(served.log()),
+            None => Err(node.log()),
         });
-        served
+        node
     }
 
     fn log(&self) -> String {
@@ -48,26 +48,25 @@ impl Served {
     }
 
     /// The command with what every command of the client needs.
-    fn client(&self, command: &str, device: &str, ca: &str) -> Command {
-        let mut client = Command::new(env!("CARGO_BIN_EXE_heliograph"));
-        client
-            .args(command.split(' '))
+    fn client_command(&self, command: &str, device: &str, ca: &str) -> Command {
+        let mut cmd = Command::new(env!("CARGO_BIN_EXE_heliograph"));
+        cmd.args(command.split(' '))
             .args(["--url", &self.url, "--device", device, "--output", "json"])
             .arg("--key-file")
             .arg(self.dir.path().join(format!("{device}.key")))
             .arg("--ca-file")
             .arg(self.dir.path().join("tls").join(ca));
-        client
+        cmd
     }
 
-    fn send(&self, arguments: &[&str]) -> Output {
-        let mut client = self.client("send", "alice", "client-ca.crt");
-        client.args(["--to", "bob"]).args(arguments).stdin(Stdio::null()).output().unwrap()
+    fn send(&self, args: &[&str]) -> Output {
+        let mut cmd = self.client_command("send", "alice", "client-ca.crt");
+        cmd.args(["--to", "bob"]).args(args).stdin(Stdio::null()).output().unwrap()
     }
 
-    fn receive(&self, arguments: &[&str]) -> Vec<Value> {
-        let mut client = self.client("receive", "bob", "client-ca.crt");
-        let output = client.args(arguments).output().unwrap();
+    fn receive(&self, args: &[&str]) -> Vec<Value> {
+        let mut cmd = self.client_command("receive", "bob", "client-ca.crt");
+        let output = cmd.args(args).output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let lines = String::from_utf8(output.stdout).unwrap();
         lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
@@ -79,153 +78,166 @@ fn contents(messages: &[Value]) -> Vec<&str> {
 }
 
 #[test]
-fn messages_go_over_https_until_they_are_acknowledged() {
-    let served = Served::start();
-    let unknown = served.send(&["--text", "one"]);
+fn messages_are_redelivered_over_https_until_acknowledged() {
+    let node = HttpsNode::start();
+    let unknown = node.send(&["--text", "one"]);
     assert_eq!(unknown.status.code(), Some(3));
     assert!(String::from_utf8_lossy(&unknown.stderr).contains("heliograph contact"), "{unknown:?}");
     // Whoever has used a key has a contact beside it.
-    assert_eq!(contents(&served.receive(&[])), [""; 0]);
-    let first = served.send(&["--text", "one", "--message-id", "m1"]);
+    assert_eq!(contents(&node.receive(&[])), [""; 0]);
+    let first = node.send(&["--text", "one", "--message-id", "m1"]);
     assert!(first.status.success(), "{first:?}");
-    let again = served.send(&["--text", "one", "--message-id", "m1"]);
-    let again: Value = serde_json::from_slice(&again.stdout).unwrap();
-    assert_eq!(again["duplicate"], true);
-    let other = served.send(&["--text", "other", "--message-id", "m1"]);
-    assert_eq!(other.status.code(), Some(8), "{other:?}");
-    assert!(served.send(&["--text", "two", "--priority", "urgent"]).status.success());
+    let duplicate = node.send(&["--text", "one", "--message-id", "m1"]);
+    let duplicate: Value = serde_json::from_slice(&duplicate.stdout).unwrap();
+    assert_eq!(duplicate["duplicate"], true);
+    let conflict = node.send(&["--text", "other", "--message-id", "m1"]);
+    assert_eq!(conflict.status.code(), Some(8), "{conflict:?}");
+    assert!(node.send(&["--text", "two", "--priority", "urgent"]).status.success());
 
     // What cannot be opened yet waits, whoever acknowledges.
-    let [contact, aside] =
-        ["alice.contact", "alice.aside"].map(|name| served.dir.path().join(name));
-    fs::rename(&contact, &aside).unwrap();
-    let shut = served.receive(&["--ack"]);
-    assert!(shut.len() == 2 && shut.iter().all(|one| one["waits"].is_string()), "{shut:?}");
-    fs::rename(&aside, &contact).unwrap();
+    let [contact, moved] = ["alice.contact", "alice.aside"].map(|name| node.dir.path().join(name));
+    fs::rename(&contact, &moved).unwrap();
+    let undecryptable = node.receive(&["--ack"]);
+    assert!(
+        undecryptable.len() == 2
+            && undecryptable.iter().all(|message| message["waits"].is_string()),
+        "{undecryptable:?}"
+    );
+    fs::rename(&moved, &contact).unwrap();
 
     // "two" and "one", as often as it is asked, until they are acknowledged.
-    assert_eq!(served.receive(&[])[0]["sealed"], true);
-    assert_eq!(contents(&served.receive(&[])), ["dHdv", "b25l"]);
-    assert_eq!(contents(&served.receive(&["--ack"])), ["dHdv", "b25l"]);
-    assert_eq!(contents(&served.receive(&[])), [""; 0]);
+    assert_eq!(node.receive(&[])[0]["sealed"], true);
+    assert_eq!(contents(&node.receive(&[])), ["dHdv", "b25l"]);
+    assert_eq!(contents(&node.receive(&["--ack"])), ["dHdv", "b25l"]);
+    assert_eq!(contents(&node.receive(&[])), [""; 0]);
 
     // An API key that is not known (any more) is asked for anew.
-    let kept = served.dir.path().join("bob.key.api-key");
-    let forged = fs::read_to_string(&kept).unwrap().replace("hg1_", "hg1_x");
-    fs::write(&kept, forged).unwrap();
-    assert_eq!(contents(&served.receive(&[])), [""; 0]);
+    let key_file = node.dir.path().join("bob.key.api-key");
+    let forged = fs::read_to_string(&key_file).unwrap().replace("hg1_", "hg1_x");
+    fs::write(&key_file, forged).unwrap();
+    assert_eq!(contents(&node.receive(&[])), [""; 0]);
 
     // Longer than the second for which a leader relies on its quorum's last answer.
     support::idle(std::time::Duration::from_millis(1_500));
-    assert_eq!(contents(&served.receive(&[])), [""; 0], "an idle node still answers");
+    assert_eq!(contents(&node.receive(&[])), [""; 0], "an idle node still answers");
 
-    let mut follow = served.client("receive", "bob", "client-ca.crt");
+    let mut follow = node.client_command("receive", "bob", "client-ca.crt");
     let mut follow = follow.args(["--follow", "--ack"]).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(follow.stdout.take().unwrap()).lines();
     for text in ["three", "four"] {
-        assert!(served.send(&["--text", text]).status.success());
+        assert!(node.send(&["--text", text]).status.success());
     }
     let mut next = || serde_json::from_str::<Value>(&lines.next().unwrap().unwrap()).unwrap();
     assert_eq!([next()["content"].clone(), next()["content"].clone()], ["dGhyZWU=", "Zm91cg=="]);
-    support::within(30, || {
-        let left = served.receive(&[]);
-        if left.is_empty() { Ok(()) } else { Err(left) }
+    support::eventually(30, || {
+        let remaining = node.receive(&[]);
+        if remaining.is_empty() { Ok(()) } else { Err(remaining) }
     });
     support::signal(follow.id(), rustix::process::Signal::INT);
     assert_eq!(follow.wait().unwrap().code(), Some(0));
 }
 
 #[test]
-fn a_device_says_who_may_write_to_it() {
-    let served = Served::start();
-    let contact = |arguments: &[&str]| {
+fn contact_policy_controls_accepted_senders() {
+    let node = HttpsNode::start();
+    let contact = |args: &[&str]| {
         let mut client =
-            served.client(&format!("contact {}", arguments[0]), "bob", "client-ca.crt");
-        let output = client.args(&arguments[1..]).stdin(Stdio::null()).output().unwrap();
+            node.client_command(&format!("contact {}", args[0]), "bob", "client-ca.crt");
+        let output = client.args(&args[1..]).stdin(Stdio::null()).output().unwrap();
         assert!(output.status.success(), "{output:?}");
     };
     contact(&["policy", "listed"]);
-    let refused = served.send(&["--unsealed", "--text", "one"]);
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("not_accepted"), "{refused:?}");
-    for (said, gets_in) in
+    let rejected = node.send(&["--unsealed", "--text", "one"]);
+    assert!(String::from_utf8_lossy(&rejected.stderr).contains("not_accepted"), "{rejected:?}");
+    for (action, is_accepted) in
         [("approve", true), ("block", false), ("approve", true), ("forget", false)]
     {
-        contact(&[said, "alice"]);
-        let sent = served.send(&["--unsealed", "--text", said]);
-        assert_eq!(sent.status.success(), gets_in, "{said}: {sent:?}");
+        contact(&[action, "alice"]);
+        let sent = node.send(&["--unsealed", "--text", action]);
+        assert_eq!(sent.status.success(), is_accepted, "{action}: {sent:?}");
     }
     contact(&["policy", "everybody"]);
-    assert!(served.send(&["--unsealed", "--text", "two"]).status.success());
+    assert!(node.send(&["--unsealed", "--text", "two"]).status.success());
 }
 
 #[test]
-fn a_file_arrives_as_it_was() {
-    let served = Served::start();
-    let (from, to) = (served.dir.path().join("sea.jpg"), served.dir.path().join("got.jpg"));
+fn plain_and_encrypted_files_round_trip() {
+    let node = HttpsNode::start();
+    let (from, to) = (node.dir.path().join("sea.jpg"), node.dir.path().join("got.jpg"));
     let data: Vec<u8> =
         (0..2_500_000_u32).map(|number| (number.wrapping_mul(number) >> 7) as u8).collect();
     fs::write(&from, &data).unwrap();
-    let run = |command: &str, device: &str, arguments: &[&str]| {
-        let mut client = served.client(command, device, "client-ca.crt");
-        client.args(arguments).stdin(Stdio::null()).output().unwrap()
+    let run = |command: &str, device: &str, args: &[&str]| {
+        let mut client = node.client_command(command, device, "client-ca.crt");
+        client.args(args).stdin(Stdio::null()).output().unwrap()
     };
-    assert_eq!(served.receive(&[]).len(), 0, "bob registers");
-    let sent = support::within(30, || {
+    assert_eq!(node.receive(&[]).len(), 0, "bob registers");
+    let sent = support::eventually(30, || {
         // Once all of the cluster knows files.
         let sent =
             run("file send", "alice", &["--unsealed", "--to", "bob", from.to_str().unwrap()]);
         if sent.status.success() { Ok(sent) } else { Err(sent) }
     });
     let sent: Value = serde_json::from_slice(&sent.stdout).unwrap();
-    let told = &served.receive(&[])[0]["file"];
-    assert_eq!((&told["file_id"], &told["size"]), (&sent["file_id"], &Value::from(data.len())));
-    assert_eq!(told["file_name"], "sea.jpg");
-    let id = told["file_id"].as_str().unwrap();
+    let notification = &node.receive(&[])[0]["file"];
+    assert_eq!(
+        (&notification["file_id"], &notification["size"]),
+        (&sent["file_id"], &Value::from(data.len()))
+    );
+    assert_eq!(notification["file_name"], "sea.jpg");
+    let id = notification["file_id"].as_str().unwrap();
     // Somebody was cut off.
-    fs::write(served.dir.path().join(format!("got.jpg.{id}.part")), &data[..1_000_001]).unwrap();
+    fs::write(node.dir.path().join(format!("got.jpg.{id}.part")), &data[..1_000_001]).unwrap();
     let get = || run("file get", "bob", &[id, to.to_str().unwrap()]);
-    let got = get();
-    assert!(got.status.success(), "{got:?}");
+    let received = get();
+    assert!(received.status.success(), "{received:?}");
     assert!(fs::read(&to).unwrap() == data);
     assert!(String::from_utf8_lossy(&get().stderr).contains("it is there already"));
 
     // Sealed, nobody on the way knows so much as its name.
-    served.receive(&["--ack"]);
+    node.receive(&["--ack"]);
     let sent = run("file send", "alice", &["--to", "bob", from.to_str().unwrap()]);
     assert!(sent.status.success(), "{sent:?}");
-    let told = &served.receive(&[])[0]["file"];
-    assert_eq!(told["file_name"], "");
-    let opened = served.dir.path().join("opened.jpg");
-    let got =
-        run("file get", "bob", &[told["file_id"].as_str().unwrap(), opened.to_str().unwrap()]);
-    let got: Value = serde_json::from_slice(&got.stdout).unwrap_or_else(|_| panic!("{got:?}"));
-    assert_eq!((&got["sealed_by"], &got["file_name"]), (&"alice".into(), &"sea.jpg".into()));
-    assert!(fs::read(&opened).unwrap() == data);
+    let notification = &node.receive(&[])[0]["file"];
+    assert_eq!(notification["file_name"], "");
+    let decrypted = node.dir.path().join("opened.jpg");
+    let received = run(
+        "file get",
+        "bob",
+        &[notification["file_id"].as_str().unwrap(), decrypted.to_str().unwrap()],
+    );
+    let received: Value =
+        serde_json::from_slice(&received.stdout).unwrap_or_else(|_| panic!("{received:?}"));
+    assert_eq!(
+        (&received["sealed_by"], &received["file_name"]),
+        (&"alice".into(), &"sea.jpg".into())
+    );
+    assert!(fs::read(&decrypted).unwrap() == data);
 }
 
 #[test]
-fn what_cannot_work_is_refused_with_its_reason() {
-    let mut served = Served::start();
+fn send_explains_untrusted_ca_and_oversized_message() {
+    let mut node = HttpsNode::start();
     // The wrong authority: this is not the node we mean.
-    let mut stranger = served.client("send", "alice", "cluster-ca.crt");
-    let arguments = ["--to", "bob", "--text", "x", "--timeout", "2s"];
-    let stranger = stranger.args(arguments).output().unwrap();
-    assert_eq!(stranger.status.code(), Some(8));
-    let stderr = String::from_utf8(stranger.stderr).unwrap();
+    let mut wrong_ca = node.client_command("send", "alice", "cluster-ca.crt");
+    let args = ["--to", "bob", "--text", "x", "--timeout", "2s"];
+    let wrong_ca = wrong_ca.args(args).output().unwrap();
+    assert_eq!(wrong_ca.status.code(), Some(8));
+    let stderr = String::from_utf8(wrong_ca.stderr).unwrap();
     assert!(stderr.contains("cannot reach the gateway"), "{stderr}");
     assert!(stderr.contains("certificate"), "{stderr}");
 
-    let large = served.dir.path().join("large");
+    let large = node.dir.path().join("large");
     fs::write(&large, vec![0; 1_048_577]).unwrap();
-    let large = served.send(&["--file", large.to_str().unwrap()]);
+    let large = node.send(&["--file", large.to_str().unwrap()]);
     assert_eq!(large.status.code(), Some(3));
     let stderr = String::from_utf8(large.stderr).unwrap();
     assert_eq!(stderr, "heliograph: a message holds at most 1048576 bytes\n");
 
     // A clean end, told in JSON.
-    support::signal(served.child.id(), rustix::process::Signal::TERM);
-    let status = support::within(40, || served.child.try_wait().unwrap().ok_or(()));
-    let log = served.log();
+    support::signal(node.child.id(), rustix::process::Signal::TERM);
+    let status = support::eventually(40, || node.child.try_wait().unwrap().ok_or(()));
+    let log = node.log();
     assert_eq!(status.code(), Some(0), "{log}");
     let lines: Vec<Value> = log.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert_eq!(lines.last().unwrap()["fields"]["message"], "stopped");

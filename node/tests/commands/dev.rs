@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use crate::support::{self, Dev, HttpNode};
+use crate::support::{self, DevCluster, HttpClient};
 
 /// A message of `alice` to `bob` with content "hello".
 fn message(id: &str) -> String {
@@ -11,28 +11,29 @@ fn message(id: &str) -> String {
     )
 }
 
-fn ids(body: &serde_json::Value) -> Vec<String> {
+fn message_ids(body: &serde_json::Value) -> Vec<String> {
     let messages = body.as_array().unwrap().iter();
     messages.map(|message| message["message_id"].as_str().unwrap().to_owned()).collect()
 }
 
 /// Asks `node` until bob's pending messages are `expected`.
-fn wait_for_pending(node: &HttpNode, bob: &str, expected: &[&str]) {
-    support::within(30, || {
-        let answer = node.get("/api/v1/messages/receive/bob", bob);
-        let found = answer.filter(|(status, _)| *status == 200).map(|(_, body)| ids(&body));
+fn wait_for_pending(node: &HttpClient, bob: &str, expected: &[&str]) {
+    support::eventually(30, || {
+        let response = node.get("/api/v1/messages/receive/bob", bob);
+        let found =
+            response.filter(|(status, _)| *status == 200).map(|(_, body)| message_ids(&body));
         if found.as_ref().is_some_and(|found| found == expected) { Ok(()) } else { Err(found) }
     });
 }
 
 #[test]
-fn a_cluster_talks_loses_a_node_and_comes_back_with_everything() {
+fn dev_cluster_retains_messages_across_node_kill_and_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let mut dev = Dev::start(dir.path(), 3);
+    let mut dev = DevCluster::start(dir.path(), 3);
     let nodes = dev.wait_until_ready();
     assert_eq!(nodes.len(), 3);
     assert_eq!(nodes[1].url, format!("http://127.0.0.1:{}", dev.port + 1));
-    let [a, b, c] = [0, 1, 2].map(|index| HttpNode::new(&nodes[index].url));
+    let [a, b, c] = [0, 1, 2].map(|index| HttpClient::new(&nodes[index].url));
 
     let (alice, bob) = (a.register("alice"), b.register("bob"));
     assert_eq!(a.post("/api/v1/messages/send", &alice, &message("m1")).unwrap().0, 202);
@@ -43,7 +44,7 @@ fn a_cluster_talks_loses_a_node_and_comes_back_with_everything() {
     dev.wait_for_line("node 2 has ended: signal: 9");
     dev.wait_for_line("2 nodes go on. To bring it back:\n  kill -USR1 ");
     wait_for_pending(&c, &bob, &["m1"]);
-    support::within(30, || match a.post("/api/v1/messages/send", &alice, &message("m2")) {
+    support::eventually(30, || match a.post("/api/v1/messages/send", &alice, &message("m2")) {
         Some((202, _)) => Ok(()),
         other => Err(other),
     });
@@ -53,11 +54,11 @@ fn a_cluster_talks_loses_a_node_and_comes_back_with_everything() {
     // Brought back as printed, it is one of the cluster again: it ends with it, too.
     let printed = dev.output();
     let command = printed.split("To bring it back:").nth(1).unwrap().lines().nth(1).unwrap();
-    support::shell(command);
+    support::run_bash(command);
     wait_for_pending(&b, &bob, &["m1", "m2"]);
-    let again = dev.nodes();
-    assert_ne!(again[1].pid, nodes[1].pid);
-    assert_eq!(again[0].pid, nodes[0].pid);
+    let restarted = dev.nodes();
+    assert_ne!(restarted[1].pid, nodes[1].pid);
+    assert_eq!(restarted[0].pid, nodes[0].pid);
 
     dev.interrupt();
     assert_eq!(dev.wait_for_exit(), Some(0), "{}", dev.output());
@@ -66,60 +67,62 @@ fn a_cluster_talks_loses_a_node_and_comes_back_with_everything() {
         assert_unlocked(Path::new(&node.data_dir));
     }
 
-    let mut again = Dev::start(dir.path(), 3);
-    let nodes = again.wait_until_ready();
-    let [a, b, c] = [0, 1, 2].map(|index| HttpNode::new(&nodes[index].url));
+    let mut restarted = DevCluster::start(dir.path(), 3);
+    let nodes = restarted.wait_until_ready();
+    let [a, b, c] = [0, 1, 2].map(|index| HttpClient::new(&nodes[index].url));
     wait_for_pending(&b, &bob, &["m1", "m2"]);
-    let (status, answer) =
+    let (status, response) =
         c.post("/api/v1/messages/acknowledge", &bob, r#"{"message_ids":["m1","m2"]}"#).unwrap();
-    assert_eq!((status, answer["acknowledged"].as_u64()), (200, Some(2)));
+    assert_eq!((status, response["acknowledged"].as_u64()), (200, Some(2)));
     wait_for_pending(&a, &bob, &[]);
-    again.interrupt();
-    assert_eq!(again.wait_for_exit(), Some(0), "{}", again.output());
+    restarted.interrupt();
+    assert_eq!(restarted.wait_for_exit(), Some(0), "{}", restarted.output());
 }
 
 #[test]
-fn the_printed_conversation_works_when_pasted() {
-    if !support::has("curl") {
+fn printed_quickstart_works_when_pasted() {
+    if !support::is_installed("curl") {
         // A fresh machine may lack it; CI installs it.
         eprintln!("skipped: there is no curl");
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    let mut dev = Dev::start(dir.path(), 1);
+    let mut dev = DevCluster::start(dir.path(), 1);
     dev.wait_until_ready();
     dev.wait_for_line("Ctrl-C stops the cluster");
     let output = dev.output();
     let script = output.split("A conversation to paste into a shell:").nth(1).unwrap();
     let script = script.split("kill -9 a node while you talk").next().unwrap();
     assert!(!script.contains('#'), "an interactive zsh knows no comments");
-    for shell in ["bash", "dash", "zsh"].into_iter().filter(|shell| support::has(shell)) {
+    for shell in ["bash", "dash", "zsh"].into_iter().filter(|shell| support::is_installed(shell)) {
         // They talk within one second, and each has devices of its own.
-        let talk =
-            support::paste(shell, &script.replace("run=$(date +%s)", &format!("run={shell}")));
-        let answers = talk.lines().filter(|line| line.starts_with(['{', '[']));
-        let answers: Vec<&str> = answers.collect();
-        let [sent, received, acknowledged, nothing] = answers[..] else {
-            panic!("{shell}: {talk}")
+        let transcript = support::paste_into_shell(
+            shell,
+            &script.replace("run=$(date +%s)", &format!("run={shell}")),
+        );
+        let responses = transcript.lines().filter(|line| line.starts_with(['{', '[']));
+        let responses: Vec<&str> = responses.collect();
+        let [sent, received, acknowledged, empty] = responses[..] else {
+            panic!("{shell}: {transcript}")
         };
-        assert!(sent.contains(r#""status":"queued""#), "{talk}");
+        assert!(sent.contains(r#""status":"queued""#), "{transcript}");
         // "hello bob", sealed by nothing but Base64.
-        assert!(received.contains(r#""content":"aGVsbG8gYm9i""#), "{talk}");
-        assert!(acknowledged.contains(r#""acknowledged":1"#), "{talk}");
-        assert_eq!(nothing, "[]", "{talk}");
+        assert!(received.contains(r#""content":"aGVsbG8gYm9i""#), "{transcript}");
+        assert!(acknowledged.contains(r#""acknowledged":1"#), "{transcript}");
+        assert_eq!(empty, "[]", "{transcript}");
     }
     dev.interrupt();
     assert_eq!(dev.wait_for_exit(), Some(0), "{}", dev.output());
 }
 
 #[test]
-fn no_node_outlives_a_killed_supervisor_and_none_shares_its_directory() {
+fn nodes_exit_with_supervisor_and_lock_their_data_dir() {
     let dir = tempfile::tempdir().unwrap();
-    let mut dev = Dev::start(dir.path(), 1);
+    let mut dev = DevCluster::start(dir.path(), 1);
     let nodes = dev.wait_until_ready();
-    let data = Path::new(&nodes[0].data_dir).to_owned();
+    let data_dir = Path::new(&nodes[0].data_dir).to_owned();
 
-    let second = Dev::start(dir.path(), 1).into_refusal();
+    let second = DevCluster::start(dir.path(), 1).wait_for_failure();
     assert_eq!(second.0, Some(4));
     assert!(second.1.contains("a `heliograph dev` runs on"), "{}", second.1);
     let second = support::heliograph(&["serve", "--config", &nodes[0].config]);
@@ -130,16 +133,16 @@ fn no_node_outlives_a_killed_supervisor_and_none_shares_its_directory() {
     // The node ends with its supervisor: its directory is free. Somebody else takes it: a new node
     // ends early, and dev says why.
     dev.kill();
-    let lock = lock_of(&data);
-    support::within(30, || lock.try_lock().map_err(|error| error.to_string()));
-    let (code, output) = Dev::start(dir.path(), 1).into_refusal();
+    let lock = open_lock_file(&data_dir);
+    support::eventually(30, || lock.try_lock().map_err(|error| error.to_string()));
+    let (code, output) = DevCluster::start(dir.path(), 1).wait_for_failure();
     assert_eq!(code, Some(7), "{output}");
     assert!(output.contains("node 1 ended (exit status: 4) before the cluster was"), "{output}");
     assert!(output.contains("is in use by another process"), "{output}");
 }
 
 #[test]
-fn another_number_of_nodes_is_refused() {
+fn dev_rejects_changed_node_count() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(
         dir.path().join("dev.json"),
@@ -149,15 +152,15 @@ fn another_number_of_nodes_is_refused() {
         ),
     )
     .unwrap();
-    let (code, output) = Dev::start(dir.path(), 3).into_refusal();
+    let (code, output) = DevCluster::start(dir.path(), 3).wait_for_failure();
     assert_eq!(code, Some(3));
     assert!(output.contains("start it with --nodes 1, or choose another --data-dir"), "{output}");
 }
 
-fn lock_of(data: &Path) -> fs::File {
-    fs::OpenOptions::new().write(true).open(data.join("lock")).unwrap()
+fn open_lock_file(data_dir: &Path) -> fs::File {
+    fs::OpenOptions::new().write(true).open(data_dir.join("lock")).unwrap()
 }
 
-fn assert_unlocked(data: &Path) {
-    lock_of(data).try_lock().unwrap();
+fn assert_unlocked(data_dir: &Path) {
+    open_lock_file(data_dir).try_lock().unwrap();
 }

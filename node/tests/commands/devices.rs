@@ -5,11 +5,11 @@ use std::{fs, path::PathBuf, process::Output};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::support::{self, Serve, text};
+use crate::support::{self, TestProcess, utf8};
 
 /// A node with its operators' port.
-struct Operated {
-    _node: Serve,
+struct AdminNode {
+    _node: TestProcess,
     dir: TempDir,
     /// The port for clients.
     http: u16,
@@ -17,22 +17,22 @@ struct Operated {
     token: PathBuf,
 }
 
-impl Operated {
+impl AdminNode {
     /// `client` is more of what the node says to clients.
-    fn start(client: &str) -> Self {
+    fn start(client_config: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         support::init_tls(dir.path());
         let (http, admin) = (support::free_port(), support::free_port());
         let token = dir.path().join("token");
         fs::write(&token, "0123456789abcdef".repeat(2)).unwrap();
         let sections = format!(
-            "[client]\nlisten = \"127.0.0.1:{http}\"\ntls = \"off\"\n{client}\n\
+            "[client]\nlisten = \"127.0.0.1:{http}\"\ntls = \"off\"\n{client_config}\n\
              public-url = \"http://127.0.0.1:{http}\"\n\n\
              [admin]\nlisten = \"127.0.0.1:{admin}\"\ntoken-file = \"../token\"\n"
         );
-        let config = support::configure_alone(dir.path(), "replicas = 1", &sections);
+        let config = support::configure_single_node(dir.path(), "replicas = 1", &sections);
         let admin = format!("http://127.0.0.1:{admin}");
-        Self { _node: Serve::start(&config), dir, http, admin, token }
+        Self { _node: TestProcess::serve(&config), dir, http, admin, token }
     }
 
     /// `heliograph devices`.
@@ -43,130 +43,147 @@ impl Operated {
 }
 
 #[test]
-fn an_invited_device_gets_in_and_others_do_not() {
-    let node = Operated::start("registration = \"invite\"");
-    let Operated { dir, http, .. } = &node;
+fn invite_mode_registers_only_invited_devices() {
+    let node = AdminNode::start("registration = \"invite\"");
+    let AdminNode { dir, http, .. } = &node;
     let devices = |args: &[&str]| node.devices(args);
     // Until the cluster is formed and all of it knows entities.
-    let invited = support::within(60, || {
+    let invited = support::eventually(60, || {
         let invited = devices(&["invite", "--devices", "2", "--note", "the school"]);
-        if invited.status.success() { Ok(text(&invited.stdout)) } else { Err(invited) }
+        if invited.status.success() { Ok(utf8(&invited.stdout)) } else { Err(invited) }
     });
     let address = invited.lines().find(|line| line.contains("/invited/")).expect(&invited);
     assert!(address.starts_with(&format!("http://127.0.0.1:{http}/invited/")), "{invited}");
 
     let send = |url: &str, device: &str| {
         let key = dir.path().join(format!("{device}.key"));
-        let who = ["send", "--url", url, "--device", device, "--key-file", key.to_str().unwrap()];
-        support::heliograph(&[&who[..], &["--to", "bob", "--unsealed", "--text", "hello"]].concat())
+        let args = ["send", "--url", url, "--device", device, "--key-file", key.to_str().unwrap()];
+        support::heliograph(
+            &[&args[..], &["--to", "bob", "--unsealed", "--text", "hello"]].concat(),
+        )
     };
     let sent = send(address, "alice");
-    assert!(sent.status.success(), "{}", text(&sent.stderr));
-    let refused = send(&format!("http://127.0.0.1:{http}"), "mallory");
-    assert!(text(&refused.stderr).contains("invitation_invalid"), "{}", text(&refused.stderr));
+    assert!(sent.status.success(), "{}", utf8(&sent.stderr));
+    let rejected = send(&format!("http://127.0.0.1:{http}"), "mallory");
+    assert!(utf8(&rejected.stderr).contains("invitation_invalid"), "{}", utf8(&rejected.stderr));
 
-    let listed = support::within(10, || {
-        let listed = text(&devices(&["invitations", "--output", "json"]).stdout);
+    let listed = support::eventually(10, || {
+        let listed = utf8(&devices(&["invitations", "--output", "json"]).stdout);
         let listed: Value = serde_json::from_str(&listed).unwrap();
         if listed["invitations"][0]["registered"] == 1 { Ok(listed) } else { Err(listed) }
     });
     let id = listed["invitations"][0]["id"].as_str().unwrap();
-    let people = text(&devices(&["invitations"]).stdout);
-    assert!(people.contains("1 of 2") && people.contains("the school"), "{people}");
+    let human_output = utf8(&devices(&["invitations"]).stdout);
+    assert!(
+        human_output.contains("1 of 2") && human_output.contains("the school"),
+        "{human_output}"
+    );
     assert!(devices(&["withdraw", id]).status.success());
-    let gone = devices(&["withdraw", id]);
-    assert!(text(&gone.stderr).contains("no such invitation"), "{}", text(&gone.stderr));
+    let withdrawn_again = devices(&["withdraw", id]);
+    assert!(
+        utf8(&withdrawn_again.stderr).contains("no such invitation"),
+        "{}",
+        utf8(&withdrawn_again.stderr)
+    );
 }
 
 #[test]
-fn a_phone_that_was_reset_gets_its_id_back_from_the_operator() {
-    let node = Operated::start("");
-    let Operated { dir, http, .. } = &node;
+fn operator_releases_device_id_to_new_key() {
+    let node = AdminNode::start("");
+    let AdminNode { dir, http, .. } = &node;
     let devices = |args: &[&str]| node.devices(args);
     // Until all of the cluster knows what it takes.
-    support::within(60, || match devices(&["waiting"]) {
-        waiting if text(&waiting.stdout) == "no phone waits\n" => Ok(()),
-        waiting => Err(waiting),
+    support::eventually(60, || match devices(&["waiting"]) {
+        requests if utf8(&requests.stdout) == "no phone waits\n" => Ok(()),
+        requests => Err(requests),
     });
     let url = format!("http://127.0.0.1:{http}");
-    let send = |phone: &str| {
-        let key = dir.path().join(phone);
-        let who = ["send", "--url", &url, "--device", "alice", "--key-file", key.to_str().unwrap()];
-        support::heliograph(&[&who[..], &["--to", "bob", "--unsealed", "--text", "hello"]].concat())
+    let send = |key_file: &str| {
+        let key = dir.path().join(key_file);
+        let args =
+            ["send", "--url", &url, "--device", "alice", "--key-file", key.to_str().unwrap()];
+        support::heliograph(
+            &[&args[..], &["--to", "bob", "--unsealed", "--text", "hello"]].concat(),
+        )
     };
-    let sent = support::within(30, || {
+    let sent = support::eventually(30, || {
         let sent = send("old.key");
         if sent.status.success() { Ok(sent) } else { Err(sent) }
     });
-    assert!(sent.stderr.is_empty(), "{}", text(&sent.stderr));
-    let refused = text(&send("new.key").stderr);
-    let code = refused.split([' ', ',']).find(|word| word.len() == 9 && word.contains('-'));
-    let code = code.unwrap_or_else(|| panic!("no code: {refused}"));
-    let waiting = text(&devices(&["waiting"]).stdout);
-    assert!(waiting.contains(code) && waiting.contains("alice"), "{waiting}");
-    let of_another = devices(&["release", code, "--device", "bob"]);
-    assert!(text(&of_another.stderr).contains("another device"), "{}", text(&of_another.stderr));
+    assert!(sent.stderr.is_empty(), "{}", utf8(&sent.stderr));
+    let rejected = utf8(&send("new.key").stderr);
+    let code = rejected.split([' ', ',']).find(|word| word.len() == 9 && word.contains('-'));
+    let code = code.unwrap_or_else(|| panic!("no code: {rejected}"));
+    let requests = utf8(&devices(&["waiting"]).stdout);
+    assert!(requests.contains(code) && requests.contains("alice"), "{requests}");
+    let wrong_device = devices(&["release", code, "--device", "bob"]);
+    assert!(
+        utf8(&wrong_device.stderr).contains("another device"),
+        "{}",
+        utf8(&wrong_device.stderr)
+    );
     let released = devices(&["release", code, "--device", "alice"]);
-    assert!(released.status.success(), "{}", text(&released.stderr));
+    assert!(released.status.success(), "{}", utf8(&released.stderr));
     let sent = send("new.key");
-    assert!(sent.status.success(), "{}", text(&sent.stderr));
-    assert!(text(&send("old.key").stderr).contains("device_taken"), "it has lost the id");
+    assert!(sent.status.success(), "{}", utf8(&sent.stderr));
+    assert!(utf8(&send("old.key").stderr).contains("device_taken"), "it has lost the id");
 }
 
 #[test]
-fn an_operator_sees_who_is_there_and_shuts_one_out() {
-    let node = Operated::start("");
+fn operator_lists_bans_and_unbans_devices() {
+    let node = AdminNode::start("");
     let url = format!("http://127.0.0.1:{}", node.http);
     let send = |device: &str| {
         let key = node.dir.path().join(format!("{device}.key"));
-        let who = ["send", "--url", &url, "--device", device, "--key-file", key.to_str().unwrap()];
-        support::heliograph(&[&who[..], &["--to", "bob", "--unsealed", "--text", "hi"]].concat())
+        let args = ["send", "--url", &url, "--device", device, "--key-file", key.to_str().unwrap()];
+        support::heliograph(&[&args[..], &["--to", "bob", "--unsealed", "--text", "hi"]].concat())
     };
-    support::within(60, || {
+    support::eventually(60, || {
         let listed = node.devices(&["list"]);
-        if text(&listed.stdout) == "no device is registered\n" { Ok(()) } else { Err(listed) }
+        if utf8(&listed.stdout) == "no device is registered\n" { Ok(()) } else { Err(listed) }
     });
     assert!(send("alice").status.success() && send("mallory").status.success());
-    let listed = text(&node.devices(&["list"]).stdout);
+    let listed = utf8(&node.devices(&["list"]).stdout);
     assert!(listed.lines().count() == 3 && !listed.contains("alice"), "{listed}");
-    let named = text(&node.devices(&["list", "--names"]).stdout);
+    let named = utf8(&node.devices(&["list", "--names"]).stdout);
     assert!(named.contains("\"alice\"") && named.contains("\"mallory\""), "{named}");
-    let banned = text(&node.devices(&["ban", "mallory"]).stdout);
+    let banned = utf8(&node.devices(&["ban", "mallory"]).stdout);
     assert!(banned.contains("1 messages and 0 files of it are dropped"), "{banned}");
-    assert!(text(&send("mallory").stderr).contains("device_banned"));
-    assert!(text(&node.devices(&["show", "mallory"]).stdout).contains("banned"));
+    assert!(utf8(&send("mallory").stderr).contains("device_banned"));
+    assert!(utf8(&node.devices(&["show", "mallory"]).stdout).contains("banned"));
     assert!(node.devices(&["unban", "mallory"]).status.success());
     assert!(send("mallory").status.success() && send("alice").status.success());
-    assert!(text(&node.devices(&["show", "nobody"]).stderr).contains("not"));
+    assert!(utf8(&node.devices(&["show", "nobody"]).stderr).contains("not"));
 }
 
 #[test]
-fn devices_of_an_older_gateway_find_their_ids() {
-    let node = Operated::start("");
+fn import_reserves_device_ids_for_their_keys() {
+    let node = AdminNode::start("");
     let file = node.dir.path().join("devices.csv");
     let url = format!("http://127.0.0.1:{}", node.http);
     let send = |device: &str, key: &str| {
         let key = node.dir.path().join(key);
-        let who = ["send", "--url", &url, "--device", device, "--key-file", key.to_str().unwrap()];
-        support::heliograph(&[&who[..], &["--to", "bob", "--unsealed", "--text", "hi"]].concat())
+        let args = ["send", "--url", &url, "--device", device, "--key-file", key.to_str().unwrap()];
+        support::heliograph(&[&args[..], &["--to", "bob", "--unsealed", "--text", "hi"]].concat())
     };
-    let sent = support::within(60, || match send("carol", "carol.key") {
+    let sent = support::eventually(60, || match send("carol", "carol.key") {
         sent if sent.status.success() => Ok(sent),
         sent => Err(sent),
     });
-    assert!(sent.stderr.is_empty(), "{}", text(&sent.stderr));
+    assert!(sent.stderr.is_empty(), "{}", utf8(&sent.stderr));
     fs::write(node.dir.path().join("alice.key"), "07".repeat(32) + "\n").unwrap();
     let key = "ea4a6c63e29c520abef5507b132ec5f9954776aebebe7b92421eea691446d22c";
     fs::write(&file, format!("device_id,public_key\nalice,{key}\ncarol,{key}\ndave,?\n")).unwrap();
     let import = || node.devices(&["import", file.to_str().unwrap()]);
-    for kept in ["1 ids are kept now, 0 were before, 2", "0 ids are kept now, 1 were before, 2"] {
+    for summary in ["1 ids are kept now, 0 were before, 2", "0 ids are kept now, 1 were before, 2"]
+    {
         let imported = import();
-        let said = text(&imported.stdout);
-        assert_eq!(imported.status.code(), Some(8), "{said}");
-        assert!(said.contains("line 3, \"carol\": another key has this id"), "{said}");
+        let stdout = utf8(&imported.stdout);
+        assert_eq!(imported.status.code(), Some(8), "{stdout}");
+        assert!(stdout.contains("line 3, \"carol\": another key has this id"), "{stdout}");
         assert!(
-            said.contains("line 4, \"dave\": the key must be") && said.contains(kept),
-            "{said}"
+            stdout.contains("line 4, \"dave\": the key must be") && stdout.contains(summary),
+            "{stdout}"
         );
     }
     for (device, key) in [("alice", "mallory.key"), ("A1ice", "mallory.key")] {

@@ -2,16 +2,21 @@
 
 use std::path::Path;
 
-use crate::{strangers::run, support::Dev};
+use crate::{strangers::run_script, support::DevCluster};
 
 /// No call that it allows is refused, none that it forbids is taken, and each answer is as it says.
 #[test]
-fn the_document_is_what_schemathesis_finds() {
+fn api_conforms_to_openapi_spec_under_schemathesis() {
     let dir = tempfile::tempdir().unwrap();
-    let mut dev = Dev::start(dir.path(), 1);
+    let mut dev = DevCluster::start(dir.path(), 1);
     let nodes = dev.wait_until_ready();
-    let said =
-        run("python3", "document.py", "python/schemathesis", &[&nodes[0].url], Path::new(""));
+    let output = run_script(
+        "python3",
+        "document.py",
+        "python/schemathesis",
+        &[&nodes[0].url],
+        Path::new(""),
+    );
     // It ends with an error where it found something.
-    assert!(said.is_none_or(|said| said.contains(" passed, ")));
+    assert!(output.is_none_or(|output| output.contains(" passed, ")));
 }

@@ -11,29 +11,33 @@ use std::{
 use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
 use serde_json::{Value, json};
 
-use crate::support::{self, Dev, HttpNode, Serve, heliograph, text, within};
+use crate::support::{self, DevCluster, HttpClient, TestProcess, eventually, heliograph, utf8};
 
 /// Far longer than anything here takes, on a busy machine too.
-const SECONDS: u64 = 120;
-const SEND: &str = "/api/v1/messages/send";
+const TIMEOUT_SECONDS: u64 = 120;
+const SEND_PATH: &str = "/api/v1/messages/send";
 
 /// The sum of those values of a metric whose lines have all these labels.
-fn metric(port: &HttpNode, name: &str, labels: &[&str]) -> f64 {
-    let told = within(SECONDS, || match port.get("/metrics", "") {
+fn metric(client: &HttpClient, name: &str, labels: &[&str]) -> f64 {
+    let metrics = eventually(TIMEOUT_SECONDS, || match client.get("/metrics", "") {
         Some((200, Value::String(text))) => Ok(text),
         other => Err(other),
     });
-    assert!(told.contains(&format!("# TYPE {name} ")), "there is no {name}");
-    let lines = told.lines().filter_map(|line| line.strip_prefix(name));
+    assert!(metrics.contains(&format!("# TYPE {name} ")), "there is no {name}");
+    let lines = metrics.lines().filter_map(|line| line.strip_prefix(name));
     let lines = lines.filter(|line| labels.iter().all(|label| line.contains(label)));
     lines.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()).sum()
 }
 
 /// Looks until it is as wanted.
-fn until<T: std::fmt::Debug>(what: &str, look: impl Fn() -> T, is_so: impl Fn(&T) -> bool) {
-    within(SECONDS, || match look() {
-        seen if is_so(&seen) => Ok(()),
-        seen => Err((what, seen)),
+fn wait_until<T: std::fmt::Debug>(
+    description: &str,
+    poll: impl Fn() -> T,
+    predicate: impl Fn(&T) -> bool,
+) {
+    eventually(TIMEOUT_SECONDS, || match poll() {
+        value if predicate(&value) => Ok(()),
+        value => Err((description, value)),
     });
 }
 
@@ -42,13 +46,13 @@ fn message(id: &str) -> String {
 }
 
 /// A cluster of one node. Its `settings` go on in the section `client`.
-struct Alone {
-    process: Serve,
-    port: HttpNode,
+struct SingleNode {
+    process: TestProcess,
+    client: HttpClient,
     dir: tempfile::TempDir,
 }
 
-impl Alone {
+impl SingleNode {
     fn start(settings: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         support::init_tls(dir.path());
@@ -57,11 +61,15 @@ impl Alone {
 
     fn start_in(dir: tempfile::TempDir, settings: &str) -> Self {
         let address = format!("127.0.0.1:{}", support::free_port());
-        let more = format!("[client]\nlisten = \"{address}\"\ntls = \"off\"\n{settings}\n");
-        let process = Serve(support::serve_alone(dir.path(), "replicas = 1\nshards = 1", &more));
-        let node = Self { process, port: HttpNode::new(&format!("http://{address}")), dir };
-        let look = || (node.port.get("/readyz", ""), node.log());
-        until("ready", look, |(answer, _)| matches!(answer, Some((200, _))));
+        let sections = format!("[client]\nlisten = \"{address}\"\ntls = \"off\"\n{settings}\n");
+        let process = TestProcess(support::spawn_single_node(
+            dir.path(),
+            "replicas = 1\nshards = 1",
+            &sections,
+        ));
+        let node = Self { process, client: HttpClient::new(&format!("http://{address}")), dir };
+        let poll = || (node.client.get("/readyz", ""), node.log());
+        wait_until("ready", poll, |(response, _)| matches!(response, Some((200, _))));
         node
     }
 
@@ -74,184 +82,194 @@ impl Alone {
         fs::read_to_string(self.dir.path().join("log")).unwrap()
     }
 
-    fn says(&self, words: &str) {
-        until(words, || self.log(), |log| log.contains(words));
+    fn wait_for_log(&self, expected: &str) {
+        wait_until(expected, || self.log(), |log| log.contains(expected));
     }
 }
 
 #[test]
-fn requests_and_submissions_fail_until_the_quorum_is_back() {
+fn requests_and_submissions_fail_until_quorum_returns() {
     let dir = tempfile::tempdir().unwrap();
-    let mut dev = Dev::start(dir.path(), 3);
+    let mut dev = DevCluster::start(dir.path(), 3);
     let nodes = dev.wait_until_ready();
-    let port = HttpNode::new(&nodes[0].url);
-    let (alice, key) = (port.register("alice"), dir.path().join("key"));
-    let place = ["--data-dir", dir.path().to_str().unwrap()];
-    let run = |args: &[&str]| heliograph(&[args, &place].concat());
-    let status = || text(&run(&["cluster", "status"]).stdout);
-    let send = || port.post(SEND, &alice, &message("m1"));
+    let client = HttpClient::new(&nodes[0].url);
+    let (alice, key) = (client.register("alice"), dir.path().join("key"));
+    let data_dir_args = ["--data-dir", dir.path().to_str().unwrap()];
+    let run = |args: &[&str]| heliograph(&[args, &data_dir_args].concat());
+    let status = || utf8(&run(&["cluster", "status"]).stdout);
+    let send = || client.post(SEND_PATH, &alice, &message("m1"));
     let publish = ["mosaic", "publish", "here I am", "--key-file", key.to_str().unwrap()];
-    let submissions = |outcome| metric(&port, "heliograph_mosaic_submissions_total", &[outcome]);
-    let failures = || metric(&port, "heliograph_server_requests_total", &["send", "\"503\""]);
-    until("published", || run(&publish), |said| said.status.success());
+    let submissions = |outcome| metric(&client, "heliograph_mosaic_submissions_total", &[outcome]);
+    let failures = || metric(&client, "heliograph_server_requests_total", &["send", "\"503\""]);
+    wait_until("published", || run(&publish), |output| output.status.success());
     let before = (failures(), submissions("failed"));
 
     for id in [2, 3] {
         support::kill(nodes[id - 1].pid);
         dev.wait_for_line(&format!("node {id} has ended"));
     }
-    let publisher = Serve::beside(&publish, dir.path());
-    until("a request fails", send, |answer| matches!(answer, Some((503, _))));
-    until("it is counted", failures, |count| *count > before.0);
-    until("a submission fails", || submissions("failed"), |count| *count > before.1);
+    let publisher = TestProcess::spawn(&publish, dir.path());
+    wait_until("a request fails", send, |response| matches!(response, Some((503, _))));
+    wait_until("it is counted", failures, |count| *count > before.0);
+    wait_until("a submission fails", || submissions("failed"), |count| *count > before.1);
     drop(publisher);
-    until("status tells why", status, |said| said.contains(": unavailable, "));
+    wait_until("status tells why", status, |output| output.contains(": unavailable, "));
 
-    dev.bring_back();
-    until("accepted", send, |answer| matches!(answer, Some((202, _))));
-    until("published again", || run(&publish), |said| said.status.success());
+    dev.restart_exited_nodes();
+    wait_until("accepted", send, |response| matches!(response, Some((202, _))));
+    wait_until("published again", || run(&publish), |output| output.status.success());
 }
 
 #[test]
 fn frozen_majority_shows_in_log_metrics_status_and_doctor() {
     let dir = tempfile::tempdir().unwrap();
-    let mut dev = Dev::start(dir.path(), 3);
+    let mut dev = DevCluster::start(dir.path(), 3);
     let nodes = dev.wait_until_ready();
-    let port = HttpNode::new(&nodes[0].url);
+    let client = HttpClient::new(&nodes[0].url);
     let status = || heliograph(&["cluster", "status", "--data-dir", dir.path().to_str().unwrap()]);
     let doctor = || heliograph(&["doctor", "--config", &nodes[0].config]);
-    let alarms = || metric(&port, "heliograph_cluster_alarms", &["quorum-lost"]);
-    let logs = |level: &str, words: &str| {
+    let alarms = || metric(&client, "heliograph_cluster_alarms", &["quorum-lost"]);
+    let wait_for_log = |level: &str, expected: &str| {
         let log = || fs::read_to_string(dir.path().join("node-1/log")).unwrap();
-        until(words, log, |log| {
-            log.lines().any(|line| line.contains(level) && line.contains(words))
+        wait_until(expected, log, |log| {
+            log.lines().any(|line| line.contains(level) && line.contains(expected))
         });
     };
-    until("the cluster is healthy", status, |output| output.status.success());
+    wait_until("the cluster is healthy", status, |output| output.status.success());
     let handshakes = |output: &std::process::Output| {
-        text(&output.stdout).matches("completed a QUIC handshake").count()
+        utf8(&output.stdout).matches("completed a QUIC handshake").count()
     };
-    until("both peers respond", doctor, |output| handshakes(output) == 2);
-    logs("INFO", "group has a new leader");
+    wait_until("both peers respond", doctor, |output| handshakes(output) == 2);
+    wait_for_log("INFO", "group has a new leader");
 
     nodes[1..].iter().for_each(|node| support::signal(node.pid, Signal::STOP));
     let diagnosis = doctor();
-    until("the alarm is raised", alarms, |count| *count == 1.0);
+    wait_until("the alarm is raised", alarms, |count| *count == 1.0);
     let frozen = status();
-    logs("WARN", "node is not ready");
-    logs("WARN", "shards have no leader");
+    wait_for_log("WARN", "node is not ready");
+    wait_for_log("WARN", "shards have no leader");
     nodes[1..].iter().for_each(|node| support::signal(node.pid, Signal::CONT));
 
-    logs("WARN", "voters are unavailable");
-    logs("ERROR", "quorum-lost");
+    wait_for_log("WARN", "voters are unavailable");
+    wait_for_log("ERROR", "quorum-lost");
     assert_eq!((diagnosis.status.code(), handshakes(&diagnosis)), (Some(11), 0), "{diagnosis:?}");
     assert_eq!(frozen.status.code(), Some(11), "{frozen:?}");
-    assert!(text(&frozen.stdout).contains("  - node 2 is unhealthy in "), "{frozen:?}");
-    until("the cluster is healthy again", status, |output| output.status.success());
-    logs("INFO", "node is ready again");
-    logs("INFO", "alarm cleared");
+    assert!(utf8(&frozen.stdout).contains("  - node 2 is unhealthy in "), "{frozen:?}");
+    wait_until("the cluster is healthy again", status, |output| output.status.success());
+    wait_for_log("INFO", "node is ready again");
+    wait_for_log("INFO", "alarm cleared");
 }
 
 #[test]
-fn a_node_without_files_accepts_again_after_a_restart_with_more() {
-    const ERRORS: &str = "heliograph_server_accept_errors_total";
-    let node = Alone::start("");
-    let mut early = TcpStream::connect(node.port.address()).unwrap();
+fn node_out_of_file_descriptors_accepts_again_after_restart() {
+    const ACCEPT_ERRORS_METRIC: &str = "heliograph_server_accept_errors_total";
+    let node = SingleNode::start("");
+    let mut established = TcpStream::connect(node.client.address()).unwrap();
     // Connections are accepted in their order: by this answer, the early one is in.
-    assert_eq!(metric(&node.port, ERRORS, &[]), 0.0);
-    let none = Rlimit { current: Some(0), maximum: Some(0) };
-    prlimit(Some(Pid::from_child(&node.process.0)), Resource::Nofile, none).unwrap();
-    let _late = TcpStream::connect(node.port.address()).unwrap();
-    node.says("cannot accept connections");
-    node.says("Too many open files");
-    early.set_read_timeout(Some(Duration::from_secs(SECONDS))).unwrap();
-    early.write_all(b"GET /metrics HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();
-    let told = std::io::read_to_string(early).unwrap();
-    let count = told.lines().find_map(|line| line.strip_prefix(ERRORS));
-    assert!(count.is_some_and(|count| count != " 0"), "{told}");
+    assert_eq!(metric(&node.client, ACCEPT_ERRORS_METRIC, &[]), 0.0);
+    let zero_limit = Rlimit { current: Some(0), maximum: Some(0) };
+    prlimit(Some(Pid::from_child(&node.process.0)), Resource::Nofile, zero_limit).unwrap();
+    let _unaccepted = TcpStream::connect(node.client.address()).unwrap();
+    node.wait_for_log("cannot accept connections");
+    node.wait_for_log("Too many open files");
+    established.set_read_timeout(Some(Duration::from_secs(TIMEOUT_SECONDS))).unwrap();
+    established
+        .write_all(b"GET /metrics HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n")
+        .unwrap();
+    let metrics = std::io::read_to_string(established).unwrap();
+    let count = metrics.lines().find_map(|line| line.strip_prefix(ACCEPT_ERRORS_METRIC));
+    assert!(count.is_some_and(|count| count != " 0"), "{metrics}");
 
     let node = node.restart("");
-    node.port.register("alice");
-    assert_eq!(metric(&node.port, ERRORS, &[]), 0.0);
+    node.client.register("alice");
+    assert_eq!(metric(&node.client, ACCEPT_ERRORS_METRIC, &[]), 0.0);
 }
 
 /// Begins requests of 20 MB together. Each lacks its last byte, a blank.
-fn begin_requests(port: &HttpNode, key: &str) -> Vec<TcpStream> {
-    const BYTES: usize = 250_000;
-    let begin = |_| {
+fn send_partial_requests(client: &HttpClient, key: &str) -> Vec<TcpStream> {
+    const BODY_BYTES: usize = 250_000;
+    let send_partial = |_| {
         let body = message("m1");
         let request = format!(
-            "POST {SEND} HTTP/1.1\r\nhost: x\r\nx-mosa-timestamp: {}\r\n\
+            "POST {SEND_PATH} HTTP/1.1\r\nhost: x\r\nx-mosa-timestamp: {}\r\n\
              authorization: Bearer {key}\r\ncontent-type: application/json\r\n\
-             content-length: {BYTES}\r\n\r\n{body}{}",
-            support::now(),
-            " ".repeat(BYTES - 1 - body.len())
+             content-length: {BODY_BYTES}\r\n\r\n{body}{}",
+            support::unix_seconds(),
+            " ".repeat(BODY_BYTES - 1 - body.len())
         );
-        let mut stream = TcpStream::connect(port.address()).unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(SECONDS))).unwrap();
-        stream.set_write_timeout(Some(Duration::from_secs(SECONDS))).unwrap();
+        let mut stream = TcpStream::connect(client.address()).unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(TIMEOUT_SECONDS))).unwrap();
+        stream.set_write_timeout(Some(Duration::from_secs(TIMEOUT_SECONDS))).unwrap();
         // The node may have heard enough at any time.
         let _ = stream.write_all(request.as_bytes());
         stream
     };
-    (0..80).map(begin).collect()
+    (0..80).map(send_partial).collect()
 }
 
 #[test]
-fn clients_that_were_refused_fit_into_more_memory() {
-    const REFUSALS: &str = "heliograph_server_client_memory_refusals_total";
-    let node = Alone::start("memory-max = \"16MiB\"");
-    let alice = node.port.register("alice");
-    let requests = begin_requests(&node.port, &alice);
-    until("some are refused", || metric(&node.port, REFUSALS, &[]), |count| *count > 0.0);
+fn raising_client_memory_limit_stops_rejections() {
+    const REJECTIONS_METRIC: &str = "heliograph_server_client_memory_refusals_total";
+    let node = SingleNode::start("memory-max = \"16MiB\"");
+    let alice = node.client.register("alice");
+    let requests = send_partial_requests(&node.client, &alice);
+    wait_until(
+        "some are refused",
+        || metric(&node.client, REJECTIONS_METRIC, &[]),
+        |count| *count > 0.0,
+    );
     drop(requests);
 
     let node = node.restart("memory-max = \"256MiB\"");
-    let mut requests = begin_requests(&node.port, &alice);
-    let held = || metric(&node.port, "heliograph_server_client_memory_bytes", &[]);
-    until("they hold more than there was", held, |bytes| *bytes > f64::from(16 << 20));
-    let (mut last, mut answer) = (requests.pop().unwrap(), [0; 12]);
+    let mut requests = send_partial_requests(&node.client, &alice);
+    let held = || metric(&node.client, "heliograph_server_client_memory_bytes", &[]);
+    wait_until("they hold more than there was", held, |bytes| *bytes > f64::from(16 << 20));
+    let (mut last, mut response) = (requests.pop().unwrap(), [0; 12]);
     last.write_all(b" ").unwrap();
-    last.read_exact(&mut answer).unwrap();
-    assert_eq!(text(&answer), "HTTP/1.1 202");
-    assert_eq!(metric(&node.port, REFUSALS, &[]), 0.0);
+    last.read_exact(&mut response).unwrap();
+    assert_eq!(utf8(&response), "HTTP/1.1 202");
+    assert_eq!(metric(&node.client, REJECTIONS_METRIC, &[]), 0.0);
 }
 
 #[test]
-fn old_keys_are_destroyed_once_their_directory_is_mended() {
-    let node = Alone::start("[storage]\nkey-epoch = \"2s\"");
-    let epoch = metric(&node.port, "heliograph_node_key_epoch_seconds", &[]);
-    let epochs = || metric(&node.port, "heliograph_storage_oldest_key_age_seconds", &[]) / epoch;
+fn old_keys_are_destroyed_after_key_directory_repair() {
+    let node = SingleNode::start("[storage]\nkey-epoch = \"2s\"");
+    let epoch = metric(&node.client, "heliograph_node_key_epoch_seconds", &[]);
+    let epochs = || metric(&node.client, "heliograph_storage_oldest_key_age_seconds", &[]) / epoch;
     // A link to a directory in its place keeps even root from overwriting the newest key.
     support::signal(node.process.0.id(), Signal::STOP);
     let files = fs::read_dir(node.dir.path().join("data/keys")).unwrap();
     let files = files.map(|entry| entry.unwrap().path());
-    let key = files.filter(|path| path.extension().is_some_and(|it| it == "key")).max().unwrap();
-    let aside = node.dir.path().join("aside");
-    fs::rename(&key, &aside).unwrap();
+    let key = files
+        .filter(|path| path.extension().is_some_and(|extension| extension == "key"))
+        .max()
+        .unwrap();
+    let moved_key = node.dir.path().join("aside");
+    fs::rename(&key, &moved_key).unwrap();
     std::os::unix::fs::symlink(node.dir.path(), &key).unwrap();
     support::signal(node.process.0.id(), Signal::CONT);
-    node.says("storage keys cannot be retired");
-    node.says(key.file_name().unwrap().to_str().unwrap());
-    until("the oldest key is too old", epochs, |epochs| *epochs > 2.0);
+    node.wait_for_log("storage keys cannot be retired");
+    node.wait_for_log(key.file_name().unwrap().to_str().unwrap());
+    wait_until("the oldest key is too old", epochs, |epochs| *epochs > 2.0);
 
-    fs::rename(&aside, &key).unwrap();
-    until("it is destroyed", || key.exists(), |is_there| !is_there);
-    until("the oldest key is young", epochs, |epochs| *epochs < 2.0);
+    fs::rename(&moved_key, &key).unwrap();
+    wait_until("it is destroyed", || key.exists(), |exists| !exists);
+    wait_until("the oldest key is young", epochs, |epochs| *epochs < 2.0);
 }
 
 #[test]
-fn moves_end_once_the_disk_that_they_go_to_is_mended() {
+fn replica_moves_finish_after_target_disk_repair() {
     let dir = tempfile::tempdir().unwrap();
-    let mut dev = Dev::start(dir.path(), 3);
+    let mut dev = DevCluster::start(dir.path(), 3);
     let nodes = dev.wait_until_ready();
-    let place = ["--data-dir", dir.path().to_str().unwrap()];
-    let run = |args: &[&str]| heliograph(&[&["cluster"], args, &place].concat());
+    let data_dir_args = ["--data-dir", dir.path().to_str().unwrap()];
+    let run = |args: &[&str]| heliograph(&[&["cluster"], args, &data_dir_args].concat());
     support::kill(nodes[2].pid);
     dev.wait_for_line("node 3 has ended");
     fs::remove_dir_all(&nodes[2].data_dir).unwrap();
     let replace = ["replace", "3", "--output", "json"];
-    let replaced: Value = within(SECONDS, || serde_json::from_slice(&run(&replace).stdout));
+    let replaced: Value =
+        eventually(TIMEOUT_SECONDS, || serde_json::from_slice(&run(&replace).stdout));
     let token = dir.path().join("join-token");
     fs::write(&token, replaced["token"].as_str().unwrap()).unwrap();
     let mut serve = Command::new(env!("CARGO_BIN_EXE_heliograph"));
@@ -259,23 +277,25 @@ fn moves_end_once_the_disk_that_they_go_to_is_mended() {
     serve.env("HELIOGRAPH_NODE__JOIN_TOKEN_FILE", &token);
     let log = dir.path().join("log-3");
     serve.stderr(fs::File::create(&log).unwrap());
-    let ports = [0, 1, 2].map(|index| HttpNode::new(&nodes[index].url));
-    let moving = |ports: &[HttpNode]| -> f64 {
-        ports.iter().map(|port| metric(port, "heliograph_cluster_groups_moving", &[])).sum()
+    let clients = [0, 1, 2].map(|index| HttpClient::new(&nodes[index].url));
+    let moving = |clients: &[HttpClient]| -> f64 {
+        clients.iter().map(|client| metric(client, "heliograph_cluster_groups_moving", &[])).sum()
     };
-    let status = || text(&run(&["status"]).stdout);
+    let status = || utf8(&run(&["status"]).stdout);
 
     // Its new disk takes nothing.
     fs::write(&nodes[2].data_dir, "").unwrap();
-    let mut failing = Serve(serve.spawn().unwrap());
-    within(SECONDS, || failing.0.try_wait().unwrap().ok_or("it runs without a disk"));
-    let said = fs::read_to_string(&log).unwrap();
-    assert!(said.contains(&nodes[2].data_dir) && said.contains("os error"), "{said}");
-    until("replicas move", || moving(&ports[..2]), |groups| *groups > 0.0);
-    until("status shows them", status, |said| said.contains("MOVING"));
+    let mut failing = TestProcess(serve.spawn().unwrap());
+    eventually(TIMEOUT_SECONDS, || failing.0.try_wait().unwrap().ok_or("it runs without a disk"));
+    let output = fs::read_to_string(&log).unwrap();
+    assert!(output.contains(&nodes[2].data_dir) && output.contains("os error"), "{output}");
+    wait_until("replicas move", || moving(&clients[..2]), |groups| *groups > 0.0);
+    wait_until("status shows them", status, |output| output.contains("MOVING"));
 
     fs::remove_file(&nodes[2].data_dir).unwrap();
-    let _mended = Serve(serve.spawn().unwrap());
-    until("all is well", status, |said| said.contains(": healthy, ") && !said.contains("MOVING"));
-    until("nothing moves", || moving(&ports), |groups| *groups == 0.0);
+    let _repaired = TestProcess(serve.spawn().unwrap());
+    wait_until("all is well", status, |output| {
+        output.contains(": healthy, ") && !output.contains("MOVING")
+    });
+    wait_until("nothing moves", || moving(&clients), |groups| *groups == 0.0);
 }

@@ -8,9 +8,9 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::BytesMut;
 use futures_util::{SinkExt as _, StreamExt as _};
-use heliograph_mosaic_client::Connection;
+use heliograph_mosaic_client::MosaicConnection;
 use heliograph_mosaic_wire::{
-    Draft, Element, Filter, Kind, Message, PublicKey, SecretKey, Timestamp,
+    Filter, FilterElement, Kind, MosaicMessage, PublicKey, RecordDraft, SecretKey, Timestamp,
 };
 use serde_json::Value;
 use tokio::{
@@ -21,27 +21,27 @@ use tokio::{
 };
 use tokio_tungstenite::{client_async, tungstenite};
 
-use crate::support::{self, HttpNode, Serve, within};
+use crate::support::{self, HttpClient, TestProcess, eventually};
 
 /// Requests per measurement.
 const SAMPLES: usize = 41;
 /// The median latency under attack may be this many times that of the idle node.
-const SLOWDOWN_MAX: u32 = 10;
+const MAX_SLOWDOWN: u32 = 10;
 /// A lower baseline is rounded up to this, because one scheduler time slice can take longer.
-const BASELINE_MIN: Duration = Duration::from_millis(5);
+const MIN_BASELINE: Duration = Duration::from_millis(5);
 /// Connections that the attacker opens for each kind of flood.
 const CONNECTIONS: u8 = 10;
 
-struct Node {
-    _process: Serve,
+struct SingleThreadNode {
+    _process: TestProcess,
     _dir: tempfile::TempDir,
-    http: HttpNode,
+    http: HttpClient,
     api_key: String,
     mqtt: SocketAddr,
     mosaic: SocketAddr,
 }
 
-impl Node {
+impl SingleThreadNode {
     fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
         support::init_tls(dir.path());
@@ -51,11 +51,13 @@ impl Node {
             "[client]\nlisten = \"{http}\"\ntls = \"off\"\n[mosaic]\nlisten = \"{mosaic}\"\n\
              [mesh]\nlisten = \"{mqtt}\"\ntrusted-networks = [\"127.0.0.0/8\"]\n"
         );
-        let path = support::configure_alone(dir.path(), "replicas = 1\nshards = 1", &sections);
+        let path =
+            support::configure_single_node(dir.path(), "replicas = 1\nshards = 1", &sections);
         let config = std::fs::read_to_string(&path).unwrap();
         std::fs::write(&path, config.replace("[node]", "[node]\nworker-threads = 1")).unwrap();
-        let (process, http) = (Serve::start(&path), HttpNode::new(&format!("http://{http}")));
-        within(120, || match http.get("/api/v1/mosaic", "") {
+        let (process, http) =
+            (TestProcess::serve(&path), HttpClient::new(&format!("http://{http}")));
+        eventually(120, || match http.get("/api/v1/mosaic", "") {
             Some((200, _)) => Ok(()),
             other => Err(other),
         });
@@ -72,7 +74,7 @@ impl Node {
         start.elapsed()
     }
 
-    fn throttled(&self, frontend: &str) -> u64 {
+    fn throttled_count(&self, frontend: &str) -> u64 {
         let Some((200, Value::String(metrics))) = self.http.get("/metrics", "") else { return 0 };
         let name = format!("heliograph_server_cpu_throttled_total{{frontend=\"{frontend}\"}} ");
         metrics.lines().find_map(|line| line.strip_prefix(&name)?.parse().ok()).unwrap_or(0)
@@ -84,15 +86,15 @@ impl Node {
         let runtime = Runtime::new().unwrap();
         let attack = async { tokio::time::timeout(Duration::from_secs(120), attack).await };
         runtime.block_on(attack).expect("the attack starts");
-        let throttled = self.throttled(frontend);
+        let throttled_before = self.throttled_count(frontend);
         let samples = (0..SAMPLES).map(|_| (self.latency(), idle.latency()));
         let (mut attacked, mut baseline): (Vec<_>, Vec<_>) = samples.unzip();
         attacked.sort();
         baseline.sort();
         let (attacked, baseline) = (attacked[SAMPLES / 2], baseline[SAMPLES / 2]);
         eprintln!("{frontend}: median of {attacked:?} under attack, {baseline:?} when idle");
-        assert!(attacked <= baseline.max(BASELINE_MIN) * SLOWDOWN_MAX, "MOSA has slowed down");
-        let was_throttled = self.throttled(frontend) > throttled;
+        assert!(attacked <= baseline.max(MIN_BASELINE) * MAX_SLOWDOWN, "MOSA has slowed down");
+        let was_throttled = self.throttled_count(frontend) > throttled_before;
         assert!(was_throttled, "the attack did not reach the CPU limit");
     }
 }
@@ -105,7 +107,7 @@ fn tiny_tags(first: u16, count: u16) -> Vec<u8> {
 /// Stores author-only records, then repeats expensive queries for them on many streams.
 async fn flood_with_queries(address: SocketAddr, server: PublicKey) {
     let author = SecretKey::new(&[1; 32]);
-    let connection = Arc::new(Connection::open(address, server, None).await.unwrap());
+    let connection = Arc::new(MosaicConnection::connect(address, server, None).await.unwrap());
     for nonce in 0..126 {
         // The node rejects the records with 4,000 tags, and its rate limit on submissions allows
         // only a few records with the maximum of 64 tags.
@@ -115,27 +117,29 @@ async fn flood_with_queries(address: SocketAddr, server: PublicKey) {
             _ => (0, 15_000),
         };
         let (tags, payload) = (tiny_tags(0x100, tags), vec![7; payload]);
-        let draft = Draft {
+        let draft = RecordDraft {
             kind: Kind(0),
             nonce: [nonce; 8],
-            author: author.public(),
+            author: author.public_key(),
             timestamp: Timestamp(1),
             is_from_author: false,
             tags: &tags,
             payload: &payload,
         };
-        let submission = Message::Submission(draft.sign(&author).unwrap().bytes().clone());
-        connection.ask(&submission).await.unwrap().next().await.unwrap();
+        let submission = MosaicMessage::Submission(draft.sign(&author).unwrap().bytes().clone());
+        connection.request(&submission).await.unwrap().recv().await.unwrap();
     }
-    let excluded = (0..8).map(|part| Element::Excluded(tiny_tags(0x2000 + part * 500, 500).into()));
-    let elements: Vec<_> = excluded.chain([Element::Authors(vec![author.public()])]).collect();
-    let query = Message::Query([1, 0], 0, Filter::new(&elements).unwrap());
+    let excluded =
+        (0..8).map(|part| FilterElement::ExcludedTags(tiny_tags(0x2000 + part * 500, 500).into()));
+    let elements: Vec<_> =
+        excluded.chain([FilterElement::Authors(vec![author.public_key()])]).collect();
+    let query = MosaicMessage::Query([1, 0], 0, Filter::new(&elements).unwrap());
     for _ in 0..CONNECTIONS {
-        let (mut stream, query) = (connection.ask(&query).await.unwrap(), query.clone());
+        let (mut stream, query) = (connection.request(&query).await.unwrap(), query.clone());
         let connection = Arc::clone(&connection);
         tokio::spawn(async move {
             let _open = connection;
-            while stream.next().await.is_ok() && stream.say(&query).await.is_ok() {}
+            while stream.recv().await.is_ok() && stream.send(&query).await.is_ok() {}
         });
     }
 }
@@ -143,7 +147,7 @@ async fn flood_with_queries(address: SocketAddr, server: PublicKey) {
 /// Sends Hello messages, which no rate limit covers, as fast as the node reads them.
 async fn flood_with_hellos(address: &str) {
     let mut hellos = BytesMut::new();
-    (0..2_000).for_each(|_| Message::Hello(0, Vec::new()).write(&mut hellos));
+    (0..2_000).for_each(|_| MosaicMessage::Hello(0, Vec::new()).encode(&mut hellos));
     let hellos = tungstenite::Message::Binary(hellos.freeze());
     let mut sockets = Vec::new();
     // One poll of such a connection is short, so it takes many of them to delay other tasks.
@@ -180,8 +184,8 @@ async fn flood_with_pings(address: SocketAddr) {
 }
 
 #[test]
-fn mosa_latency_survives_a_hostile_mosaic_client() {
-    let node = Node::start();
+fn mosa_latency_stays_bounded_under_mosaic_flood() {
+    let node = SingleThreadNode::start();
     let (_, description) = node.http.get("/api/v1/mosaic", "").unwrap();
     let server = description["server_key"].as_str().unwrap().parse().unwrap();
     node.assert_survives("mosaic", async {
@@ -191,7 +195,7 @@ fn mosa_latency_survives_a_hostile_mosaic_client() {
 }
 
 #[test]
-fn mosa_latency_survives_a_hostile_mqtt_client() {
-    let node = Node::start();
+fn mosa_latency_stays_bounded_under_mqtt_flood() {
+    let node = SingleThreadNode::start();
     node.assert_survives("mesh", flood_with_pings(node.mqtt));
 }

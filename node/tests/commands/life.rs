@@ -7,19 +7,19 @@ use std::{
     process::{Child, Command, Output, Stdio},
 };
 
-use crate::support::{self, Dev, HttpNode, free_port, text, within};
+use crate::support::{self, DevCluster, HttpClient, eventually, free_port, utf8};
 use serde_json::Value;
 
 /// How long moving the replicas of an idle cluster may take on a busy machine.
-const MOVE_SECONDS: u64 = 180;
+const MOVE_TIMEOUT_SECONDS: u64 = 180;
 
 /// A node started by hand, logging to a file. Dropping it kills it.
-struct Served {
+struct NodeProcess {
     child: Child,
     log: PathBuf,
 }
 
-impl Served {
+impl NodeProcess {
     fn start(log: &Path, config: &str, settings: &[(&str, &str)]) -> Self {
         let file = fs::File::options().create(true).append(true).open(log).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_heliograph"));
@@ -33,17 +33,17 @@ impl Served {
     }
 
     /// Waits for its end; its exit code and log.
-    fn ended(&mut self) -> (Option<i32>, String) {
+    fn wait_for_exit(&mut self) -> (Option<i32>, String) {
         let log = self.log.clone();
-        let status = within(90, || {
-            let ended = self.child.try_wait().unwrap();
-            ended.ok_or_else(|| fs::read_to_string(&log).unwrap())
+        let status = eventually(90, || {
+            let exited = self.child.try_wait().unwrap();
+            exited.ok_or_else(|| fs::read_to_string(&log).unwrap())
         });
         (status.code(), self.log())
     }
 }
 
-impl Drop for Served {
+impl Drop for NodeProcess {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("--- {}\n{}", self.log.display(), self.log());
@@ -55,10 +55,10 @@ impl Drop for Served {
 }
 
 /// `kill -9`; answers when the process is gone, and its ports with it.
-fn kill(pid: u32) {
+fn kill_and_wait(pid: u32) {
     support::kill(pid);
     let process = PathBuf::from(format!("/proc/{pid}"));
-    within(60, || if process.exists() { Err(pid) } else { Ok(()) });
+    eventually(60, || if process.exists() { Err(pid) } else { Ok(()) });
 }
 
 /// The directory of a `heliograph dev` and its operator.
@@ -76,7 +76,7 @@ impl Operator<'_> {
     }
 
     /// The token that a change makes, in a file.
-    fn token(&self, args: &[&str]) -> PathBuf {
+    fn write_join_token(&self, args: &[&str]) -> PathBuf {
         let token = self.json(args)["token"].as_str().unwrap().to_owned();
         let file = self.0.join("join-token");
         fs::write(&file, format!("{token}\n")).unwrap();
@@ -84,31 +84,31 @@ impl Operator<'_> {
     }
 
     /// Waits until status says of each of `nodes` that it serves, with replicas or without.
-    fn whole(&self, nodes: &[u64]) -> Value {
-        within(MOVE_SECONDS, || {
+    fn wait_until_healthy(&self, nodes: &[u64]) -> Value {
+        eventually(MOVE_TIMEOUT_SECONDS, || {
             let status = self.json(&["status"]);
             let found = status["nodes"].as_array().unwrap();
             let ids: Vec<_> = found.iter().map(|node| node["id"].as_u64().unwrap()).collect();
-            let serve = found.iter().all(|node| node["ready"] == true && node["holds"] != 0);
-            let is_whole = status["health"] == "healthy" && ids == nodes && serve;
-            if is_whole { Ok(status) } else { Err(status) }
+            let all_serving = found.iter().all(|node| node["ready"] == true && node["holds"] != 0);
+            let is_healthy = status["health"] == "healthy" && ids == nodes && all_serving;
+            if is_healthy { Ok(status) } else { Err(status) }
         })
     }
 }
 
-fn send(node: &HttpNode, key: &str, id: usize) {
+fn send(node: &HttpClient, key: &str, id: usize) {
     let body = format!(
         r#"{{"recipient_id":"bob","message_id":"m{id}","priority":"normal","content":"aGVsbG8="}}"#
     );
-    within(60, || match node.post("/api/v1/messages/send", key, &body) {
+    eventually(60, || match node.post("/api/v1/messages/send", key, &body) {
         Some((202, _)) => Ok(()),
         other => Err(other),
     });
 }
 
-fn pending(node: &HttpNode, key: &str) -> Vec<String> {
-    let (_, body) = within(90, || match node.get("/api/v1/messages/receive/bob", key) {
-        Some(answer @ (200, _)) => Ok(answer),
+fn pending_ids(node: &HttpClient, key: &str) -> Vec<String> {
+    let (_, body) = eventually(90, || match node.get("/api/v1/messages/receive/bob", key) {
+        Some(response @ (200, _)) => Ok(response),
         other => Err(other),
     });
     let messages = body.as_array().unwrap().iter();
@@ -116,27 +116,27 @@ fn pending(node: &HttpNode, key: &str) -> Vec<String> {
 }
 
 #[test]
-fn nodes_join_come_back_without_their_disk_and_leave() {
+fn messages_survive_node_join_replacement_and_removal() {
     let dir = tempfile::tempdir().unwrap();
-    let mut dev = Dev::start(dir.path(), 3);
+    let mut dev = DevCluster::start(dir.path(), 3);
     let nodes = dev.wait_until_ready();
     let operator = Operator(dir.path());
-    let [first, third] = [0, 2].map(|index: usize| HttpNode::new(&nodes[index].url));
+    let [first, third] = [0, 2].map(|index: usize| HttpClient::new(&nodes[index].url));
     let (alice, bob) = (third.register("alice"), third.register("bob"));
     (0..4).for_each(|id| send(&third, &alice, id));
 
     // A fourth node, on the configuration of another with what differs. Without a token it is told
     // what it lacks.
     let tls = dir.path().join("tls");
-    let signed =
+    let add_node =
         ["init-tls", "--dir", tls.to_str().unwrap(), "--add-node", "4=localhost,127.0.0.1"];
-    let signed = support::heliograph(&signed);
-    assert!(signed.status.success(), "{}", text(&signed.stderr));
+    let add_node = support::heliograph(&add_node);
+    assert!(add_node.status.success(), "{}", utf8(&add_node.stderr));
     let [peer, http, admin, mqtt, mosaic] = [(); 5].map(|()| format!("127.0.0.1:{}", free_port()));
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     let (data, certificate, key) =
         (path("node-4/data"), path("tls/node-4.crt"), path("tls/node-4.key"));
-    let fourth = [
+    let fourth_env = [
         ("HELIOGRAPH_NODE__ID", "4"),
         ("HELIOGRAPH_NODE__DATA_DIR", &data),
         ("HELIOGRAPH_PEER__LISTEN", &peer),
@@ -148,51 +148,51 @@ fn nodes_join_come_back_without_their_disk_and_leave() {
         ("HELIOGRAPH_MOSAIC__LISTEN", &mosaic),
     ];
     let log = dir.path().join("log-4");
-    let (code, said) = Served::start(&log, &nodes[0].config, &fourth).ended();
-    assert_eq!(code, Some(3), "{said}");
-    assert!(said.contains("needs `node.join-token-file`"), "{said}");
+    let (code, output) = NodeProcess::start(&log, &nodes[0].config, &fourth_env).wait_for_exit();
+    assert_eq!(code, Some(3), "{output}");
+    assert!(output.contains("needs `node.join-token-file`"), "{output}");
 
-    let token = operator.token(&["join", "4", "--address", &peer, "--zone", "b"]);
+    let token = operator.write_join_token(&["join", "4", "--address", &peer, "--zone", "b"]);
     let with_token = |settings: &[(&'static str, &str)]| -> Vec<(String, String)> {
         let token = ("HELIOGRAPH_NODE__JOIN_TOKEN_FILE", token.to_str().unwrap());
         let all = settings.iter().chain([&token]);
         all.map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
     };
-    let joining = with_token(&fourth);
+    let joining = with_token(&fourth_env);
     let joining: Vec<_> = joining.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
-    let _fourth = Served::start(&log, &nodes[0].config, &joining);
+    let _fourth = NodeProcess::start(&log, &nodes[0].config, &joining);
     // It has its place, and the load is evened out to it.
-    within(60, || {
+    eventually(60, || {
         let status = operator.json(&["status"]);
         if status["nodes"][3]["state"] == "active" { Ok(()) } else { Err(status) }
     });
-    let evened = operator.run(&["rebalance", "--wait"]);
-    assert!(evened.status.success(), "{}", text(&evened.stderr));
-    operator.whole(&[1, 2, 3, 4]);
-    let here = HttpNode::new(&format!("http://{http}"));
-    send(&here, &alice, 4);
-    assert_eq!(pending(&here, &bob), ["m0", "m1", "m2", "m3", "m4"]);
+    let rebalanced = operator.run(&["rebalance", "--wait"]);
+    assert!(rebalanced.status.success(), "{}", utf8(&rebalanced.stderr));
+    operator.wait_until_healthy(&[1, 2, 3, 4]);
+    let fourth = HttpClient::new(&format!("http://{http}"));
+    send(&fourth, &alice, 4);
+    assert_eq!(pending_ids(&fourth, &bob), ["m0", "m1", "m2", "m3", "m4"]);
 
     // Node 1 loses its disk: with empty hands it is refused, with a token it begins anew.
-    kill(nodes[0].pid);
+    kill_and_wait(nodes[0].pid);
     fs::remove_dir_all(&nodes[0].data_dir).unwrap();
     let log = dir.path().join("log-1");
-    let (code, said) = Served::start(&log, &nodes[0].config, &[]).ended();
-    assert_eq!(code, Some(6), "{said}");
-    assert!(said.contains("disk is empty, but the cluster knows the node"), "{said}");
-    operator.token(&["replace", "1"]);
+    let (code, output) = NodeProcess::start(&log, &nodes[0].config, &[]).wait_for_exit();
+    assert_eq!(code, Some(6), "{output}");
+    assert!(output.contains("disk is empty, but the cluster knows the node"), "{output}");
+    operator.write_join_token(&["replace", "1"]);
     let replaced = with_token(&[]);
     let replaced: Vec<_> = replaced.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
-    let _first = Served::start(&log, &nodes[0].config, &replaced);
-    operator.whole(&[1, 2, 3, 4]);
+    let _first = NodeProcess::start(&log, &nodes[0].config, &replaced);
+    operator.wait_until_healthy(&[1, 2, 3, 4]);
     send(&first, &alice, 5);
 
     // Node 2 leaves; nothing of it is needed any more.
-    let left = operator.run(&["remove", "2", "--wait"]);
-    assert!(left.status.success(), "{}", text(&left.stderr));
-    kill(nodes[1].pid);
-    operator.whole(&[1, 3, 4]);
-    for node in [&first, &third, &here] {
-        assert_eq!(pending(node, &bob), ["m0", "m1", "m2", "m3", "m4", "m5"]);
+    let removed = operator.run(&["remove", "2", "--wait"]);
+    assert!(removed.status.success(), "{}", utf8(&removed.stderr));
+    kill_and_wait(nodes[1].pid);
+    operator.wait_until_healthy(&[1, 3, 4]);
+    for node in [&first, &third, &fourth] {
+        assert_eq!(pending_ids(node, &bob), ["m0", "m1", "m2", "m3", "m4", "m5"]);
     }
 }

@@ -5,35 +5,36 @@ use std::fs;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::support::{self, HttpNode, Serve};
+use crate::support::{self, HttpClient, TestProcess};
 
 #[test]
-fn after_a_hangup_the_log_has_the_new_level_and_tells_of_traces() {
+fn sighup_reloads_log_level_and_enables_trace_ids() {
     let dir = tempfile::tempdir().unwrap();
     support::init_tls(dir.path());
-    let [port, nobody] = [(); 2].map(|()| support::free_port());
+    let [port, unused_port] = [(); 2].map(|()| support::free_port());
     let sections = format!(
         "[client]\nlisten = \"127.0.0.1:{port}\"\ntls = \"off\"\n\
-         [traces]\ncollector-url = \"http://127.0.0.1:{nobody}\"\nratio = 1.0\n\
+         [traces]\ncollector-url = \"http://127.0.0.1:{unused_port}\"\nratio = 1.0\n\
          [log]\nformat = \"json\"\n"
     );
-    let node = Serve(support::serve_alone(dir.path(), "replicas = 1\nshards = 1", &sections));
+    let node =
+        TestProcess(support::spawn_single_node(dir.path(), "replicas = 1\nshards = 1", &sections));
     let log = || fs::read_to_string(dir.path().join("log")).unwrap();
-    let logged = |part: &str| -> Value {
-        support::within(60, || {
+    let wait_for_log = |expected: &str| -> Value {
+        support::eventually(60, || {
             let log = log();
-            let line = log.lines().find(|line| line.contains(part));
+            let line = log.lines().find(|line| line.contains(expected));
             line.and_then(|line| serde_json::from_str(line).ok()).ok_or(log)
         })
     };
-    logged(r#""ready""#);
-    let door = HttpNode::new(&format!("http://127.0.0.1:{port}"));
-    let alice = door.register("alice");
+    wait_for_log(r#""ready""#);
+    let client = HttpClient::new(&format!("http://127.0.0.1:{port}"));
+    let alice = client.register("alice");
     let send = |id: &str| {
         let message =
             format!(r#"{{"recipient_id":"bob","message_id":"{id}","content":"c2VhbGVk"}}"#);
-        let (status, answer) = door.post("/api/v1/messages/send", &alice, &message).unwrap();
-        assert!((200..=202).contains(&status), "{answer}");
+        let (status, response) = client.post("/api/v1/messages/send", &alice, &message).unwrap();
+        assert!((200..=202).contains(&status), "{response}");
     };
     send("before");
     assert!(!log().contains("trace_id"), "{}", log());
@@ -42,9 +43,9 @@ fn after_a_hangup_the_log_has_the_new_level_and_tells_of_traces() {
     let level = "level = \"info,heliograph::traces=debug\"\n";
     fs::write(&config, fs::read_to_string(&config).unwrap() + level).unwrap();
     support::signal(node.0.id(), Signal::HUP);
-    logged("were read again");
+    wait_for_log("were read again");
     send("after");
-    let line = logged("a message on its way");
+    let line = wait_for_log("a message on its way");
     let id = line["fields"]["trace_id"].as_str().unwrap();
     assert!(id.len() == 32 && u128::from_str_radix(id, 16).unwrap() > 0, "{line}");
 }

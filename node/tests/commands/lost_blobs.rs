@@ -10,24 +10,26 @@ use std::{
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
 
-use crate::support::{self, Dev, HttpNode, Node, heliograph, text, within};
+use crate::support::{self, DevCluster, DevNode, HttpClient, eventually, heliograph, utf8};
 
 /// Far longer than any step takes, even on a busy machine.
-const SECONDS: u64 = 120;
+const TIMEOUT_SECONDS: u64 = 120;
 
 /// Lists the stored pieces of a node.
-fn pieces(node: &Node) -> Vec<PathBuf> {
+fn chunk_files(node: &DevNode) -> Vec<PathBuf> {
     let groups = fs::read_dir(Path::new(&node.data_dir).join("blobs")).into_iter().flatten();
     let groups = groups.map(|group| group.unwrap().path()).filter(|path| !path.ends_with("new"));
     groups.flat_map(|group| fs::read_dir(group).unwrap()).map(|file| file.unwrap().path()).collect()
 }
 
-fn wait_for_pieces(node: &Node, count: usize) {
-    within(SECONDS, || Some(pieces(node)).filter(|found| found.len() >= count).ok_or("too few"));
+fn wait_for_chunks(node: &DevNode, count: usize) {
+    eventually(TIMEOUT_SECONDS, || {
+        Some(chunk_files(node)).filter(|found| found.len() >= count).ok_or("too few")
+    });
 }
 
-fn post(port: &HttpNode, path: &str, key: &str, body: &Value) -> Value {
-    within(SECONDS, || match port.post(path, key, &body.to_string()) {
+fn post(http: &HttpClient, path: &str, key: &str, body: &Value) -> Value {
+    eventually(TIMEOUT_SECONDS, || match http.post(path, key, &body.to_string()) {
         Some((202, response)) => Ok(response),
         other => Err(other),
     })
@@ -39,7 +41,7 @@ fn run(dir: &Path, args: &[&str]) -> Output {
 }
 
 fn wait_for_status(dir: &Path, expected: &str) {
-    within(SECONDS, || match text(&run(dir, &["cluster", "status"]).stdout) {
+    eventually(TIMEOUT_SECONDS, || match utf8(&run(dir, &["cluster", "status"]).stdout) {
         status if status.contains(expected) => Ok(()),
         status => Err(status),
     });
@@ -53,87 +55,93 @@ fn assert_lost(message: &Value) {
 #[test]
 fn deleted_blobs_are_repaired_and_lost_blobs_are_reported() {
     let dir = tempfile::tempdir().unwrap();
-    let mut dev = Dev::start(dir.path(), 3);
+    let mut dev = DevCluster::start(dir.path(), 3);
     let nodes = dev.wait_until_ready();
-    let port = HttpNode::new(&nodes[0].url);
-    let (alice, bob) = (port.register("alice"), port.register("bob"));
+    let http = HttpClient::new(&nodes[0].url);
+    let (alice, bob) = (http.register("alice"), http.register("bob"));
     let key_file = dir.path().join("carol.key");
     let carol = |args: &[&str]| {
         let device = ["--device", "carol", "--key-file", key_file.to_str().unwrap()];
         heliograph(&[args, &device, &["--url", &nodes[1].url]].concat())
     };
-    within(SECONDS, || Some(carol(&["receive"])).filter(|out| out.status.success()).ok_or("no"));
+    eventually(TIMEOUT_SECONDS, || {
+        Some(carol(&["receive"])).filter(|out| out.status.success()).ok_or("no")
+    });
     let content = STANDARD.encode([7; 100_000]);
     for recipient in ["bob", "carol"] {
         let message = json!({ "recipient_id": recipient, "message_id": "m", "content": content });
-        post(&port, "/api/v1/messages/send", &alice, &message);
+        post(&http, "/api/v1/messages/send", &alice, &message);
     }
     let data = STANDARD.encode(vec![7; (1 << 20) + 10]);
     let file = json!({ "recipient_id": "carol", "message_id": "f", "file_data": data });
-    let sent = post(&port, "/api/v1/files/send", &alice, &file);
+    let sent = post(&http, "/api/v1/files/send", &alice, &file);
     let file_id = sent["file_id"].as_str().unwrap();
-    nodes.iter().for_each(|node| wait_for_pieces(node, 4));
+    nodes.iter().for_each(|node| wait_for_chunks(node, 4));
 
     // No client reads meanwhile, and the whole directory is gone.
     fs::remove_dir_all(Path::new(&nodes[0].data_dir).join("blobs")).unwrap();
-    wait_for_pieces(&nodes[0], 4);
+    wait_for_chunks(&nodes[0], 4);
     wait_for_status(dir.path(), ": healthy, ");
 
     // Both messages and the second piece of the file are lost. The nodes must not repair meanwhile.
     nodes.iter().for_each(|node| support::signal(node.pid, rustix::process::Signal::STOP));
-    for piece in nodes.iter().flat_map(pieces) {
-        if fs::metadata(&piece).unwrap().len() < 1 << 20 {
-            fs::remove_file(piece).unwrap();
+    for chunk in nodes.iter().flat_map(chunk_files) {
+        if fs::metadata(&chunk).unwrap().len() < 1 << 20 {
+            fs::remove_file(chunk).unwrap();
         }
     }
     nodes.iter().for_each(|node| support::signal(node.pid, rustix::process::Signal::CONT));
     wait_for_status(dir.path(), "blobs-lost");
     wait_for_status(dir.path(), ": degraded, ");
 
-    assert_lost(&port.get("/api/v1/messages/receive/bob", &bob).unwrap().1[0]);
-    let events = BufReader::new(port.download("/api/v1/messages/stream", &bob, None));
+    assert_lost(&http.get("/api/v1/messages/receive/bob", &bob).unwrap().1[0]);
+    let events = BufReader::new(http.download("/api/v1/messages/stream", &bob, None));
     let mut events = events.lines().take(100).map(Result::unwrap);
     let event = events.find_map(|line| serde_json::from_str(line.strip_prefix("data: ")?).ok());
     assert_lost(&event.unwrap());
-    assert!(text(&carol(&["receive"]).stdout).contains("the gateway lost the content"));
+    assert!(utf8(&carol(&["receive"]).stdout).contains("the gateway lost the content"));
     let follow = ["receive", "--follow", "--output", "json", "--device", "carol", "--key-file"];
     let follow = [&follow[..], &[key_file.to_str().unwrap(), "--url", &nodes[2].url]].concat();
     let mut command = Command::new(env!("CARGO_BIN_EXE_heliograph"));
-    let mut follower = support::Serve(command.args(follow).stdout(Stdio::piped()).spawn().unwrap());
+    let mut follower =
+        support::TestProcess(command.args(follow).stdout(Stdio::piped()).spawn().unwrap());
     let frame = BufReader::new(follower.0.stdout.take().unwrap()).lines().next().unwrap();
     assert_lost(&serde_json::from_str(&frame.unwrap()).unwrap());
 
     // The first download breaks off at the lost piece, and a retry gets the reason.
     let path = format!("/api/v1/files/{file_id}");
     let mut body = Vec::new();
-    let _ = port.download(&path, &alice, None).read_to_end(&mut body);
+    let _ = http.download(&path, &alice, None).read_to_end(&mut body);
     assert!(body.len() <= 1 << 20);
-    let (status, problem) = port.get(&path, &alice).unwrap();
+    let (status, problem) = http.get(&path, &alice).unwrap();
     assert_eq!((status, &problem["code"]), (410, &json!("file_lost")));
-    let got = carol(&["file", "get", file_id, dir.path().join("got").to_str().unwrap()]);
-    assert!(!got.status.success() && text(&got.stderr).contains("lost the file"), "{got:?}");
+    let download = carol(&["file", "get", file_id, dir.path().join("got").to_str().unwrap()]);
+    assert!(
+        !download.status.success() && utf8(&download.stderr).contains("lost the file"),
+        "{download:?}"
+    );
 
     drop(follower);
-    accept_loss_and_restore(dir.path(), dev, &port, &bob);
+    accept_loss_and_restore(dir.path(), dev, &http, &bob);
 }
 
 /// Backups fail until the operator accepts the loss, and Bob is still told afterwards.
-fn accept_loss_and_restore(dir: &Path, dev: Dev, port: &HttpNode, bob: &str) {
+fn accept_loss_and_restore(dir: &Path, dev: DevCluster, http: &HttpClient, bob: &str) {
     let backup_paths =
-        |name: &str| ["", "-keys"].map(|end| format!("{}/{name}{end}", dir.display()));
+        |name: &str| ["", "-keys"].map(|suffix| format!("{}/{name}{suffix}", dir.display()));
     let backup = |name: &str| {
         let [into, keys] = backup_paths(name);
         run(dir, &["backup", "--to", &into, "--keys", &keys])
     };
     let failed = backup("first");
-    assert!(text(&failed.stderr).contains("accept-blob-loss"), "{failed:?}");
+    assert!(utf8(&failed.stderr).contains("accept-blob-loss"), "{failed:?}");
     assert!(!run(dir, &["cluster", "accept-blob-loss"]).status.success());
-    within(SECONDS, || {
+    eventually(TIMEOUT_SECONDS, || {
         run(dir, &["cluster", "accept-blob-loss", "--yes-lose-data"]);
-        let status = text(&run(dir, &["cluster", "status"]).stdout);
+        let status = utf8(&run(dir, &["cluster", "status"]).stdout);
         if status.contains(": healthy, ") { Ok(()) } else { Err(status) }
     });
-    assert_lost(&port.get("/api/v1/messages/receive/bob", bob).unwrap().1[0]);
+    assert_lost(&http.get("/api/v1/messages/receive/bob", bob).unwrap().1[0]);
     let succeeded = backup("second");
     assert!(succeeded.status.success(), "{succeeded:?}");
     drop(dev);
@@ -143,14 +151,16 @@ fn accept_loss_and_restore(dir: &Path, dev: Dev, port: &HttpNode, bob: &str) {
     support::init_tls(restored.path());
     let address = format!("127.0.0.1:{}", support::free_port());
     let client = format!("[client]\nlisten = \"{address}\"\ntls = \"off\"\n");
-    let config = support::configure_alone(restored.path(), "replicas = 1", &client);
+    let config = support::configure_single_node(restored.path(), "replicas = 1", &client);
     let [from, keys] = backup_paths("second");
     let restore = heliograph(&["restore", "--from", &from, "--keys", &keys, "--config", &config]);
     assert!(restore.status.success(), "{restore:?}");
-    let _node = support::Serve::start(&config);
-    let port = HttpNode::new(&format!("http://{address}"));
-    assert_lost(&within(SECONDS, || match port.get("/api/v1/messages/receive/bob", bob) {
-        Some((200, messages)) => Ok(messages[0].clone()),
-        other => Err(other),
+    let _node = support::TestProcess::serve(&config);
+    let http = HttpClient::new(&format!("http://{address}"));
+    assert_lost(&eventually(TIMEOUT_SECONDS, || {
+        match http.get("/api/v1/messages/receive/bob", bob) {
+            Some((200, messages)) => Ok(messages[0].clone()),
+            other => Err(other),
+        }
     }));
 }

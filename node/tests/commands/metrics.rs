@@ -2,13 +2,13 @@
 
 use serde_json::Value;
 
-use crate::support::{self, HttpNode};
+use crate::support::{self, HttpClient};
 
-const REFERENCE: &str = include_str!("../../../docs/reference/metrics.md");
+const METRICS_REFERENCE: &str = include_str!("../../../docs/reference/metrics.md");
 
 /// Name and kind of every metric that is documented.
-fn documented() -> Vec<(&'static str, &'static str)> {
-    let rows = REFERENCE.lines().filter_map(|line| line.strip_prefix("| `heliograph_"));
+fn documented_metrics() -> Vec<(&'static str, &'static str)> {
+    let rows = METRICS_REFERENCE.lines().filter_map(|line| line.strip_prefix("| `heliograph_"));
     let row = |row: &'static str| {
         let (name, rest) = row.split_once("` | ").unwrap();
         (name, rest.split_once(" | ").unwrap().0)
@@ -17,7 +17,7 @@ fn documented() -> Vec<(&'static str, &'static str)> {
 }
 
 #[test]
-fn every_documented_metric_is_there_before_its_first_event() {
+fn documented_metrics_are_exported_at_startup() {
     let dir = tempfile::tempdir().unwrap();
     support::init_tls(dir.path());
     let url = format!("127.0.0.1:{}", support::free_port());
@@ -26,31 +26,32 @@ fn every_documented_metric_is_there_before_its_first_event() {
         "[client]\nlisten = \"{url}\"\ntls = \"off\"\n[mesh]\nlisten = \"{mqtt}\"\n\
          [mosaic]\nlisten = \"{mosaic}\"\n"
     );
-    let mut node = support::serve_alone(dir.path(), "replicas = 1\nshards = 1", &sections);
-    let port = HttpNode::new(&format!("http://{url}"));
-    let told = support::within(60, || match port.get("/metrics", "") {
+    let mut node = support::spawn_single_node(dir.path(), "replicas = 1\nshards = 1", &sections);
+    let client = HttpClient::new(&format!("http://{url}"));
+    let exported = support::eventually(60, || match client.get("/metrics", "") {
         Some((200, Value::String(text))) => Ok(text),
         other => Err(other),
     });
     node.kill().unwrap();
     node.wait().unwrap();
-    let has_day = |name: &str| told.contains(&format!("{name}_bucket{{le=\"86400\"}}"));
-    assert!(has_day("heliograph_mesh_queued_seconds"), "{told}");
-    assert!(!has_day("heliograph_mesh_airtime_seconds"), "{told}");
-    let of_process: Vec<_> = REFERENCE.split('`').filter(|it| it.starts_with("process_")).collect();
-    assert!(of_process.len() > 5, "{of_process:?}");
-    for name in of_process {
-        assert!(told.contains(&format!("\n{name} ")), "no value of {name}:\n{told}");
+    let has_day_bucket = |name: &str| exported.contains(&format!("{name}_bucket{{le=\"86400\"}}"));
+    assert!(has_day_bucket("heliograph_mesh_queued_seconds"), "{exported}");
+    assert!(!has_day_bucket("heliograph_mesh_airtime_seconds"), "{exported}");
+    let process_metrics: Vec<_> =
+        METRICS_REFERENCE.split('`').filter(|name| name.starts_with("process_")).collect();
+    assert!(process_metrics.len() > 5, "{process_metrics:?}");
+    for name in process_metrics {
+        assert!(exported.contains(&format!("\n{name} ")), "no value of {name}:\n{exported}");
     }
-    let documented = documented();
+    let documented = documented_metrics();
     assert!(documented.len() > 80, "{documented:?}");
     for (name, kind) in documented {
         let name = format!("heliograph_{name}");
         let value = if kind == "histogram" { format!("{name}_count") } else { name.clone() };
-        let has = |start: &str| told.lines().any(|line| line.starts_with(start));
-        assert!(has(&format!("# HELP {name} ")), "no help for {name}:\n{told}");
-        assert!(has(&format!("# TYPE {name} {kind}")), "{name} is no {kind}:\n{told}");
-        let is_there = has(&format!("{value} ")) || has(&format!("{value}{{"));
-        assert!(is_there, "no value of {name}:\n{told}");
+        let has_line = |prefix: &str| exported.lines().any(|line| line.starts_with(prefix));
+        assert!(has_line(&format!("# HELP {name} ")), "no help for {name}:\n{exported}");
+        assert!(has_line(&format!("# TYPE {name} {kind}")), "{name} is no {kind}:\n{exported}");
+        let has_sample = has_line(&format!("{value} ")) || has_line(&format!("{value}{{"));
+        assert!(has_sample, "no value of {name}:\n{exported}");
     }
 }

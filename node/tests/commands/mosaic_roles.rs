@@ -3,141 +3,169 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use heliograph_mosaic_client::Connection;
+use heliograph_mosaic_client::MosaicConnection;
 use heliograph_mosaic_wire::{
-    Draft, Element, Filter, Kind, Message, Outcome, PublicKey, Record, Reference, SecretKey, Tag,
-    Timestamp,
+    Filter, FilterElement, Kind, MosaicMessage, PublicKey, Record, RecordDraft, Reference,
+    ResultCode, SecretKey, Tag, Timestamp,
 };
 
 use crate::{
-    mosaic::servers,
-    support::{self, Dev, heliograph, text},
+    mosaic::server_key_and_addresses,
+    support::{self, DevCluster, heliograph, utf8},
 };
 
-const QUERY: [u8; 2] = [1, 0];
+const QUERY_ID: [u8; 2] = [1, 0];
 
 /// A node, and who asks there.
 struct Client<'a>(SocketAddr, PublicKey, Option<&'a SecretKey>);
 
 impl Client<'_> {
     /// What comes back until the server has said all that was there.
-    async fn ask(&self, message: &Message) -> Vec<Message> {
-        let Self(address, server, who) = *self;
-        let answers = async {
-            let connection = Connection::open(address, server, who).await.unwrap();
-            let mut stream = connection.ask(message).await.unwrap();
-            let mut answers = Vec::new();
+    async fn request(&self, message: &MosaicMessage) -> Vec<MosaicMessage> {
+        let Self(address, server, identity) = *self;
+        let responses = async {
+            let connection = MosaicConnection::connect(address, server, identity).await.unwrap();
+            let mut stream = connection.request(message).await.unwrap();
+            let mut responses = Vec::new();
             loop {
-                answers.push(stream.next().await.unwrap());
-                if !matches!(answers.last(), Some(Message::Record(..))) {
-                    return answers;
+                responses.push(stream.recv().await.unwrap());
+                if !matches!(responses.last(), Some(MosaicMessage::Record(..))) {
+                    return responses;
                 }
             }
         };
-        tokio::time::timeout(Duration::from_secs(30), answers).await.expect("an answer")
+        tokio::time::timeout(Duration::from_secs(30), responses).await.expect("an answer")
     }
 
-    async fn submit(&self, record: &Record) -> Outcome {
-        match self.ask(&Message::Submission(record.bytes().clone())).await.pop() {
-            Some(Message::SubmissionResult(outcome, _)) => outcome,
+    async fn submit(&self, record: &Record) -> ResultCode {
+        match self.request(&MosaicMessage::Submission(record.bytes().clone())).await.pop() {
+            Some(MosaicMessage::SubmissionResult(outcome, _)) => outcome,
             other => panic!("{other:?}"),
         }
     }
 
     /// The records that come, whichever way one asks for this one: by its names, its author, and whom it notifies.
-    async fn find(&self, record: &Record) -> Vec<Vec<Reference>> {
+    async fn lookup_all(&self, record: &Record) -> Vec<Vec<Reference>> {
         let filter = |element| Filter::new(&[element]).unwrap();
         let tags: Vec<u8> = record.tags().flat_map(|tag| tag.bytes().to_vec()).collect();
-        let mut ways = vec![
-            Message::Get(QUERY, vec![record.id()]),
-            Message::Get(QUERY, vec![record.address()]),
-            Message::Query(QUERY, 0, filter(Element::Authors(vec![record.author()]))),
-            Message::Subscribe(QUERY, 0, filter(Element::Authors(vec![record.author()]))),
+        let mut requests = vec![
+            MosaicMessage::Get(QUERY_ID, vec![record.id()]),
+            MosaicMessage::Get(QUERY_ID, vec![record.address()]),
+            MosaicMessage::Query(
+                QUERY_ID,
+                0,
+                filter(FilterElement::Authors(vec![record.author()])),
+            ),
+            MosaicMessage::Subscribe(
+                QUERY_ID,
+                0,
+                filter(FilterElement::Authors(vec![record.author()])),
+            ),
         ];
         if !tags.is_empty() {
-            ways.push(Message::Query(QUERY, 0, filter(Element::Included(tags.clone().into()))));
-            ways.push(Message::Subscribe(QUERY, 0, filter(Element::Included(tags.into()))));
+            requests.push(MosaicMessage::Query(
+                QUERY_ID,
+                0,
+                filter(FilterElement::IncludedTags(tags.clone().into())),
+            ));
+            requests.push(MosaicMessage::Subscribe(
+                QUERY_ID,
+                0,
+                filter(FilterElement::IncludedTags(tags.into())),
+            ));
         }
         let mut found = Vec::new();
-        for way in ways {
-            let records = self.ask(&way).await.into_iter().filter_map(|answer| match answer {
-                Message::Record(_, bytes) => Some(Record::verify(bytes).unwrap().id()),
-                _ => None,
-            });
+        for request in requests {
+            let records =
+                self.request(&request).await.into_iter().filter_map(|response| match response {
+                    MosaicMessage::Record(_, bytes) => Some(Record::verify(bytes).unwrap().id()),
+                    _ => None,
+                });
             found.push(records.collect());
         }
         found
     }
 
-    async fn finds(&self, record: &Record) -> bool {
-        self.find(record).await.iter().all(|records: &Vec<_>| records.contains(&record.id()))
+    async fn always_finds(&self, record: &Record) -> bool {
+        self.lookup_all(record).await.iter().all(|records: &Vec<_>| records.contains(&record.id()))
     }
 
-    async fn finds_nowhere(&self, record: &Record) -> bool {
-        !self.find(record).await.concat().contains(&record.id())
+    async fn never_finds(&self, record: &Record) -> bool {
+        !self.lookup_all(record).await.concat().contains(&record.id())
     }
 }
 
 #[test]
-fn a_cluster_does_what_each_role_demands() {
+fn cluster_meets_outbox_inbox_and_encryption_role_requirements() {
     let dir = tempfile::tempdir().unwrap();
-    let mut dev = Dev::start_with(dir.path(), 3, &[("HELIOGRAPH_MOSAIC__USERS", "added")]);
+    let mut dev =
+        DevCluster::start_with_env(dir.path(), 3, &[("HELIOGRAPH_MOSAIC__USERS", "added")]);
     let nodes = dev.wait_until_ready();
-    let (server, addresses) = servers(dir.path());
-    let [user, stranger, other] = [1, 2, 3].map(|seed| SecretKey::new(&[seed; 32]));
-    let place = ["--data-dir", dir.path().to_str().unwrap()];
-    let added =
-        heliograph(&[&["mosaic", "user", "add", &user.public().to_string()], &place[..]].concat());
-    assert!(added.status.success(), "{}", text(&added.stderr));
+    let (server, addresses) = server_key_and_addresses(dir.path());
+    let [user, outsider, other] = [1, 2, 3].map(|seed| SecretKey::new(&[seed; 32]));
+    let data_dir_args = ["--data-dir", dir.path().to_str().unwrap()];
+    let added = heliograph(
+        &[&["mosaic", "user", "add", &user.public_key().to_string()], &data_dir_args[..]].concat(),
+    );
+    assert!(added.status.success(), "{}", utf8(&added.stderr));
 
-    let notify = Tag::notify(&user.public());
+    let notify = Tag::notify(&user.public_key());
     let record = |author: &SecretKey, kind, tags| {
         let (nonce, timestamp) = ([1; 8], Timestamp(1));
-        let (author_key, payload) = (author.public(), &b"x"[..]);
+        let (author_key, payload) = (author.public_key(), &b"x"[..]);
         let is_from_author = false;
-        let draft =
-            Draft { kind, nonce, author: author_key, timestamp, is_from_author, tags, payload };
+        let draft = RecordDraft {
+            kind,
+            nonce,
+            author: author_key,
+            timestamp,
+            is_from_author,
+            tags,
+            payload,
+        };
         draft.sign(author).unwrap()
     };
     let public = record(&user, Kind::MICROBLOG_ROOT, &[][..]);
-    let reply = record(&stranger, Kind::REPLY_COMMENT, &notify);
-    let letter = record(&stranger, Kind(0b0100), &notify);
+    let reply = record(&outsider, Kind::REPLY_COMMENT, &notify);
+    let private = record(&outsider, Kind(0b0100), &notify);
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let first = Client(addresses[0], server, None);
-        for (record, sentence) in [
+        for (record, requirement) in [
             (&public, "Outbox servers MUST accept messages from the users that they are serving"),
             (&reply, "Inbox servers MUST accept messages from strangers without authentication"),
             (
-                &letter,
+                &private,
                 "Encryption servers MUST accept messages from strangers without authentication",
             ),
         ] {
-            assert_eq!(first.submit(record).await, Outcome::ACCEPTED, "{sentence}");
+            assert_eq!(first.submit(record).await, ResultCode::ACCEPTED, "{requirement}");
         }
         // Tags list them a moment later.
-        let at_first = Client(addresses[0], server, Some(&user));
-        while !at_first.finds(&reply).await || !at_first.finds(&letter).await {}
+        let user_at_first = Client(addresses[0], server, Some(&user));
+        while !user_at_first.always_finds(&reply).await
+            || !user_at_first.always_finds(&private).await
+        {}
         support::kill(nodes[0].pid);
         for &address in &addresses[1..] {
-            let (anybody, recipient) =
+            let (anonymous, recipient) =
                 (Client(address, server, None), Client(address, server, Some(&user)));
-            for (client, record, sentence) in [
+            for (client, record, requirement) in [
                 (
-                    &anybody,
+                    &anonymous,
                     &public,
                     "Outbox servers MUST deliver to anybody without authentication",
                 ),
                 (&recipient, &reply, "Inbox servers MUST serve the intended recipients"),
-                (&anybody, &reply, "Inbox servers SHOULD serve anybody without authentication"),
-                (&recipient, &letter, "Encryption servers MUST serve the intended recipients"),
+                (&anonymous, &reply, "Inbox servers SHOULD serve anybody without authentication"),
+                (&recipient, &private, "Encryption servers MUST serve the intended recipients"),
             ] {
-                assert!(client.finds(record).await, "{sentence}");
+                assert!(client.always_finds(record).await, "{requirement}");
             }
-            for who in [None, Some(&stranger), Some(&other)] {
-                let client = Client(address, server, who);
-                let sentence =
+            for identity in [None, Some(&outsider), Some(&other)] {
+                let client = Client(address, server, identity);
+                let requirement =
                     "Encryption servers MUST NOT deliver to anybody other than the recipient";
-                assert!(client.finds_nowhere(&letter).await, "{sentence}");
+                assert!(client.never_finds(&private).await, "{requirement}");
             }
         }
     });

@@ -8,11 +8,11 @@ use std::{
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::support::{self, Serve, text};
+use crate::support::{self, TestProcess, utf8};
 
 /// A node, and the phones' files.
 struct Gateway {
-    _node: Serve,
+    _node: TestProcess,
     dir: TempDir,
     url: String,
 }
@@ -23,13 +23,16 @@ impl Gateway {
         support::init_tls(dir.path());
         let port = support::free_port();
         let client = format!("[client]\nlisten = \"127.0.0.1:{port}\"\ntls = \"off\"\n");
-        let config = support::configure_alone(dir.path(), "replicas = 1", &client);
-        let gateway =
-            Self { _node: Serve::start(&config), dir, url: format!("http://127.0.0.1:{port}") };
+        let config = support::configure_single_node(dir.path(), "replicas = 1", &client);
+        let gateway = Self {
+            _node: TestProcess::serve(&config),
+            dir,
+            url: format!("http://127.0.0.1:{port}"),
+        };
         // Until the cluster is formed and all of it knows senders.
-        support::within(60, || {
-            let asked = gateway.run("alice", "old", &["contact", "policy"], &["everybody"]);
-            if asked.status.success() { Ok(()) } else { Err(asked) }
+        support::eventually(60, || {
+            let output = gateway.run("alice", "old", &["contact", "policy"], &["everybody"]);
+            if output.status.success() { Ok(()) } else { Err(output) }
         });
         gateway
     }
@@ -54,59 +57,63 @@ impl Gateway {
     }
 
     /// What such a command prints: JSON, a line each.
-    fn told(&self, device: &str, key: &str, command: &[&str], args: &[&str]) -> Vec<Value> {
-        let done = self.run(device, key, command, args);
-        assert!(done.status.success(), "{command:?}: {}", text(&done.stderr));
-        text(&done.stdout).lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    fn run_json(&self, device: &str, key: &str, command: &[&str], args: &[&str]) -> Vec<Value> {
+        let output = self.run(device, key, command, args);
+        assert!(output.status.success(), "{command:?}: {}", utf8(&output.stderr));
+        utf8(&output.stdout).lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 }
 
 #[test]
-fn a_new_phone_has_the_id_of_a_lost_one_by_the_code_on_paper() {
+fn recovery_code_moves_device_id_to_new_key_once() {
     let gateway = Gateway::start();
-    let made = gateway.told("alice", "old", &["recovery", "make"], &[]);
-    let paper = made[0]["recovery_code"].as_str().unwrap();
-    gateway.told("bob", "bob", &["send"], &["--to", "alice", "--unsealed", "--text", "waits"]);
-    let wrong = format!("{}-0000", &paper[..paper.len() - 5]);
-    let wrong = text(&gateway.run("alice", "new", &["recovery", "use"], &[&wrong]).stderr);
-    assert!(wrong.contains("recovery_invalid"), "{wrong}");
-    gateway.told("alice", "new", &["recovery", "use"], &[paper]);
-    let waiting = gateway.told("alice", "new", &["receive"], &[]);
+    let created = gateway.run_json("alice", "old", &["recovery", "make"], &[]);
+    let recovery_code = created[0]["recovery_code"].as_str().unwrap();
+    gateway.run_json("bob", "bob", &["send"], &["--to", "alice", "--unsealed", "--text", "waits"]);
+    let invalid = format!("{}-0000", &recovery_code[..recovery_code.len() - 5]);
+    let invalid = utf8(&gateway.run("alice", "new", &["recovery", "use"], &[&invalid]).stderr);
+    assert!(invalid.contains("recovery_invalid"), "{invalid}");
+    gateway.run_json("alice", "new", &["recovery", "use"], &[recovery_code]);
+    let waiting = gateway.run_json("alice", "new", &["receive"], &[]);
     assert_eq!((waiting.len(), &waiting[0]["content"]), (1, &Value::from("d2FpdHM=")));
-    let old = text(&gateway.run("alice", "old", &["receive"], &[]).stderr);
+    let old = utf8(&gateway.run("alice", "old", &["receive"], &[]).stderr);
     assert!(old.contains("device_taken"), "{old}");
-    let again = text(&gateway.run("alice", "third", &["recovery", "use"], &[paper]).stderr);
-    assert!(again.contains("recovery_invalid"), "{again}");
+    let reused =
+        utf8(&gateway.run("alice", "third", &["recovery", "use"], &[recovery_code]).stderr);
+    assert!(reused.contains("recovery_invalid"), "{reused}");
 }
 
 #[test]
-fn two_phones_of_one_person_read_what_either_gets() {
+fn linked_device_receives_copies_until_unlinked() {
     let gateway = Gateway::start();
-    let mut shown = gateway.command("alice", "old", &["link", "show"], &[]);
-    let mut shown = shown.stdout(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(shown.stdout.take().unwrap()).lines();
+    let mut link_show = gateway.command("alice", "old", &["link", "show"], &[]);
+    let mut link_show = link_show.stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(link_show.stdout.take().unwrap()).lines();
     let mut next = || serde_json::from_str::<Value>(&lines.next().unwrap().unwrap()).unwrap();
     let code = next()["code"].as_str().unwrap().to_owned();
-    let read = gateway.told("tablet", "tablet", &["link", "read"], &[&code]);
+    let read = gateway.run_json("tablet", "tablet", &["link", "read"], &[&code]);
     assert_eq!(read[0]["device_id"], "alice");
     assert_eq!(next()["device_id"], "tablet");
-    assert!(shown.wait().unwrap().success());
+    assert!(link_show.wait().unwrap().success());
 
     // Bob seals for the phone alone, whose contact lies beside his.
-    gateway.told("bob", "bob", &["receive"], &[]);
-    gateway.told("bob", "bob", &["send"], &["--to", "alice", "--text", "hello"]);
-    let copy = support::within(20, || {
-        let got = gateway.told("tablet", "tablet", &["receive"], &["--ack"]);
-        if got.is_empty() { Err("no copy yet") } else { Ok(got) }
+    gateway.run_json("bob", "bob", &["receive"], &[]);
+    gateway.run_json("bob", "bob", &["send"], &["--to", "alice", "--text", "hello"]);
+    let copy = support::eventually(20, || {
+        let received = gateway.run_json("tablet", "tablet", &["receive"], &["--ack"]);
+        if received.is_empty() { Err("no copy yet") } else { Ok(received) }
     });
     assert_eq!((copy.len(), &copy[0]["content"]), (1, &Value::from("aGVsbG8=")), "{copy:?}");
     assert_eq!((&copy[0]["copy_for"], &copy[0]["sealed"]), (&"alice".into(), &true.into()));
-    assert_eq!(gateway.told("alice", "old", &["receive"], &["--ack"])[0]["content"], "aGVsbG8=");
+    assert_eq!(
+        gateway.run_json("alice", "old", &["receive"], &["--ack"])[0]["content"],
+        "aGVsbG8="
+    );
 
-    assert_eq!(gateway.told("alice", "old", &["link", "list"], &[])[0]["device_id"], "tablet");
-    gateway.told("tablet", "tablet", &["link", "end"], &["alice"]);
-    assert!(gateway.told("alice", "old", &["link", "list"], &[]).is_empty());
-    gateway.told("bob", "bob", &["send"], &["--to", "alice", "--text", "again"]);
-    assert_eq!(gateway.told("alice", "old", &["receive"], &[]).len(), 1);
-    assert!(gateway.told("tablet", "tablet", &["receive"], &[]).is_empty());
+    assert_eq!(gateway.run_json("alice", "old", &["link", "list"], &[])[0]["device_id"], "tablet");
+    gateway.run_json("tablet", "tablet", &["link", "end"], &["alice"]);
+    assert!(gateway.run_json("alice", "old", &["link", "list"], &[]).is_empty());
+    gateway.run_json("bob", "bob", &["send"], &["--to", "alice", "--text", "again"]);
+    assert_eq!(gateway.run_json("alice", "old", &["receive"], &[]).len(), 1);
+    assert!(gateway.run_json("tablet", "tablet", &["receive"], &[]).is_empty());
 }

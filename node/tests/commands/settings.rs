@@ -4,36 +4,36 @@ use std::{path::Path, process::Output};
 
 use serde_json::{Value, json};
 
-use crate::support::{self, Dev, HttpNode, text};
+use crate::support::{self, DevCluster, HttpClient, utf8};
 
-fn cluster(dir: &Path, args: &[&str]) -> Output {
+fn run_cluster(dir: &Path, args: &[&str]) -> Output {
     let data_dir = ["--data-dir", dir.to_str().unwrap()];
     support::heliograph(&[&["cluster"], args, &data_dir].concat())
 }
 
 fn set(dir: &Path, name: &str, value: &str) {
-    let done = cluster(dir, &["set", name, value]);
-    assert!(done.status.success(), "{}", text(&done.stderr));
+    let output = run_cluster(dir, &["set", name, value]);
+    assert!(output.status.success(), "{}", utf8(&output.stderr));
 }
 
-fn send(node: &HttpNode, key: &str, id: &str) -> (u16, Value) {
+fn send(node: &HttpClient, key: &str, id: &str) -> (u16, Value) {
     let body = json!({"recipient_id": "bob", "message_id": id, "content": "aGVsbG8="});
     node.post("/api/v1/messages/send", key, &body.to_string()).unwrap()
 }
 
 #[test]
-fn operators_shape_the_gateway_while_it_runs() {
+fn cluster_settings_take_effect_at_runtime() {
     let dir = tempfile::tempdir().unwrap();
-    let mut dev = Dev::start(dir.path(), 3);
+    let mut dev = DevCluster::start(dir.path(), 3);
     let nodes: Vec<_> =
-        dev.wait_until_ready().iter().map(|node| HttpNode::new(&node.url)).collect();
+        dev.wait_until_ready().iter().map(|node| HttpClient::new(&node.url)).collect();
     let (alice, bob) = (nodes[0].register("alice"), nodes[1].register("bob"));
     assert_eq!(send(&nodes[0], &alice, "before").0, 202);
 
     // In force on all nodes: within a second, where nothing else has the processors.
     set(dir.path(), "files", "off");
     for node in &nodes {
-        support::within(10, || match node.get("/api/v1/gateway/status", "") {
+        support::eventually(10, || match node.get("/api/v1/gateway/status", "") {
             Some((200, status)) if status["capabilities"]["files_enabled"] == false => Ok(()),
             other => Err(other),
         });
@@ -47,38 +47,38 @@ fn operators_shape_the_gateway_while_it_runs() {
     let sent = |number: usize| send(&nodes[number % 3], &alice, &format!("m{number}"));
     let mut numbers = 0..;
     numbers.by_ref().take(99).for_each(|number| assert_eq!(sent(number).0, 202));
-    let refused = support::within(10, || match sent(numbers.next().unwrap_or_default()) {
+    let rejected = support::eventually(10, || match sent(numbers.next().unwrap_or_default()) {
         (202, accepted) => Err(accepted),
-        refused => Ok(refused),
+        rejected => Ok(rejected),
     });
-    assert_eq!((refused.0, &refused.1["code"]), (429, &json!("mailbox_full")));
-    let waiting = nodes[2].get("/api/v1/messages/receive/bob?limit=1000", &bob).unwrap().1;
-    assert!(waiting.as_array().unwrap().len() >= 100, "what was accepted stays: {waiting}");
+    assert_eq!((rejected.0, &rejected.1["code"]), (429, &json!("mailbox_full")));
+    let pending = nodes[2].get("/api/v1/messages/receive/bob?limit=1000", &bob).unwrap().1;
+    assert!(pending.as_array().unwrap().len() >= 100, "what was accepted stays: {pending}");
 
     // They are shown as they were set, and wrong ones are refused with what they may be.
     set(dir.path(), "shared-networks", "203.0.113.0/24,198.51.100.7");
-    let shown = cluster(dir.path(), &["settings", "--output", "json"]);
-    let shown: Value = serde_json::from_slice(&shown.stdout).unwrap();
-    assert_eq!((&shown["files"], &shown["mailbox-messages"]), (&json!("off"), &json!("100")));
-    assert_eq!(shown["shared-networks"], "203.0.113.0/24,198.51.100.7/32");
-    let people = text(&cluster(dir.path(), &["settings"]).stdout);
-    assert!(people.contains("Whether the gateway takes files"), "{people}");
-    for (name, value, says) in [
+    let output = run_cluster(dir.path(), &["settings", "--output", "json"]);
+    let output: Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!((&output["files"], &output["mailbox-messages"]), (&json!("off"), &json!("100")));
+    assert_eq!(output["shared-networks"], "203.0.113.0/24,198.51.100.7/32");
+    let human_output = utf8(&run_cluster(dir.path(), &["settings"]).stdout);
+    assert!(human_output.contains("Whether the gateway takes files"), "{human_output}");
+    for (name, value, expected) in [
         ("files", "perhaps", "`files` must be on or off"),
         ("mailbox-messages", "3", "`mailbox-messages` must be from 100 to 100000"),
         ("shared-networks", "school", "`shared-networks` must be networks such as"),
         ("colour", "red", "possible values: message-size"),
     ] {
-        let refused = cluster(dir.path(), &["set", name, value]);
-        assert!(!refused.status.success());
-        let words = text(&refused.stderr);
-        assert!(words.contains(says), "{words}");
+        let rejected = run_cluster(dir.path(), &["set", name, value]);
+        assert!(!rejected.status.success());
+        let stderr = utf8(&rejected.stderr);
+        assert!(stderr.contains(expected), "{stderr}");
     }
 
     // A closed gateway takes nobody new, and goes on for those who are there.
     set(dir.path(), "registration", "closed");
-    let stranger = json!({"device_id": "carol", "public_key": "ab".repeat(32)}).to_string();
-    support::within(10, || match nodes[0].post("/api/v1/auth/register", "", &stranger) {
+    let registration = json!({"device_id": "carol", "public_key": "ab".repeat(32)}).to_string();
+    support::eventually(10, || match nodes[0].post("/api/v1/auth/register", "", &registration) {
         Some((403, problem)) if problem["code"] == "registration_closed" => Ok(()),
         other => Err(other),
     });
@@ -87,15 +87,15 @@ fn operators_shape_the_gateway_while_it_runs() {
 }
 
 #[test]
-fn no_sender_fills_the_cluster_and_an_operator_grants_more() {
+fn sender_quota_is_cluster_wide_and_can_be_overridden() {
     let dir = tempfile::tempdir().unwrap();
-    let mut dev = Dev::start(dir.path(), 3);
+    let mut dev = DevCluster::start(dir.path(), 3);
     let nodes: Vec<_> =
-        dev.wait_until_ready().iter().map(|node| HttpNode::new(&node.url)).collect();
+        dev.wait_until_ready().iter().map(|node| HttpClient::new(&node.url)).collect();
     let alice = nodes[0].register("alice");
     // Their mailboxes are in different shards, and each of them takes far more.
-    let others: Vec<String> = (0..6).map(|number| format!("friend-{number}")).collect();
-    let keys: Vec<String> = others.iter().map(|name| nodes[1].register(name)).collect();
+    let recipients: Vec<String> = (0..6).map(|number| format!("friend-{number}")).collect();
+    let keys: Vec<String> = recipients.iter().map(|name| nodes[1].register(name)).collect();
     let mut number = 0;
     let mut send = |to: &str| {
         number += 1;
@@ -105,13 +105,13 @@ fn no_sender_fills_the_cluster_and_an_operator_grants_more() {
         node.post("/api/v1/messages/send", &alice, &body.to_string()).unwrap()
     };
     set(dir.path(), "sender-messages", "200");
-    for other in &others {
+    for other in &recipients {
         // More than so many a shard tells of.
         (0..40).for_each(|_| assert!(matches!(send(other).0, 202 | 429)));
     }
     // To anybody, as soon as the leaders have told each other.
-    for other in [&others[0], &others[5]] {
-        support::within(20, || match send(other) {
+    for other in [&recipients[0], &recipients[5]] {
+        support::eventually(20, || match send(other) {
             (429, problem) if problem["code"] == "sender_full" => Ok(()),
             other => Err(other),
         });
@@ -120,35 +120,35 @@ fn no_sender_fills_the_cluster_and_an_operator_grants_more() {
     let devices = |args: &[&str]| {
         let data_dir = ["--data-dir", dir.path().to_str().unwrap()];
         let output = support::heliograph(&[&["devices"], args, &data_dir].concat());
-        assert!(output.status.success(), "{}", text(&output.stderr));
-        text(&output.stdout)
+        assert!(output.status.success(), "{}", utf8(&output.stderr));
+        utf8(&output.stdout)
     };
     devices(&["quota", "alice", "--stored-messages", "none", "--rate", "1MiB"]);
-    support::within(20, || match send(&others[0]) {
+    support::eventually(20, || match send(&recipients[0]) {
         (202, _) => Ok(()),
         other => Err(other),
     });
-    let shown = devices(&["show", "alice"]);
+    let output = devices(&["show", "alice"]);
     assert!(
-        shown.contains("any number of messages may wait") && shown.contains("1MiB a second"),
-        "{shown}"
+        output.contains("any number of messages may wait") && output.contains("1MiB a second"),
+        "{output}"
     );
     assert!(devices(&["quota", "alice", "--default"]).contains("it has what all have"));
-    support::within(20, || match send(&others[0]) {
+    support::eventually(20, || match send(&recipients[0]) {
         (429, _) => Ok(()),
         other => Err(other),
     });
 
     // What was read makes room.
-    for (other, key) in others.iter().zip(&keys) {
+    for (other, key) in recipients.iter().zip(&keys) {
         let path = format!("/api/v1/messages/receive/{other}?limit=1000");
-        let waiting = nodes[2].get(&path, key).unwrap().1;
+        let pending = nodes[2].get(&path, key).unwrap().1;
         let ids: Vec<&Value> =
-            waiting.as_array().unwrap().iter().map(|one| &one["message_id"]).collect();
+            pending.as_array().unwrap().iter().map(|message| &message["message_id"]).collect();
         let body = json!({ "message_ids": ids }).to_string();
         assert_eq!(nodes[2].post("/api/v1/messages/acknowledge", key, &body).unwrap().0, 200);
     }
-    support::within(20, || match send(&others[1]) {
+    support::eventually(20, || match send(&recipients[1]) {
         (202, _) => Ok(()),
         other => Err(other),
     });

@@ -7,136 +7,141 @@ use std::{
 };
 
 use crate::{
-    support::{self, Dev, Serve, text},
-    trio::{self, Node},
+    support::{self, DevCluster, TestProcess, utf8},
+    trio::{self, TlsNode},
 };
 
 /// What they import, as `.ci/run` installs it.
-pub(crate) fn packages() -> PathBuf {
+pub(crate) fn packages_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/strangers")
 }
 
 /// What a program says, if there is what it needs.
-pub(crate) fn run(
+pub(crate) fn run_script(
     program: &str,
     script: &str,
-    needs: &str,
-    arguments: &[&str],
-    roots: &Path,
+    required_package: &str,
+    args: &[&str],
+    ca_file: &Path,
 ) -> Option<String> {
-    let packages = packages();
-    if !support::has(program) || !packages.join(needs).exists() {
-        eprintln!("skipped: {program} with {needs} is not there");
+    let packages = packages_dir();
+    if !support::is_installed(program) || !packages.join(required_package).exists() {
+        eprintln!("skipped: {program} with {required_package} is not there");
         return None;
     }
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/strangers").join(script);
-    let said = Command::new(program)
+    let output = Command::new(program)
         .arg(script)
-        .args(arguments)
+        .args(args)
         .env("PYTHONPATH", packages.join("python"))
         .env("NODE_PATH", packages.join("node_modules"))
-        .env("NODE_EXTRA_CA_CERTS", roots)
+        .env("NODE_EXTRA_CA_CERTS", ca_file)
         .output()
         .unwrap();
-    assert!(said.status.success(), "{program}: {}{}", text(&said.stdout), text(&said.stderr));
-    Some(text(&said.stdout).trim().to_owned())
+    assert!(output.status.success(), "{program}: {}{}", utf8(&output.stdout), utf8(&output.stderr));
+    Some(utf8(&output.stdout).trim().to_owned())
 }
 
 #[test]
-fn clients_of_the_published_document_get_in_and_talk() {
+fn clients_written_from_mosa_spec_register_and_exchange_messages() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = trio::start(dir.path(), 397);
-    nodes.iter().for_each(Node::wait_until_ready);
-    let roots = dir.path().join("tls/client-ca.crt");
+    nodes.iter().for_each(TlsNode::wait_until_ready);
+    let ca_file = dir.path().join("tls/client-ca.crt");
     // With a slash at its end, as people type it.
-    let gateway = |node: &Node| format!("https://127.0.0.1:{}/", node.http);
-    let arguments = [&gateway(&nodes[0]), roots.to_str().unwrap(), &gateway(&nodes[2])];
-    let python = run("python3", "phone.py", "python/websockets", &arguments, &roots);
-    let node = run("node", "phone.js", "node_modules/ws", &[&gateway(&nodes[1])], &roots);
-    for said in [python, node].into_iter().flatten() {
-        assert_eq!(said, "they talked");
+    let gateway = |node: &TlsNode| format!("https://127.0.0.1:{}/", node.http);
+    let args = [&gateway(&nodes[0]), ca_file.to_str().unwrap(), &gateway(&nodes[2])];
+    let python = run_script("python3", "phone.py", "python/websockets", &args, &ca_file);
+    let node = run_script("node", "phone.js", "node_modules/ws", &[&gateway(&nodes[1])], &ca_file);
+    for output in [python, node].into_iter().flatten() {
+        assert_eq!(output, "they talked");
     }
 }
 
 #[test]
-fn what_the_page_seals_others_open() {
+fn web_app_encryption_interoperates_with_pyhpke() {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../api/page/files");
-    let said = run("python3", "seal.py", "python/pyhpke", &[page], Path::new(""));
-    assert!(said.is_none_or(|said| said == "they agree"));
+    let output = run_script("python3", "seal.py", "python/pyhpke", &[page], Path::new(""));
+    assert!(output.is_none_or(|output| output == "they agree"));
 }
 
 #[test]
-fn what_the_page_seals_radios_open() {
+fn web_app_encryption_interoperates_with_meshtastic() {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../api/page/files");
-    let said = run("node", "radio.mjs", "node_modules", &[page], Path::new(""));
-    assert!(said.is_none_or(|said| said == "they agree"));
+    let output = run_script("node", "radio.mjs", "node_modules", &[page], Path::new(""));
+    assert!(output.is_none_or(|output| output == "they agree"));
 }
 
 #[test]
-fn what_the_client_seals_others_open() {
+fn cli_encryption_interoperates_with_pyhpke() {
     let dir = tempfile::tempdir().unwrap();
-    let mut dev = Dev::start(dir.path(), 1);
+    let mut dev = DevCluster::start(dir.path(), 1);
     let nodes = dev.wait_until_ready();
-    let arguments = [env!("CARGO_BIN_EXE_heliograph"), &nodes[0].url];
-    let said = run("python3", "client.py", "python/pyhpke", &arguments, Path::new(""));
-    assert!(said.is_none_or(|said| said == "they agree"));
+    let args = [env!("CARGO_BIN_EXE_heliograph"), &nodes[0].url];
+    let output = run_script("python3", "client.py", "python/pyhpke", &args, Path::new(""));
+    assert!(output.is_none_or(|output| output == "they agree"));
 }
 
 #[test]
-fn clients_that_are_made_of_the_document_talk() {
+fn clients_generated_from_openapi_exchange_messages() {
     let dir = tempfile::tempdir().unwrap();
-    let mut dev = Dev::start(dir.path(), 1);
+    let mut dev = DevCluster::start(dir.path(), 1);
     let nodes = dev.wait_until_ready();
-    for (program, script, needs) in [
+    for (program, script, required_package) in [
         ("python3", "generated.py", "python/openapi_python_client"),
         ("node", "generated.js", "node_modules/openapi-fetch"),
     ] {
-        let said = run(program, script, needs, &[&nodes[0].url], Path::new(""));
-        assert!(said.is_none_or(|said| said == "they talked"), "{script}");
+        let output = run_script(program, script, required_package, &[&nodes[0].url], Path::new(""));
+        assert!(output.is_none_or(|output| output == "they talked"), "{script}");
     }
 }
 
 #[test]
-fn clients_of_mqtt_that_everybody_uses_are_understood() {
+fn mqtt_listener_interoperates_with_paho() {
     let dir = tempfile::tempdir().unwrap();
-    let mut dev = Dev::start(dir.path(), 1);
+    let mut dev = DevCluster::start(dir.path(), 1);
     dev.wait_until_ready();
     let cluster = dir.path().join("cluster.json");
-    let arguments = [cluster.to_str().unwrap()];
-    let said = run("python3", "gateway.py", "python/paho", &arguments, Path::new(""));
-    assert!(said.is_none_or(|said| said == "they understand each other"));
+    let args = [cluster.to_str().unwrap()];
+    let output = run_script("python3", "gateway.py", "python/paho", &args, Path::new(""));
+    assert!(output.is_none_or(|output| output == "they understand each other"));
 }
 
 /// In a real browser, over two nodes, as whoever follows the README sees it.
 #[test]
-fn two_phones_talk_on_the_page() {
-    if !support::has("chromium") {
+fn two_browsers_exchange_messages_in_web_app() {
+    if !support::is_installed("chromium") {
         eprintln!("skipped: there is no chromium");
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    let mut dev = Dev::start(dir.path(), 3);
+    let mut dev = DevCluster::start(dir.path(), 3);
     let nodes = dev.wait_until_ready();
-    let said =
-        run("node", "page.js", "node_modules/playwright-core", &[&nodes[0].url], Path::new(""));
-    assert!(said.is_none_or(|said| said == "they talked"));
+    let output = run_script(
+        "node",
+        "page.js",
+        "node_modules/playwright-core",
+        &[&nodes[0].url],
+        Path::new(""),
+    );
+    assert!(output.is_none_or(|output| output == "they talked"));
 }
 
 /// The same for the page that writes to radios, by somebody who has none: a second terminal is one.
 #[test]
-fn the_page_talks_with_a_radio() {
-    if !support::has("chromium") {
+fn web_app_exchanges_messages_with_radio() {
+    if !support::is_installed("chromium") {
         eprintln!("skipped: there is no chromium");
         return;
     }
     let dir = tempfile::tempdir().unwrap();
     let tiles = ("HELIOGRAPH_OPERATOR__MAP_TILES", "https://tiles.example.org/{z}/{x}/{y}.png");
-    let mut dev = Dev::start_with(dir.path(), 3, &[tiles]);
+    let mut dev = DevCluster::start_with_env(dir.path(), 3, &[tiles]);
     let nodes = dev.wait_until_ready();
-    let (name, answer) = ("Alp Hut", "Kommt herauf!");
-    let _radio = Serve::beside(&["radio", "--name", name, "--answer", answer], dir.path());
-    let arguments = [&nodes[0].url, name, answer];
-    let packages = "node_modules/playwright-core";
-    let said = run("node", "messages.js", packages, &arguments, Path::new(""));
-    assert!(said.is_none_or(|said| said == "they talked"));
+    let (name, reply) = ("Alp Hut", "Kommt herauf!");
+    let _radio = TestProcess::spawn(&["radio", "--name", name, "--answer", reply], dir.path());
+    let args = [&nodes[0].url, name, reply];
+    let packages_dir = "node_modules/playwright-core";
+    let output = run_script("node", "messages.js", packages_dir, &args, Path::new(""));
+    assert!(output.is_none_or(|output| output == "they talked"));
 }

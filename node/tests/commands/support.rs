@@ -22,10 +22,10 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 /// How long a cluster of unoptimised builds on a busy machine may take to get ready.
-const READY_SECONDS: u64 = 150;
+const READY_TIMEOUT_SECONDS: u64 = 150;
 
 /// What is shown of each node's log where a test fails.
-const LOG_BYTES_SHOWN: usize = 256 << 10;
+const MAX_PRINTED_LOG_BYTES: usize = 256 << 10;
 
 /// The shards that `dev` makes for up to three nodes.
 pub(crate) const SHARDS: usize = 3;
@@ -37,34 +37,37 @@ pub(crate) const PUBLIC_KEY: &str =
     "d75a980182b10ab7d54bfed3c964073a0ee172f3daa62325af021a68f707511a";
 
 /// Repeats `attempt` until it succeeds; panics with its last answer after `seconds`.
-pub(crate) fn within<T, E: Debug>(seconds: u64, mut attempt: impl FnMut() -> Result<T, E>) -> T {
-    let mut left = seconds * 10;
+pub(crate) fn eventually<T, E: Debug>(
+    seconds: u64,
+    mut attempt: impl FnMut() -> Result<T, E>,
+) -> T {
+    let mut attempts_left = seconds * 10;
     loop {
         match attempt() {
             Ok(value) => return value,
-            Err(error) if left == 0 => panic!("not within {seconds} s: {error:?}"),
-            Err(_) => left -= 1,
+            Err(error) if attempts_left == 0 => panic!("not within {seconds} s: {error:?}"),
+            Err(_) => attempts_left -= 1,
         }
-        pause();
+        sleep_poll_interval();
     }
 }
 
 /// A tenth of a second between two looks at something outside of this process, which tells nothing
 /// by itself.
 #[expect(clippy::disallowed_methods, reason = "polls another process, with a deadline")]
-fn pause() {
+fn sleep_poll_interval() {
     thread::sleep(Duration::from_millis(100));
 }
 
 /// Leaves a cluster alone: for what only time does.
 #[expect(clippy::disallowed_methods, reason = "nothing happens that could be waited for")]
-pub(crate) fn idle(time: Duration) {
-    thread::sleep(time);
+pub(crate) fn idle(duration: Duration) {
+    thread::sleep(duration);
 }
 
 /// Seconds since the Unix epoch, for `X-MOSA-Timestamp`.
 #[expect(clippy::disallowed_methods, reason = "the front door compares with the wall clock")]
-pub(crate) fn now() -> u64 {
+pub(crate) fn unix_seconds() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs()
 }
 
@@ -74,22 +77,22 @@ pub(crate) fn heliograph(args: &[&str]) -> Output {
 }
 
 /// One process, started by hand. Dropping it kills it.
-pub(crate) struct Serve(pub(crate) Child);
+pub(crate) struct TestProcess(pub(crate) Child);
 
-impl Serve {
-    pub(crate) fn start(config: &str) -> Self {
+impl TestProcess {
+    pub(crate) fn serve(config: &str) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_heliograph"));
         command.args(["serve", "--config", config]).stdin(Stdio::null()).stdout(Stdio::null());
         Self(command.stderr(Stdio::null()).spawn().unwrap())
     }
 
     /// As [`start`].
-    pub(crate) fn beside(args: &[&str], dir: &Path) -> Self {
-        Self(start(args, dir))
+    pub(crate) fn spawn(args: &[&str], dir: &Path) -> Self {
+        Self(spawn_with_data_dir(args, dir))
     }
 }
 
-impl Drop for Serve {
+impl Drop for TestProcess {
     fn drop(&mut self) {
         // It may have ended already.
         let _ = self.0.kill();
@@ -98,7 +101,7 @@ impl Drop for Serve {
 }
 
 /// Starts the binary with `--data-dir DIR`.
-pub(crate) fn start(args: &[&str], dir: &Path) -> Child {
+pub(crate) fn spawn_with_data_dir(args: &[&str], dir: &Path) -> Child {
     let mut command = Command::new(env!("CARGO_BIN_EXE_heliograph"));
     command.args(args).arg("--data-dir").arg(dir);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap()
@@ -112,14 +115,14 @@ pub(crate) fn interrupt(child: Child) -> (Option<i32>, String) {
 }
 
 /// Whether the program is there.
-pub(crate) fn has(program: &str) -> bool {
+pub(crate) fn is_installed(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).any(|dir| dir.join(program).is_file())
 }
 
 /// Pastes a script into an interactive shell without anybody's settings; answers what it printed, and
 /// nothing on standard error but prompts.
-pub(crate) fn paste(shell: &str, script: &str) -> String {
+pub(crate) fn paste_into_shell(shell: &str, script: &str) -> String {
     let mut command = Command::new(shell);
     let home = tempfile::tempdir().unwrap();
     command.arg("-i");
@@ -132,14 +135,14 @@ pub(crate) fn paste(shell: &str, script: &str) -> String {
     let mut child = command.spawn().unwrap();
     child.stdin.take().unwrap().write_all(format!("{}\n", script.trim()).as_bytes()).unwrap();
     let output = child.wait_with_output().unwrap();
-    let stderr = text(&output.stderr);
-    let complaints = ["not found", "rror", "no matches"];
-    assert!(!complaints.iter().any(|word| stderr.contains(word)), "{shell}: {stderr}");
-    text(&output.stdout)
+    let stderr = utf8(&output.stderr);
+    let error_markers = ["not found", "rror", "no matches"];
+    assert!(!error_markers.iter().any(|word| stderr.contains(word)), "{shell}: {stderr}");
+    utf8(&output.stdout)
 }
 
 /// Runs a script as if it was pasted, and answers what it printed.
-pub(crate) fn shell(script: &str) -> String {
+pub(crate) fn run_bash(script: &str) -> String {
     let output = Command::new("bash").args(["-eu", "-c", script]).output().unwrap();
     let stdout = String::from_utf8(output.stdout).unwrap();
     assert!(output.status.success(), "{stdout}{}", String::from_utf8_lossy(&output.stderr));
@@ -158,7 +161,7 @@ pub(crate) fn signal(pid: u32, signal: Signal) {
 }
 
 /// A node as `cluster.json` names it.
-pub(crate) struct Node {
+pub(crate) struct DevNode {
     pub(crate) pid: u32,
     pub(crate) url: String,
     pub(crate) admin_url: String,
@@ -167,7 +170,7 @@ pub(crate) struct Node {
 }
 
 /// A running `heliograph dev`. Dropping it kills it, and with it its nodes.
-pub(crate) struct Dev {
+pub(crate) struct DevCluster {
     child: Child,
     dir: std::path::PathBuf,
     output: Arc<Mutex<String>>,
@@ -176,13 +179,13 @@ pub(crate) struct Dev {
     pub(crate) port: u16,
 }
 
-impl Dev {
+impl DevCluster {
     pub(crate) fn start(dir: &Path, nodes: u16) -> Self {
-        Self::start_with(dir, nodes, &[])
+        Self::start_with_env(dir, nodes, &[])
     }
 
     /// With settings of all nodes, as the environment names them.
-    pub(crate) fn start_with(dir: &Path, nodes: u16, settings: &[(&str, &str)]) -> Self {
+    pub(crate) fn start_with_env(dir: &Path, nodes: u16, settings: &[(&str, &str)]) -> Self {
         let port = free_ports(nodes);
         let mut child = Command::new(env!("CARGO_BIN_EXE_heliograph"))
             .args(["dev", "--nodes", &nodes.to_string(), "--http-port", &port.to_string()])
@@ -198,16 +201,16 @@ impl Dev {
             .unwrap();
         let output = Arc::new(Mutex::new(String::new()));
         let readers = vec![
-            read_into(child.stdout.take().unwrap(), &output),
-            read_into(child.stderr.take().unwrap(), &output),
+            spawn_output_reader(child.stdout.take().unwrap(), &output),
+            spawn_output_reader(child.stderr.take().unwrap(), &output),
         ];
         Self { child, dir: dir.to_owned(), output, readers, port }
     }
 
     /// Waits for `cluster.json`.
-    pub(crate) fn wait_until_ready(&mut self) -> Vec<Node> {
+    pub(crate) fn wait_until_ready(&mut self) -> Vec<DevNode> {
         let path = self.dir.join("cluster.json");
-        within(READY_SECONDS, || {
+        eventually(READY_TIMEOUT_SECONDS, || {
             if let Some(status) = self.child.try_wait().unwrap() {
                 panic!("dev ended with {status}: {}", self.output());
             }
@@ -217,16 +220,16 @@ impl Dev {
     }
 
     /// The nodes as `cluster.json` names them now.
-    pub(crate) fn nodes(&self) -> Vec<Node> {
+    pub(crate) fn nodes(&self) -> Vec<DevNode> {
         let file = std::fs::read(self.dir.join("cluster.json")).unwrap();
         let cluster: Value = serde_json::from_slice(&file).unwrap();
-        let text = |value: &Value| value.as_str().unwrap().to_owned();
-        let nodes = cluster["nodes"].as_array().unwrap().iter().map(|node| Node {
+        let string = |value: &Value| value.as_str().unwrap().to_owned();
+        let nodes = cluster["nodes"].as_array().unwrap().iter().map(|node| DevNode {
             pid: u32::try_from(node["pid"].as_u64().unwrap()).unwrap(),
-            url: text(&node["http_url"]),
-            admin_url: text(&node["admin_url"]),
-            data_dir: text(&node["data_dir"]),
-            config: text(&node["config"]),
+            url: string(&node["http_url"]),
+            admin_url: string(&node["admin_url"]),
+            data_dir: string(&node["data_dir"]),
+            config: string(&node["config"]),
         });
         nodes.collect()
     }
@@ -236,8 +239,11 @@ impl Dev {
         self.output.lock().unwrap().clone()
     }
 
-    pub(crate) fn wait_for_line(&self, part: &str) {
-        within(30, || if self.output().contains(part) { Ok(()) } else { Err(self.output()) });
+    pub(crate) fn wait_for_line(&self, expected: &str) {
+        eventually(
+            30,
+            || if self.output().contains(expected) { Ok(()) } else { Err(self.output()) },
+        );
     }
 
     /// Ctrl-C.
@@ -246,7 +252,7 @@ impl Dev {
     }
 
     /// Starts the nodes that have ended.
-    pub(crate) fn bring_back(&self) {
+    pub(crate) fn restart_exited_nodes(&self) {
         signal(self.child.id(), Signal::USR1);
     }
 
@@ -259,7 +265,7 @@ impl Dev {
     /// Waits for its end; its exit code.
     pub(crate) fn wait_for_exit(&mut self) -> Option<i32> {
         let status =
-            within(60, || self.child.try_wait().unwrap().ok_or_else(|| self.output.clone()));
+            eventually(60, || self.child.try_wait().unwrap().ok_or_else(|| self.output.clone()));
         for reader in self.readers.drain(..) {
             reader.join().unwrap();
         }
@@ -267,13 +273,13 @@ impl Dev {
     }
 
     /// For a start that fails: exit code and output.
-    pub(crate) fn into_refusal(mut self) -> (Option<i32>, String) {
+    pub(crate) fn wait_for_failure(mut self) -> (Option<i32>, String) {
         let code = self.wait_for_exit();
         (code, self.output())
     }
 }
 
-impl Drop for Dev {
+impl Drop for DevCluster {
     fn drop(&mut self) {
         if thread::panicking() {
             eprintln!("{}", self.output());
@@ -281,8 +287,8 @@ impl Drop for Dev {
                 let log = self.dir.join(format!("node-{node}/log"));
                 if let Ok(log) = std::fs::read(log) {
                     // Its end, where it is a long one.
-                    let end = &log[log.len().saturating_sub(LOG_BYTES_SHOWN)..];
-                    eprintln!("--- the log of node {node}\n{}", String::from_utf8_lossy(end));
+                    let tail = &log[log.len().saturating_sub(MAX_PRINTED_LOG_BYTES)..];
+                    eprintln!("--- the log of node {node}\n{}", String::from_utf8_lossy(tail));
                 }
             }
         }
@@ -292,7 +298,10 @@ impl Drop for Dev {
     }
 }
 
-fn read_into(from: impl Read + Send + 'static, to: &Arc<Mutex<String>>) -> thread::JoinHandle<()> {
+fn spawn_output_reader(
+    from: impl Read + Send + 'static,
+    to: &Arc<Mutex<String>>,
+) -> thread::JoinHandle<()> {
     let to = Arc::clone(to);
     thread::spawn(move || {
         for line in BufReader::new(from).lines() {
@@ -311,11 +320,11 @@ pub(crate) fn free_port() -> u16 {
 /// The first of `count` free ports in a row, which nobody else gets: what systems hand out to outgoing
 /// connections begins at 32768, and what `heliograph dev` and chaos take lies between.
 fn free_ports(count: u16) -> u16 {
-    static TAKEN: AtomicU16 = AtomicU16::new(0);
+    static NEXT_OFFSET: AtomicU16 = AtomicU16::new(0);
     // Another run of these tests begins elsewhere.
-    let begin = 10_000 + 240 * u16::try_from(std::process::id() % 8).unwrap();
-    within(10, || {
-        let first = begin + TAKEN.fetch_add(count, Ordering::Relaxed);
+    let base = 10_000 + 240 * u16::try_from(std::process::id() % 8).unwrap();
+    eventually(10, || {
+        let first = base + NEXT_OFFSET.fetch_add(count, Ordering::Relaxed);
         let mut addresses = (first..first + count).map(|port| (Ipv4Addr::LOCALHOST, port));
         let is_free =
             |address| TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok();
@@ -324,31 +333,31 @@ fn free_ports(count: u16) -> u16 {
 }
 
 /// What a process printed.
-pub(crate) fn text(bytes: &[u8]) -> String {
+pub(crate) fn utf8(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).unwrap()
 }
 
 /// Makes the certificates of node 1, a cluster of its own on loopback, in `DIR/tls`.
 pub(crate) fn init_tls(dir: &Path) {
     let tls = dir.join("tls");
-    let made = heliograph(&["init-tls", "--dir", tls.to_str().unwrap(), "--node", "1=127.0.0.1"]);
-    assert!(made.status.success(), "{made:?}");
+    let output = heliograph(&["init-tls", "--dir", tls.to_str().unwrap(), "--node", "1=127.0.0.1"]);
+    assert!(output.status.success(), "{output:?}");
 }
 
 /// All devices of tests are new, and come from here; the disk is as full as a developer's.
-pub(crate) const LIMITS: &str =
+pub(crate) const LIMITS_CONFIG: &str =
     "[limits]\nnewcomers-room = 100\nregistrations-per-hour = 0\nconnections-by-address = 0\n";
 
 /// Writes that node's configuration, with its data in `DIR/data`: `cluster` are keys of its section, `more`
 /// all sections that say something.
-pub(crate) fn configure_alone(dir: &Path, cluster: &str, more: &str) -> String {
+pub(crate) fn configure_single_node(dir: &Path, cluster: &str, sections: &str) -> String {
     let tls = dir.join("tls");
-    let roster = std::fs::read_to_string(tls.join("cluster.toml")).unwrap();
+    let cluster_toml = std::fs::read_to_string(tls.join("cluster.toml")).unwrap();
     let config = format!(
         "{}\n[node]\nid = 1\ndata-dir = \"../data\"\n\n\
          [peer]\nlisten = \"127.0.0.1:{}\"\ncertificate-file = \"node-1.crt\"\n\
-         private-key-file = \"node-1.key\"\nca-file = \"cluster-ca.crt\"\n\n{LIMITS}\n{more}",
-        roster.replace("[cluster]", &format!("[cluster]\n{cluster}")),
+         private-key-file = \"node-1.key\"\nca-file = \"cluster-ca.crt\"\n\n{LIMITS_CONFIG}\n{sections}",
+        cluster_toml.replace("[cluster]", &format!("[cluster]\n{cluster}")),
         free_port()
     );
     let path = tls.join("heliograph.toml");
@@ -357,19 +366,19 @@ pub(crate) fn configure_alone(dir: &Path, cluster: &str, more: &str) -> String {
 }
 
 /// Configures that node and starts it, logging to `DIR/log`.
-pub(crate) fn serve_alone(dir: &Path, cluster: &str, more: &str) -> Child {
-    let config = configure_alone(dir, cluster, more);
+pub(crate) fn spawn_single_node(dir: &Path, cluster: &str, sections: &str) -> Child {
+    let config = configure_single_node(dir, cluster, sections);
     let log = std::fs::File::create(dir.join("log")).unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_heliograph"));
     command.args(["serve", "--config", &config]).stderr(log).spawn().unwrap()
 }
 
 /// A node's client port.
-pub(crate) struct HttpNode {
+pub(crate) struct HttpClient {
     address: String,
 }
 
-impl HttpNode {
+impl HttpClient {
     pub(crate) fn new(url: &str) -> Self {
         Self { address: url.strip_prefix("http://").unwrap().to_owned() }
     }
@@ -382,42 +391,43 @@ impl HttpNode {
     /// Registers a device; its API key.
     pub(crate) fn register(&self, device: &str) -> String {
         let body = format!(r#"{{"device_id":"{device}","public_key":"{PUBLIC_KEY}"}}"#);
-        let (_, answer) = within(30, || match self.post("/api/v1/auth/register", "", &body) {
-            Some(answer @ (200..=201, _)) => Ok(answer),
-            other => Err(other),
-        });
-        answer["api_key"].as_str().unwrap().to_owned()
+        let (_, response) =
+            eventually(30, || match self.post("/api/v1/auth/register", "", &body) {
+                Some(response @ (200..=201, _)) => Ok(response),
+                other => Err(other),
+            });
+        response["api_key"].as_str().unwrap().to_owned()
     }
 
     /// Status and body; none when nobody answers.
     pub(crate) fn get(&self, path: &str, key: &str) -> Option<(u16, Value)> {
-        self.ask("GET", path, key, "")
+        self.request("GET", path, key, "")
     }
 
     /// Status and body; none when nobody answers.
     pub(crate) fn post(&self, path: &str, key: &str, body: &str) -> Option<(u16, Value)> {
-        self.ask("POST", path, key, body)
+        self.request("POST", path, key, body)
     }
 
     /// The body of a file, yet to be read: all of it, or from a byte on.
-    pub(crate) fn download(&self, path: &str, key: &str, from: Option<usize>) -> TcpStream {
+    pub(crate) fn download(&self, path: &str, key: &str, offset: Option<usize>) -> TcpStream {
         let mut stream = TcpStream::connect(&self.address).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-        let range = from.map(|from| format!("range: bytes={from}-\r\n")).unwrap_or_default();
-        let fields = format!("host: {}\r\nauthorization: Bearer {key}\r\n{range}", self.address);
-        stream.write_all(format!("GET {path} HTTP/1.1\r\n{fields}\r\n").as_bytes()).unwrap();
+        let range = offset.map(|offset| format!("range: bytes={offset}-\r\n")).unwrap_or_default();
+        let headers = format!("host: {}\r\nauthorization: Bearer {key}\r\n{range}", self.address);
+        stream.write_all(format!("GET {path} HTTP/1.1\r\n{headers}\r\n").as_bytes()).unwrap();
         let (mut head, mut byte) = (Vec::new(), [0]);
         while !head.ends_with(b"\r\n\r\n") {
             stream.read_exact(&mut byte).unwrap();
             head.extend(byte);
         }
-        let status = if from.is_some() { b"HTTP/1.1 206" } else { b"HTTP/1.1 200" };
-        assert!(head.starts_with(status), "{}", text(&head));
+        let status = if offset.is_some() { b"HTTP/1.1 206" } else { b"HTTP/1.1 200" };
+        assert!(head.starts_with(status), "{}", utf8(&head));
         stream
     }
 
     /// Status and body; none when nobody answers.
-    pub(crate) fn ask(
+    pub(crate) fn request(
         &self,
         method: &str,
         path: &str,
@@ -429,7 +439,7 @@ impl HttpNode {
             .uri(path)
             .header("host", &self.address)
             .header("content-type", "application/json")
-            .header("x-mosa-timestamp", now().to_string())
+            .header("x-mosa-timestamp", unix_seconds().to_string())
             .header("authorization", format!("Bearer {key}"))
             .body(Full::new(Bytes::from(body.to_owned())))
             .unwrap();
@@ -447,8 +457,8 @@ impl HttpNode {
             let response = sender.send_request(request).await.ok()?;
             let status = response.status().as_u16();
             let body = response.into_body().collect().await.ok()?.to_bytes();
-            let text = || Value::String(String::from_utf8_lossy(&body).into_owned());
-            Some((status, serde_json::from_slice(&body).unwrap_or_else(|_| text())))
+            let as_text = || Value::String(String::from_utf8_lossy(&body).into_owned());
+            Some((status, serde_json::from_slice(&body).unwrap_or_else(|_| as_text())))
         };
         tokio::join!(exchange, connection).0
     }
@@ -458,12 +468,12 @@ impl HttpNode {
 /// must exit with the code that belongs to the health it prints.
 pub(crate) fn cluster_json(output: &Output) -> serde_json::Value {
     let json: serde_json::Value = serde_json::from_slice(&output.stdout)
-        .unwrap_or_else(|error| panic!("{error}: {}", text(&output.stderr)));
+        .unwrap_or_else(|error| panic!("{error}: {}", utf8(&output.stderr)));
     let expected = match json["health"].as_str() {
         Some("degraded") => 10,
         Some("unavailable") => 11,
         _ => 0,
     };
-    assert_eq!(output.status.code(), Some(expected), "{json} {}", text(&output.stderr));
+    assert_eq!(output.status.code(), Some(expected), "{json} {}", utf8(&output.stderr));
     json
 }

@@ -13,10 +13,10 @@ use opentelemetry_proto::tonic::{
 };
 use prost::Message as _;
 
-use crate::support::{Dev, HttpNode, within};
+use crate::support::{DevCluster, HttpClient, eventually};
 
 /// Answers one request of a node after the other, as a collector does.
-fn collect(stream: TcpStream, traces: &mpsc::Sender<Vec<u8>>) {
+fn serve_otlp(stream: TcpStream, traces: &mpsc::Sender<Vec<u8>>) {
     let mut reader = BufReader::new(stream);
     let mut length = 0;
     let mut line = String::new();
@@ -34,8 +34,8 @@ fn collect(stream: TcpStream, traces: &mpsc::Sender<Vec<u8>>) {
             reader.read_exact(&mut body).unwrap();
             // Who reads them may have seen enough.
             let _ = traces.send(body);
-            let answer = b"HTTP/1.1 200 OK\r\ncontent-type: application/x-protobuf\r\ncontent-length: 0\r\n\r\n";
-            if reader.get_mut().write_all(answer).is_err() {
+            let response = b"HTTP/1.1 200 OK\r\ncontent-type: application/x-protobuf\r\ncontent-length: 0\r\n\r\n";
+            if reader.get_mut().write_all(response).is_err() {
                 return;
             }
         }
@@ -43,44 +43,45 @@ fn collect(stream: TcpStream, traces: &mpsc::Sender<Vec<u8>>) {
 }
 
 /// Starts a collector: its address, and the body of each request to it.
-pub(crate) fn collector() -> (String, mpsc::Receiver<Vec<u8>>) {
-    let collector = TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("http://{}", collector.local_addr().unwrap());
-    let (sender, told) = mpsc::channel();
+pub(crate) fn start_collector() -> (String, mpsc::Receiver<Vec<u8>>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let (sender, receiver) = mpsc::channel();
     thread::spawn(move || {
-        for stream in collector.incoming() {
+        for stream in listener.incoming() {
             let sender = sender.clone();
-            thread::spawn(move || collect(stream.unwrap(), &sender));
+            thread::spawn(move || serve_otlp(stream.unwrap(), &sender));
         }
     });
-    (url, told)
+    (url, receiver)
 }
 
 #[test]
-fn a_collector_gets_one_trace_for_a_message_from_all_nodes() {
-    let (url, told) = collector();
+fn message_produces_one_trace_across_all_nodes() {
+    let (url, receiver) = start_collector();
     let dir = tempfile::tempdir().unwrap();
     let settings =
         [("HELIOGRAPH_TRACES__COLLECTOR_URL", &*url), ("HELIOGRAPH_TRACES__RATIO", "1.0")];
-    let mut dev = Dev::start_with(dir.path(), 3, &settings);
+    let mut dev = DevCluster::start_with_env(dir.path(), 3, &settings);
     let nodes = dev.wait_until_ready();
-    let doors: Vec<_> = nodes.iter().map(|node| HttpNode::new(&node.url)).collect();
-    let (alice, bob) = (doors[0].register("alice"), doors[0].register("bob"));
+    let clients: Vec<_> = nodes.iter().map(|node| HttpClient::new(&node.url)).collect();
+    let (alice, bob) = (clients[0].register("alice"), clients[0].register("bob"));
     let message = r#"{"recipient_id":"bob","message_id":"m1","content":"c2VhbGVk"}"#;
-    let (status, answer) = doors[0].post("/api/v1/messages/send", &alice, message).unwrap();
-    assert!((200..=202).contains(&status), "{answer}");
-    let (_, answer) = doors[1].get("/api/v1/messages/receive/bob", &bob).unwrap();
-    assert!(answer.to_string().contains("c2VhbGVk"), "{answer}");
+    let (status, response) = clients[0].post("/api/v1/messages/send", &alice, message).unwrap();
+    assert!((200..=202).contains(&status), "{response}");
+    let (_, response) = clients[1].get("/api/v1/messages/receive/bob", &bob).unwrap();
+    assert!(response.to_string().contains("c2VhbGVk"), "{response}");
 
     // By trace: span and node; and who is whose parent.
     let mut traces = BTreeMap::<_, BTreeSet<(String, String)>>::new();
     let mut spans = BTreeMap::new();
-    let whole = within(20, || {
-        for body in told.try_iter() {
+    let complete = eventually(20, || {
+        for body in receiver.try_iter() {
             let request = ExportTraceServiceRequest::decode(&body[..]).unwrap();
             for resource in request.resource_spans {
                 let attributes = resource.resource.unwrap().attributes;
-                let node = attributes.into_iter().find(|one| one.key == "service.instance.id");
+                let node =
+                    attributes.into_iter().find(|attribute| attribute.key == "service.instance.id");
                 let Some(Value::StringValue(node)) = node.unwrap().value.unwrap().value else {
                     panic!("a node has a name")
                 };
@@ -92,19 +93,19 @@ fn a_collector_gets_one_trace_for_a_message_from_all_nodes() {
                 }
             }
         }
-        let is_whole = |parts: &&BTreeSet<(String, String)>| {
+        let is_complete = |parts: &&BTreeSet<(String, String)>| {
             let count = |name: &str| parts.iter().filter(|(part, _)| part == name).count();
             [("accept", 1), ("store", 1), ("disk", 3), ("deliver", 1)]
                 .iter()
-                .all(|(name, wanted)| count(name) == *wanted)
+                .all(|(name, expected)| count(name) == *expected)
         };
-        traces.values().find(is_whole).cloned().ok_or_else(|| traces.clone())
+        traces.values().find(is_complete).cloned().ok_or_else(|| traces.clone())
     });
-    assert!(whole.contains(&("accept".into(), "1".into())), "{whole:?}");
-    assert!(whole.contains(&("deliver".into(), "2".into())), "{whole:?}");
-    let first = spans.values().find(|span| span.name == "accept").unwrap();
-    assert!(first.parent_span_id.is_empty());
-    let others = spans.values().filter(|span| span.trace_id == first.trace_id && *span != first);
-    assert!(others.clone().count() >= 5);
-    assert!(others.clone().all(|span| span.parent_span_id == first.span_id));
+    assert!(complete.contains(&("accept".into(), "1".into())), "{complete:?}");
+    assert!(complete.contains(&("deliver".into(), "2".into())), "{complete:?}");
+    let root = spans.values().find(|span| span.name == "accept").unwrap();
+    assert!(root.parent_span_id.is_empty());
+    let children = spans.values().filter(|span| span.trace_id == root.trace_id && *span != root);
+    assert!(children.clone().count() >= 5);
+    assert!(children.clone().all(|span| span.parent_span_id == root.span_id));
 }

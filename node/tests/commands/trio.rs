@@ -15,15 +15,15 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, ServerName, pem::PemObject as _};
 
-use crate::support::{self, text};
+use crate::support::{self, utf8};
 
 /// The name under which clients reach the cluster, as in the documentation.
 pub(crate) const HOST: &str = "relay.example.org";
 
-const DAY: f64 = 86_400.0;
+const DAY_SECONDS: f64 = 86_400.0;
 
 /// One of three nodes on loopback. Dropping it kills it.
-pub(crate) struct Node {
+pub(crate) struct TlsNode {
     child: Child,
     tls: PathBuf,
     config: PathBuf,
@@ -32,7 +32,7 @@ pub(crate) struct Node {
     pub(crate) admin: u16,
 }
 
-impl Drop for Node {
+impl Drop for TlsNode {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("--- {}\n{}", self.log.display(), self.log());
@@ -43,13 +43,13 @@ impl Drop for Node {
     }
 }
 
-fn serve(config: &Path, log: &Path) -> Child {
+fn spawn_serve(config: &Path, log: &Path) -> Child {
     let log = fs::OpenOptions::new().create(true).append(true).open(log).unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_heliograph"));
     command.arg("serve").arg("--config").arg(config).stderr(log).spawn().unwrap()
 }
 
-impl Node {
+impl TlsNode {
     fn start(dir: &Path, id: u16, cluster: &str, peer: u16) -> Self {
         let (tls, http, admin) = (dir.join("tls"), support::free_port(), support::free_port());
         let config = tls.join(format!("heliograph-{id}.toml"));
@@ -60,11 +60,11 @@ impl Node {
              [client]\nlisten = \"127.0.0.1:{http}\"\ncertificate-file = \"node-{id}-https.crt\"\n\
              private-key-file = \"node-{id}-https.key\"\n\n\
              [admin]\nlisten = \"127.0.0.1:{admin}\"\ntoken-file = \"../token\"\n\n{}",
-            support::LIMITS
+            support::LIMITS_CONFIG
         );
         fs::write(&config, text).unwrap();
         let log = dir.join(format!("log-{id}"));
-        Self { child: serve(&config, &log), tls, config, log, http, admin }
+        Self { child: spawn_serve(&config, &log), tls, config, log, http, admin }
     }
 
     pub(crate) fn log(&self) -> String {
@@ -74,7 +74,7 @@ impl Node {
     /// Asks the client port.
     pub(crate) fn get(&self, path: &str) -> Option<String> {
         let request = format!("GET {path} HTTP/1.1\r\nhost: {HOST}\r\nconnection: close\r\n\r\n");
-        ask(&self.tls, self.http, request.as_bytes())
+        send_request(&self.tls, self.http, request.as_bytes())
     }
 
     /// `kill -9`.
@@ -97,36 +97,36 @@ impl Node {
 
     /// Starts it again, after its end.
     pub(crate) fn restart(&mut self) {
-        self.child = serve(&self.config, &self.log);
+        self.child = spawn_serve(&self.config, &self.log);
     }
 
     pub(crate) fn wait_until_ready(&self) {
-        support::within(120, || match self.get("/readyz") {
-            Some(answer) if answer.starts_with("HTTP/1.1 200") => Ok(()),
+        support::eventually(120, || match self.get("/readyz") {
+            Some(response) if response.starts_with("HTTP/1.1 200") => Ok(()),
             other => Err(other),
         });
     }
 
     /// The sum of a metric's values with this label.
     pub(crate) fn metric(&self, series: &str) -> f64 {
-        let answer = self.get("/metrics").unwrap();
-        let values = answer.lines().filter_map(|line| line.strip_prefix(series));
+        let response = self.get("/metrics").unwrap();
+        let values = response.lines().filter_map(|line| line.strip_prefix(series));
         values.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()).sum()
     }
 
     /// In how many days a certificate ends.
-    pub(crate) fn days_left(&self, which: &str) -> f64 {
+    pub(crate) fn days_left(&self, certificate: &str) -> f64 {
         let name = "heliograph_node_certificate_expiry_time_seconds";
-        let end = self.metric(&format!("{name}{{certificate=\"{which}\"}}"));
-        (end - support::now() as f64) / DAY
+        let expiry = self.metric(&format!("{name}{{certificate=\"{certificate}\"}}"));
+        (expiry - support::unix_seconds() as f64) / DAY_SECONDS
     }
 
     /// SIGHUP, until the node says that it has read its certificates again.
     pub(crate) fn reload(&self) {
-        const READ: &str = "the certificates were read again";
-        let before = self.log().matches(READ).count();
+        const RELOADED_MESSAGE: &str = "the certificates were read again";
+        let before = self.log().matches(RELOADED_MESSAGE).count();
         support::signal(self.child.id(), Signal::HUP);
-        support::within(30, || match self.log().matches(READ).count() {
+        support::eventually(30, || match self.log().matches(RELOADED_MESSAGE).count() {
             count if count > before => Ok(()),
             _ => Err(self.log()),
         });
@@ -135,19 +135,20 @@ impl Node {
 
 pub(crate) fn init_tls(dir: &Path, args: &[&str]) {
     let tls = dir.join("tls");
-    let made = support::heliograph(&[&["init-tls", "--dir", tls.to_str().unwrap()], args].concat());
-    assert!(made.status.success(), "{}", text(&made.stderr));
+    let output =
+        support::heliograph(&[&["init-tls", "--dir", tls.to_str().unwrap()], args].concat());
+    assert!(output.status.success(), "{}", utf8(&output.stderr));
 }
 
 /// A connection to a node.
-pub(crate) type Tls = StreamOwned<ClientConnection, TcpStream>;
+pub(crate) type TlsStream = StreamOwned<ClientConnection, TcpStream>;
 
 /// Connects to a port of this machine, believing the authorities in `TLS/client-ca.crt` alone.
 pub(crate) fn connect(
     tls: &Path,
     port: u16,
     versions: &[&'static SupportedProtocolVersion],
-) -> Option<Tls> {
+) -> Option<TlsStream> {
     let mut roots = RootCertStore::empty();
     for root in CertificateDer::pem_file_iter(tls.join("client-ca.crt")).unwrap() {
         roots.add(root.unwrap()).unwrap();
@@ -161,30 +162,30 @@ pub(crate) fn connect(
 }
 
 /// Sends a request there and answers what comes until the connection ends.
-pub(crate) fn ask(tls: &Path, port: u16, request: &[u8]) -> Option<String> {
+pub(crate) fn send_request(tls: &Path, port: u16, request: &[u8]) -> Option<String> {
     let mut stream = connect(tls, port, rustls::DEFAULT_VERSIONS)?;
     stream.write_all(request).ok()?;
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     // What was read counts, however the connection ends.
-    let _ = stream.read_to_end(&mut answer);
-    Some(String::from_utf8_lossy(&answer).into_owned())
+    let _ = stream.read_to_end(&mut response);
+    Some(String::from_utf8_lossy(&response).into_owned())
 }
 
 /// Starts three nodes whose certificates are good for so many days.
-pub(crate) fn start(dir: &Path, days: u16) -> Vec<Node> {
+pub(crate) fn start(dir: &Path, days: u16) -> Vec<TlsNode> {
     let mut args = vec!["--days".to_owned(), days.to_string()];
     for id in 1..=3 {
         args.extend(["--node".to_owned(), format!("{id}=127.0.0.1,{HOST}")]);
     }
     init_tls(dir, &args.iter().map(String::as_str).collect::<Vec<_>>());
     fs::write(dir.join("token"), "0123456789abcdef".repeat(2)).unwrap();
-    let roster = fs::read_to_string(dir.join("tls/cluster.toml")).unwrap();
-    let id = roster.lines().find(|line| line.starts_with("id = ")).unwrap();
+    let cluster_toml = fs::read_to_string(dir.join("tls/cluster.toml")).unwrap();
+    let id = cluster_toml.lines().find(|line| line.starts_with("id = ")).unwrap();
     let ports = [0; 3].map(|_| support::free_port());
     let member =
         |(id, port): (u16, u16)| format!("{{ id = {id}, address = \"127.0.0.1:{port}\" }}");
     let members: Vec<String> = (1..).zip(ports).map(member).collect();
     let cluster = format!("[cluster]\n{id}\nshards = 1\nmembers = [{}]\n", members.join(", "));
-    let nodes = (1..).zip(ports).map(|(id, port)| Node::start(dir, id, &cluster, port));
+    let nodes = (1..).zip(ports).map(|(id, port)| TlsNode::start(dir, id, &cluster, port));
     nodes.collect()
 }

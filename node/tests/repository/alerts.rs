@@ -3,47 +3,48 @@
 
 use std::{collections::BTreeSet, fs, path::Path, process::Command};
 
-const REFERENCE: &str = include_str!("../../../docs/reference/metrics.md");
+const METRICS_REFERENCE: &str = include_str!("../../../docs/reference/metrics.md");
 const RUNBOOKS: &str = include_str!("../../../docs/runbooks.md");
 
 /// The files of a folder of the chart, one after the other.
-fn files(folder: &str) -> String {
+fn read_chart_files(folder: &str) -> String {
     let chart = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("helm/heliograph");
     let entries = fs::read_dir(chart.join(folder)).unwrap();
     entries.map(|entry| fs::read_to_string(entry.unwrap().path()).unwrap()).collect()
 }
 
 /// The first word after each `start`.
-fn words_after<'a>(text: &'a str, start: &str) -> Vec<&'a str> {
-    text.split(start).skip(1).filter_map(|rest| rest.split_whitespace().next()).collect()
+fn words_after<'a>(text: &'a str, marker: &str) -> Vec<&'a str> {
+    text.split(marker).skip(1).filter_map(|rest| rest.split_whitespace().next()).collect()
 }
 
 #[test]
-fn alerts_and_dashboards_are_about_metrics_that_there_are() {
+fn alerts_and_dashboards_use_only_documented_metrics() {
     for folder in ["alerts", "dashboards"] {
-        let text = files(folder);
+        let text = read_chart_files(folder);
         let is_name = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
         let names = text.split(|c| !is_name(c)).filter(|word| word.starts_with("heliograph_"));
         let names: BTreeSet<&str> = names.collect();
         assert!(names.len() > 20, "{names:?}");
         for name in names {
-            let base = ["_sum", "_count", "_bucket"].iter().find_map(|end| name.strip_suffix(end));
+            let base =
+                ["_sum", "_count", "_bucket"].iter().find_map(|suffix| name.strip_suffix(suffix));
             let row = format!("\n| `{}` | ", base.unwrap_or(name));
-            assert!(REFERENCE.contains(&row), "{name} in {folder}");
+            assert!(METRICS_REFERENCE.contains(&row), "{name} in {folder}");
         }
     }
 }
 
 #[test]
-fn each_alert_has_a_runbook() {
-    let rules = files("alerts");
+fn every_alert_links_to_its_runbook() {
+    let rules = read_chart_files("alerts");
     let alerts = words_after(&rules, "- alert: ");
     let sections = words_after(RUNBOOKS, "\n## ");
     assert_eq!(BTreeSet::from_iter(&alerts), BTreeSet::from_iter(&sections));
     assert_eq!(alerts.len(), sections.len(), "one is there twice");
-    let named = words_after(&rules, "runbook: ");
+    let links = words_after(&rules, "runbook: ");
     let expected = alerts.iter().map(|name| format!("docs/runbooks.md#{}", name.to_lowercase()));
-    assert_eq!(named, expected.collect::<Vec<_>>());
+    assert_eq!(links, expected.collect::<Vec<_>>());
 }
 
 /// Adds the tests below `dir`, and the faults of the chaos profiles there.
@@ -58,7 +59,7 @@ fn find_drills(dir: &Path, drills: &mut BTreeSet<String>) {
             let text = fs::read_to_string(path).unwrap();
             let kinds = words_after(&text, "kind = ").into_iter();
             drills.extend(kinds.map(|kind| kind.trim_matches(['"', ',']).to_owned()));
-        } else if path.extension().is_some_and(|ending| ending == "rs") {
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
             let text = fs::read_to_string(path).unwrap().replace("#[tokio::test", "#[test");
             let tests = text.split("#[test").skip(1);
             let names = tests.filter_map(|test| test.split_once("fn ")?.1.split('(').next());
@@ -68,7 +69,7 @@ fn find_drills(dir: &Path, drills: &mut BTreeSet<String>) {
 }
 
 #[test]
-fn each_runbook_names_drills_that_exist() {
+fn every_runbook_names_existing_drills() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let mut drills = BTreeSet::new();
     for folder in ["api", "chaos-tests", "cluster", "node"] {
@@ -88,7 +89,7 @@ fn each_runbook_names_drills_that_exist() {
 
 #[test]
 fn commands_in_alerts_and_runbooks_exist() {
-    let rules = files("alerts");
+    let rules = read_chart_files("alerts");
     let spans = [&rules, RUNBOOKS].into_iter().flat_map(|text| text.split('`'));
     let commands: BTreeSet<&str> =
         spans.filter_map(|span| span.strip_prefix("heliograph ")).collect();
@@ -108,7 +109,7 @@ fn commands_in_alerts_and_runbooks_exist() {
 }
 
 #[test]
-fn alerts_fire_when_they_should() {
+fn alert_rules_pass_promtool_tests() {
     let test = Command::new("promtool")
         .args(["test", "rules", "tests/repository/alerts.yaml"])
         .current_dir(env!("CARGO_MANIFEST_DIR"))

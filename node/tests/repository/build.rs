@@ -3,11 +3,11 @@
 use std::{collections::BTreeSet, process::Command};
 
 /// The libraries that a command with these arguments builds, each with its features.
-fn libraries(arguments: &[&str]) -> BTreeSet<String> {
+fn resolved_dependencies(args: &[&str]) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
         .args(["tree", "--offline", "--locked", "--prefix", "none"])
         .args(["--format", "{p} [{f}]"])
-        .args(arguments)
+        .args(args)
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
         .output()
         .unwrap();
@@ -19,28 +19,28 @@ fn libraries(arguments: &[&str]) -> BTreeSet<String> {
 }
 
 #[test]
-fn each_library_is_built_once() {
+fn dependencies_have_same_features_in_every_build() {
     // With what build scripts and macros use, and without.
-    let both = |arguments: &[&str], edges: &str| {
+    let resolve = |args: &[&str], edges: &str| {
         [format!("{edges},build"), format!("{edges},no-proc-macro")]
-            .map(|edges| libraries(&[arguments, &["--edges", &edges]].concat()))
+            .map(|edges| resolved_dependencies(&[args, &["--edges", &edges]].concat()))
     };
-    let [all, linked] = both(&["--workspace"], "normal,dev");
+    let [all, linked] = resolve(&["--workspace"], "normal,dev");
     assert!(all.len() > linked.len() && linked.len() > 100, "{all:?}");
-    let missing = |what: &str, arguments: &[&str], edges: &str| {
-        let [used, own] = both(arguments, edges);
+    let assert_unified = |label: &str, args: &[&str], edges: &str| {
+        let [used, own_linked] = resolve(args, edges);
         // What is linked into no program is built in another way for build scripts and macros.
-        let is_other = |library: &&String| {
-            !all.contains(*library) || linked.contains(*library) && !own.contains(*library)
+        let is_rebuilt = |library: &&String| {
+            !all.contains(*library) || linked.contains(*library) && !own_linked.contains(*library)
         };
-        let others: Vec<_> = used.iter().filter(is_other).collect();
+        let rebuilt: Vec<_> = used.iter().filter(is_rebuilt).collect();
         assert!(
-            others.is_empty(),
-            "{what} builds these anew; name them and their features in .cargo/features: {others:#?}"
+            rebuilt.is_empty(),
+            "{label} builds these anew; name them and their features in .cargo/features: {rebuilt:#?}"
         );
     };
-    missing("cargo run", &[], "normal");
-    for (package, _) in crate::layers::EDGES {
-        missing(package, &["--package", package], "normal,dev");
+    assert_unified("cargo run", &[], "normal");
+    for (package, _) in crate::layers::ALLOWED_DEPENDENCIES {
+        assert_unified(package, &["--package", package], "normal,dev");
     }
 }

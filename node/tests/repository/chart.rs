@@ -10,16 +10,16 @@ use crate::template::render;
 
 const VALUES: &str = include_str!("../../../helm/heliograph/values.yaml");
 const SCHEMA: &str = include_str!("../../../helm/heliograph/values.schema.json");
-const CONFIG: &str = include_str!("../../../helm/heliograph/templates/configmap.yaml");
-const CHART: &str = include_str!("../../../helm/heliograph/Chart.yaml");
-const OPERATIONS: &str = include_str!("../../../docs/operations.md");
+const CONFIGMAP_TEMPLATE: &str = include_str!("../../../helm/heliograph/templates/configmap.yaml");
+const CHART_YAML: &str = include_str!("../../../helm/heliograph/Chart.yaml");
+const OPERATIONS_GUIDE: &str = include_str!("../../../docs/operations.md");
 
 /// The chart's values: YAML that is indented by two, each value on its line.
 fn values() -> Value {
     let mut values = json!({});
     let mut path = Vec::new();
-    let is_text = |line: &&str| !line.is_empty() && !line.trim_start().starts_with('#');
-    for line in VALUES.lines().filter(is_text) {
+    let is_content = |line: &&str| !line.is_empty() && !line.trim_start().starts_with('#');
+    for line in VALUES.lines().filter(is_content) {
         let (key, value) = line.trim_start().split_once(':').unwrap();
         path.truncate((line.len() - line.trim_start().len()) / 2);
         let parent = path.iter().fold(&mut values, |parent, key| &mut parent[key]);
@@ -37,14 +37,15 @@ fn keys(value: &Value, is_schema: bool) -> BTreeSet<String> {
     let children = if is_schema { &value["properties"] } else { value };
     let children = children.as_object().into_iter().flatten();
     let keys = children.flat_map(|(key, value)| {
-        let below = keys(value, is_schema).into_iter().map(move |below| format!("{key}.{below}"));
-        std::iter::once(key.clone()).chain(below)
+        let nested =
+            keys(value, is_schema).into_iter().map(move |nested| format!("{key}.{nested}"));
+        std::iter::once(key.clone()).chain(nested)
     });
     keys.collect()
 }
 
 #[test]
-fn values_and_schema_have_the_same_keys() {
+fn values_and_schema_have_same_keys() {
     let mut schema = keys(&serde_json::from_str(SCHEMA).unwrap(), true);
     // Helm's own.
     assert!(schema.remove("global"));
@@ -56,19 +57,19 @@ fn values_and_schema_have_the_same_keys() {
 
 fn heliograph(dir: &Path, args: &[&str]) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_heliograph"));
-    let done = command.args(args).current_dir(dir).output().unwrap();
-    assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+    let output = command.args(args).current_dir(dir).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 /// All that the chart mounts, for one node.
-fn mounted() -> TempDir {
+fn create_mounts() -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     heliograph(dir.path(), &["init-tls", "--dir", "tls", "--node", "1=127.0.0.1"]);
     fs::create_dir(dir.path().join("client")).unwrap();
-    for (made, mounted) in [("node-1", "tls/node"), ("node-1-https", "client/tls")] {
+    for (source, target) in [("node-1", "tls/node"), ("node-1-https", "client/tls")] {
         for kind in ["crt", "key"] {
             let path = |name: &str| dir.path().join(format!("{name}.{kind}"));
-            fs::copy(path(&format!("tls/{made}")), path(mounted)).unwrap();
+            fs::copy(path(&format!("tls/{source}")), path(target)).unwrap();
         }
     }
     for (path, text) in [
@@ -87,21 +88,21 @@ fn mounted() -> TempDir {
 }
 
 /// Has a node check the configuration that the chart makes of these values.
-fn check(dir: &TempDir, values: &Value) {
+fn assert_config_valid(dir: &TempDir, values: &Value) {
     // Whom it forms a cluster with `init-tls` said already.
-    let roster = fs::read_to_string(dir.path().join("tls/cluster.toml")).unwrap();
-    let roster = roster.replace("[cluster]", "[cluster]\nreplicas = 1");
-    let template = &CONFIG[CONFIG.find("    [peer]").unwrap()..];
+    let cluster_toml = fs::read_to_string(dir.path().join("tls/cluster.toml")).unwrap();
+    let cluster_toml = cluster_toml.replace("[cluster]", "[cluster]\nreplicas = 1");
+    let template = &CONFIGMAP_TEMPLATE[CONFIGMAP_TEMPLATE.find("    [peer]").unwrap()..];
     let sections = render(template, values).replace("/etc/heliograph/", "");
-    let config = format!("{roster}\n[node]\nid = 1\ndata-dir = \"data\"\n{sections}");
+    let config = format!("{cluster_toml}\n[node]\nid = 1\ndata-dir = \"data\"\n{sections}");
     fs::write(dir.path().join("heliograph.toml"), config).unwrap();
     heliograph(dir.path(), &["serve", "--check", "--config", "heliograph.toml"]);
 }
 
 #[test]
-fn a_node_takes_what_the_chart_makes_of_its_values() {
-    let (dir, mut values) = (mounted(), values());
-    check(&dir, &values);
+fn rendered_config_passes_serve_check() {
+    let (dir, mut values) = (create_mounts(), values());
+    assert_config_valid(&dir, &values);
     for (key, value) in [
         ("/client/registration", json!("closed")),
         ("/client/acknowledgement", json!("explicit")),
@@ -139,33 +140,34 @@ fn a_node_takes_what_the_chart_makes_of_its_values() {
         { "issuer": "https://id.example.org", "audience": "a", "keysUrl": "https://id.example.org/k" },
         { "issuer": "school", "audience": "a", "secretName": "school" },
     ]);
-    check(&dir, &values);
+    assert_config_valid(&dir, &values);
     values["acme"] = json!({
         "names": ["relay.example.org"],
         "contact": "admin@example.org",
         "directory": "https://acme.example.org/directory",
         "http": true,
     });
-    check(&dir, &values);
+    assert_config_valid(&dir, &values);
 }
 
 #[test]
-fn the_chart_has_the_version_of_the_binary() {
+fn chart_app_version_matches_binary() {
     let expected = format!("appVersion: \"{}\"", env!("CARGO_PKG_VERSION"));
-    assert!(CHART.contains(&expected), "{CHART}");
+    assert!(CHART_YAML.contains(&expected), "{CHART_YAML}");
 }
 
 /// What an operator may want to say differs from one to the next: the chart has a value for each such key.
 #[test]
-fn who_runs_it_and_what_it_is_for_are_values() {
+fn chart_exposes_all_operator_and_frontend_config_keys() {
     for section in ["operator", "push", "calls", "mesh", "mesh.billing", "mosaic"] {
-        let (_, text) = CONFIG.split_once(&format!("    [{section}]\n")).unwrap();
+        let (_, text) = CONFIGMAP_TEMPLATE.split_once(&format!("    [{section}]\n")).unwrap();
         let text = text.split("\n    [").next().unwrap();
         let row = format!("\n| `{section}.");
-        let documented = OPERATIONS.split(&row).skip(1).filter_map(|row| row.split('`').next());
+        let documented =
+            OPERATIONS_GUIDE.split(&row).skip(1).filter_map(|row| row.split('`').next());
         let missing: Vec<&str> = documented
             .filter(|key| !key.contains('.') && !text.contains(&format!("    {key} = ")))
-            .filter(|key| !CONFIG.contains(&format!("    [[{section}.{key}]]\n")))
+            .filter(|key| !CONFIGMAP_TEMPLATE.contains(&format!("    [[{section}.{key}]]\n")))
             .collect();
         assert_eq!(missing, [""; 0], "{section}");
     }

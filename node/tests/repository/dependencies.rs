@@ -5,20 +5,20 @@ use std::process::Command;
 use serde_json::Value;
 use spdx::{Expression, ParseMode};
 
-struct Rules {
+struct Policy {
     licenses: Vec<spdx::Licensee>,
     banned: Vec<String>,
     registries: Vec<String>,
 }
 
-fn rules(deny: &str) -> Rules {
+fn parse_policy(deny: &str) -> Policy {
     let deny: toml::Table = deny.parse().unwrap();
     let strings = |value: &toml::Value| {
         let items = value.as_array().unwrap().iter();
         items.map(|item| item.as_str().unwrap().to_owned()).collect::<Vec<_>>()
     };
     let banned = deny["bans"]["deny"].as_array().unwrap().iter();
-    Rules {
+    Policy {
         licenses: strings(&deny["licenses"]["allow"])
             .iter()
             .map(|license| spdx::Licensee::parse(license).unwrap())
@@ -29,14 +29,14 @@ fn rules(deny: &str) -> Rules {
 }
 
 /// What is wrong with a package, in words.
-fn violation(rules: &Rules, package: &Value) -> Option<String> {
+fn violation(policy: &Policy, package: &Value) -> Option<String> {
     let name = package["name"].as_str().unwrap();
-    if rules.banned.iter().any(|banned| banned == name) {
+    if policy.banned.iter().any(|banned| banned == name) {
         return Some(format!("{name} is banned"));
     }
     // Crates of the workspace have no source.
     if let Some(source) = package["source"].as_str()
-        && !rules.registries.iter().any(|r| source == format!("registry+{r}"))
+        && !policy.registries.iter().any(|r| source == format!("registry+{r}"))
     {
         return Some(format!("{name} comes from {source}"));
     }
@@ -47,7 +47,7 @@ fn violation(rules: &Rules, package: &Value) -> Option<String> {
         return Some(format!("{name} has the license {license}, which cannot be read"));
     };
     let allowed =
-        expression.evaluate(|required| rules.licenses.iter().any(|l| l.satisfies(required)));
+        expression.evaluate(|required| policy.licenses.iter().any(|l| l.satisfies(required)));
     (!allowed).then(|| format!("{name} has the license {license}"))
 }
 
@@ -69,52 +69,52 @@ fn packages() -> Vec<Value> {
 
 #[test]
 fn all_dependencies_are_allowed() {
-    let rules = rules(include_str!("../../../deny.toml"));
+    let policy = parse_policy(include_str!("../../../deny.toml"));
     let packages = packages();
     assert!(packages.len() > 100, "cargo metadata answered {} packages", packages.len());
     let violations: Vec<String> =
-        packages.iter().filter_map(|package| violation(&rules, package)).collect();
+        packages.iter().filter_map(|package| violation(&policy, package)).collect();
     assert_eq!(violations, Vec::<String>::new());
 }
 
 #[test]
-fn what_is_not_allowed_is_found() {
-    let rules = rules(include_str!("../../../deny.toml"));
+fn policy_rejects_bad_license_source_and_banned_crate() {
+    let policy = parse_policy(include_str!("../../../deny.toml"));
     let index = "registry+https://github.com/rust-lang/crates.io-index";
-    let found = |name: &str, source: &str, license: Option<&str>| {
+    let check = |name: &str, source: &str, license: Option<&str>| {
         let package = serde_json::json!({ "name": name, "source": source, "license": license });
-        violation(&rules, &package)
+        violation(&policy, &package)
     };
-    assert_eq!(found("a", index, Some("MIT OR GPL-3.0")), None);
-    assert_eq!(found("a", index, Some("MIT/Apache-2.0")), None);
+    assert_eq!(check("a", index, Some("MIT OR GPL-3.0")), None);
+    assert_eq!(check("a", index, Some("MIT/Apache-2.0")), None);
     assert_eq!(
-        found("a", index, Some("MIT AND GPL-3.0")).unwrap(),
+        check("a", index, Some("MIT AND GPL-3.0")).unwrap(),
         "a has the license MIT AND GPL-3.0"
     );
-    assert_eq!(found("a", index, None).unwrap(), "a names no license");
-    assert_eq!(found("openssl", index, Some("MIT")).unwrap(), "openssl is banned");
+    assert_eq!(check("a", index, None).unwrap(), "a names no license");
+    assert_eq!(check("openssl", index, Some("MIT")).unwrap(), "openssl is banned");
     let git = "git+https://example.org/a";
-    assert_eq!(found("a", git, Some("MIT")).unwrap(), format!("a comes from {git}"));
+    assert_eq!(check("a", git, Some("MIT")).unwrap(), format!("a comes from {git}"));
 }
 
 /// Of the crates of those names on the registry one takes 26 MiB of every node, one nine seconds of every build.
 #[test]
-fn stand_ins_take_the_place_of_their_namesakes() {
+fn patched_crates_replace_registry_versions() {
     let packages = packages();
     for name in ["base2histogram", "rmqtt-utils"] {
-        let namesakes = packages.iter().filter(|package| package["name"] == name);
-        let sources: Vec<_> = namesakes.map(|package| &package["source"]).collect();
+        let matching = packages.iter().filter(|package| package["name"] == name);
+        let sources: Vec<_> = matching.map(|package| &package["source"]).collect();
         assert_eq!(sources, [&Value::Null], "{name}");
     }
 }
 
 #[test]
-fn the_rust_that_the_readme_asks_for_builds_all_dependencies() {
-    let ours = env!("CARGO_PKG_RUST_VERSION");
-    assert!(include_str!("../../../README.md").contains(&format!("Rust ({ours} or later)")));
+fn documented_msrv_satisfies_all_dependencies() {
+    let msrv = env!("CARGO_PKG_RUST_VERSION");
+    assert!(include_str!("../../../README.md").contains(&format!("Rust ({msrv} or later)")));
     let minor = |version: &str| version.split('.').nth(1).unwrap().parse::<u32>().unwrap();
     for package in packages() {
-        let needed = package["rust_version"].as_str().unwrap_or(ours);
-        assert!(minor(needed) <= minor(ours), "{} needs Rust {needed}", package["name"]);
+        let needed = package["rust_version"].as_str().unwrap_or(msrv);
+        assert!(minor(needed) <= minor(msrv), "{} needs Rust {needed}", package["name"]);
     }
 }

@@ -12,51 +12,52 @@ use std::{
 
 use serde_json::{Value, json};
 
-const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../helm/heliograph");
-const PACKAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/strangers/python");
+const CHART_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../helm/heliograph");
+const PYTHON_PACKAGES_DIR: &str =
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../target/strangers/python");
 /// The oldest Kubernetes that the chart is for, and the newest that the check knows.
-const KUBERNETES: [&str; 2] = ["1.28", "1.37"];
+const KUBERNETES_VERSIONS: [&str; 2] = ["1.28", "1.37"];
 /// What is not Kubernetes' own, and has no schema there.
-const OTHERS: [&str; 2] = ["gateway.networking.k8s.io/", "monitoring.coreos.com/"];
+const CRD_API_GROUPS: [&str; 2] = ["gateway.networking.k8s.io/", "monitoring.coreos.com/"];
 
 /// Runs a program with the packages; none where it is not there.
-fn run(program: &str, arguments: &[&str]) -> Option<Output> {
-    let with = |variable: &str, first: PathBuf| {
-        let more = env::var_os(variable).unwrap_or_default();
-        env::join_paths([first].into_iter().chain(env::split_paths(&more))).unwrap()
+fn run(program: &str, args: &[&str]) -> Option<Output> {
+    let prepend_path = |variable: &str, first: PathBuf| {
+        let existing = env::var_os(variable).unwrap_or_default();
+        env::join_paths([first].into_iter().chain(env::split_paths(&existing))).unwrap()
     };
-    let ran = Command::new(program)
-        .args(arguments)
-        .env("PATH", with("PATH", Path::new(PACKAGES).join("bin")))
-        .env("PYTHONPATH", with("PYTHONPATH", PACKAGES.into()))
+    let result = Command::new(program)
+        .args(args)
+        .env("PATH", prepend_path("PATH", Path::new(PYTHON_PACKAGES_DIR).join("bin")))
+        .env("PYTHONPATH", prepend_path("PYTHONPATH", PYTHON_PACKAGES_DIR.into()))
         .output();
-    ran.inspect_err(|error| eprintln!("skipped: there is no {program}: {error}")).ok()
+    result.inspect_err(|error| eprintln!("skipped: there is no {program}: {error}")).ok()
 }
 
-fn text(output: &Output) -> String {
+fn combined_output(output: &Output) -> String {
     [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes)).concat()
 }
 
 /// What the chart makes of these values, beside an id; none without `helm`.
-fn made(values: &Value) -> Option<Result<String, String>> {
+fn render_chart(values: &Value) -> Option<Result<String, String>> {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("values.yaml");
     // JSON is YAML.
     fs::write(&file, values.to_string()).unwrap();
     let id = format!("clusterId={}", "ab".repeat(16));
     let values = ["--set", &id, "--values", file.to_str().unwrap()];
-    let output = run("helm", &[&["template", "heliograph", CHART], &values[..]].concat())?;
+    let output = run("helm", &[&["template", "heliograph", CHART_DIR], &values[..]].concat())?;
     if output.status.success() {
         // It also looks at what is said after an installation.
-        let lint = run("helm", &[&["lint", "--strict", CHART], &values[..]].concat())?;
-        assert!(lint.status.success(), "{}", text(&lint));
+        let lint = run("helm", &[&["lint", "--strict", CHART_DIR], &values[..]].concat())?;
+        assert!(lint.status.success(), "{}", combined_output(&lint));
         return Some(Ok(String::from_utf8(output.stdout).unwrap()));
     }
-    Some(Err(text(&output)))
+    Some(Err(combined_output(&output)))
 }
 
 /// All that can be on at once.
-fn everything() -> Value {
+fn all_features_values() -> Value {
     json!({
         "client": { "publicUrl": "https://relay.example.org", "trustedProxies": ["10.0.0.0/8"] },
         "calls": { "turnUrls": ["turn:turn.example.org:3478"], "turnSecretName": "turn" },
@@ -107,8 +108,9 @@ fn with_certificate(mut values: Value, key: &str, value: Value) -> Value {
 }
 
 /// Each pod and each container is as Kubernetes' standard "restricted" wants it, and volumes outlive their pods.
-fn assert_restricted_and_retained(made: &str) {
-    let count = |start: &str| made.lines().filter(|line| line.trim().starts_with(start)).count();
+fn assert_restricted_and_retained(rendered: &str) {
+    let count =
+        |prefix: &str| rendered.lines().filter(|line| line.trim().starts_with(prefix)).count();
     let (pods, containers) = (count("containers:"), count("image:"));
     assert!(pods > 0 && containers >= pods);
     for (line, times) in [
@@ -125,24 +127,24 @@ fn assert_restricted_and_retained(made: &str) {
 }
 
 #[test]
-fn kubernetes_takes_what_the_chart_makes() {
+fn rendered_manifests_pass_kubernetes_validation() {
     let acme = json!({ "names": ["relay.example.org"], "http": true });
-    let mut client = everything()["client"].clone();
+    let mut client = all_features_values()["client"].clone();
     client["tlsSecretName"] = json!("relay");
     let all_values = [
         json!({}),
-        everything(),
-        with_certificate(everything(), "acme", acme),
-        with_certificate(everything(), "client", client),
+        all_features_values(),
+        with_certificate(all_features_values(), "acme", acme),
+        with_certificate(all_features_values(), "client", client),
     ];
     let dir = tempfile::tempdir().unwrap();
     let mut files = Vec::new();
     for (index, values) in all_values.iter().enumerate() {
-        let Some(made) = made(values) else { return };
+        let Some(rendered) = render_chart(values) else { return };
         let file = dir.path().join(format!("{index}.yaml"));
-        let made = made.unwrap();
-        assert_restricted_and_retained(&made);
-        fs::write(&file, made).unwrap();
+        let rendered = rendered.unwrap();
+        assert_restricted_and_retained(&rendered);
+        fs::write(&file, rendered).unwrap();
         files.push(file.to_str().unwrap().to_owned());
     }
     let package = run("python3", &["-c", "import kubernetes_validate"]);
@@ -151,27 +153,28 @@ fn kubernetes_takes_what_the_chart_makes() {
         return;
     }
     let files: Vec<&str> = files.iter().map(String::as_str).collect();
-    let versions = KUBERNETES.iter().flat_map(|version| ["-k", version]);
-    let arguments = ["-m", "kubernetes_validate", "--strict"].into_iter().chain(versions);
-    let checked = run("python3", &arguments.chain(files.iter().copied()).collect::<Vec<_>>());
+    let versions = KUBERNETES_VERSIONS.iter().flat_map(|version| ["-k", version]);
+    let args = ["-m", "kubernetes_validate", "--strict"].into_iter().chain(versions);
+    let checked = run("python3", &args.chain(files.iter().copied()).collect::<Vec<_>>());
     let checked = checked.unwrap();
-    let said = text(&checked);
-    assert!(checked.status.success(), "{said}");
-    let passed = said.matches("passed for resource statefulset/").count();
-    assert_eq!(passed, files.len() * KUBERNETES.len(), "{said}");
-    let unknown = said.lines().filter(|line| line.contains("find schema"));
-    let ours = unknown.filter(|line| !OTHERS.iter().any(|other| line.contains(other)));
-    assert_eq!(ours.collect::<Vec<_>>(), [""; 0]);
+    let printed = combined_output(&checked);
+    assert!(checked.status.success(), "{printed}");
+    let passed = printed.matches("passed for resource statefulset/").count();
+    assert_eq!(passed, files.len() * KUBERNETES_VERSIONS.len(), "{printed}");
+    let unknown = printed.lines().filter(|line| line.contains("find schema"));
+    let unexpected =
+        unknown.filter(|line| !CRD_API_GROUPS.iter().any(|other| line.contains(other)));
+    assert_eq!(unexpected.collect::<Vec<_>>(), [""; 0]);
 }
 
 #[test]
-fn the_chart_refuses_what_would_not_work() {
+fn chart_rejects_invalid_values() {
     let proxied = json!({ "publicUrl": "https://relay.example.org" });
     let turn = json!({ "turnUrls": ["turn:turn.example.org:3478"] });
-    let both = json!({ "tlsSecretName": "relay" });
+    let with_tls_secret = json!({ "tlsSecretName": "relay" });
     let names = json!({ "names": ["relay.example.org"] });
-    let open = json!({ "secretName": "admin", "service": { "enabled": true } });
-    for (values, said) in [
+    let exposed_admin = json!({ "secretName": "admin", "service": { "enabled": true } });
+    for (values, expected) in [
         (json!({ "nodes": 2 }), "raise nodes, or lower replicas"),
         (json!({ "nodes": 4, "replicas": 4 }), "must be 1, 3 or 5"),
         (json!({ "calls": turn }), "name the secret that the TURN servers have"),
@@ -179,9 +182,9 @@ fn the_chart_refuses_what_would_not_work() {
             json!({ "mesh": { "billing": { "url": "https://a.example" } } }),
             "mesh.billing.secretName",
         ),
-        (json!({ "client": both, "acme": names }), "leave one of them empty"),
+        (json!({ "client": with_tls_secret, "acme": names }), "leave one of them empty"),
         (json!({ "admin": { "service": { "enabled": true } } }), "needs admin.secretName"),
-        (json!({ "admin": open, "acme": names }), "leave admin.service.enabled false"),
+        (json!({ "admin": exposed_admin, "acme": names }), "leave admin.service.enabled false"),
         (json!({ "backup": { "schedule": "@daily" } }), "backup.keysClaimName"),
         (json!({ "ingress": { "enabled": true } }), "set the address that clients use"),
         (json!({ "ingress": { "enabled": true }, "client": proxied }), "client.trustedProxies"),
@@ -192,43 +195,57 @@ fn the_chart_refuses_what_would_not_work() {
         (json!({ "colour": "red" }), "colour is not allowed"),
         (json!({ "admin": { "service": { "colour": "red" } } }), "colour is not allowed"),
     ] {
-        let Some(made) = made(&values) else { return };
-        let refusal = made.expect_err(&values.to_string());
-        assert!(refusal.contains(said), "{values}: {refusal}");
+        let Some(rendered) = render_chart(&values) else { return };
+        let error = rendered.expect_err(&values.to_string());
+        assert!(error.contains(expected), "{values}: {error}");
     }
     for id in ["", "ab", "the id of the cluster, as it is read"] {
         let id = format!("clusterId={id}");
-        let Some(output) = run("helm", &["template", CHART, "--set-literal", &id]) else { return };
-        assert!(text(&output).contains("take the id from the cluster.toml"), "{}", text(&output));
+        let Some(output) = run("helm", &["template", CHART_DIR, "--set-literal", &id]) else {
+            return;
+        };
+        assert!(
+            combined_output(&output).contains("take the id from the cluster.toml"),
+            "{}",
+            combined_output(&output)
+        );
     }
 }
 
 #[test]
-fn a_nodes_claim_is_in_the_zone_that_the_cluster_is_told() {
-    let Some(made) = made(&json!({ "zones": everything()["zones"] })) else { return };
-    let made = made.unwrap();
+fn volume_claim_matches_configured_node_zone() {
+    let Some(rendered) = render_chart(&json!({ "zones": all_features_values()["zones"] })) else {
+        return;
+    };
+    let rendered = rendered.unwrap();
     for (node, zone, class) in [(1, "east", "e"), (2, "west", "w"), (3, "east", "e")] {
-        let member = made.lines().find(|line| line.contains(&format!("{{ id = {node},"))).unwrap();
+        let member =
+            rendered.lines().find(|line| line.contains(&format!("{{ id = {node},"))).unwrap();
         assert!(member.contains(&format!("zone = \"{zone}\"")), "{member}");
         let name = format!("name: data-heliograph-{node}\n");
-        let claim = made.split("\n---\n").find(|part| part.contains(&name)).unwrap();
+        let claim = rendered.split("\n---\n").find(|part| part.contains(&name)).unwrap();
         assert!(claim.contains(&format!("storageClassName: \"{class}\"")), "{claim}");
         assert!(claim.contains("helm.sh/resource-policy: keep"), "{claim}");
     }
 }
 
 #[test]
-fn no_upgrade_restores() {
+fn chart_rejects_restore_on_upgrade() {
     let id = "ab".repeat(16);
     let values = format!("clusterId={id},restore.from=s3://a/b,restore.keysSecretName=k");
-    let Some(output) = run("helm", &["template", CHART, "--is-upgrade", "--set", &values]) else {
+    let Some(output) = run("helm", &["template", CHART_DIR, "--is-upgrade", "--set", &values])
+    else {
         return;
     };
-    assert!(text(&output).contains("for `helm install` alone"), "{}", text(&output));
+    assert!(
+        combined_output(&output).contains("for `helm install` alone"),
+        "{}",
+        combined_output(&output)
+    );
 }
 
 /// As much of Kubernetes as tells that five nodes run; answers its address.
-fn kubernetes_with_five_nodes() -> String {
+fn start_fake_api_server() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
     thread::spawn(move || {
@@ -252,10 +269,11 @@ fn kubernetes_with_five_nodes() -> String {
 }
 
 #[test]
-fn the_chart_ends_no_node_that_is_not_said_to_be_removed() {
-    let kubernetes = kubernetes_with_five_nodes();
-    let live = ["--dry-run=server", "--kubeconfig=/dev/null", "--kube-apiserver", &kubernetes];
-    for (values, refusal) in [
+fn chart_rejects_scale_down_without_removed_nodes() {
+    let kubernetes = start_fake_api_server();
+    let server_args =
+        ["--dry-run=server", "--kubeconfig=/dev/null", "--kube-apiserver", &kubernetes];
+    for (values, error) in [
         ("nodes=5", None),
         ("nodes=6", None),
         ("nodes=4", Some("cluster remove 5")),
@@ -264,70 +282,74 @@ fn the_chart_ends_no_node_that_is_not_said_to_be_removed() {
         ("nodes=5,removedNodes={5}", Some("take it out there")),
     ] {
         let values = format!("clusterId={},{values}", "ab".repeat(16));
-        let command = ["template", "heliograph", CHART, "-n", "relay", "--set", &values];
-        let Some(output) = run("helm", &[&command[..], &live].concat()) else { return };
-        let said = text(&output);
-        assert_eq!(output.status.success(), refusal.is_none(), "{values}: {said}");
-        assert!(refusal.is_none_or(|refusal| said.contains(refusal)), "{values}: {said}");
+        let command = ["template", "heliograph", CHART_DIR, "-n", "relay", "--set", &values];
+        let Some(output) = run("helm", &[&command[..], &server_args].concat()) else { return };
+        let printed = combined_output(&output);
+        assert_eq!(output.status.success(), error.is_none(), "{values}: {printed}");
+        assert!(error.is_none_or(|error| printed.contains(error)), "{values}: {printed}");
     }
 }
 
 /// `helm test` runs in an image that has no shell: each container is one command of ours.
 #[test]
-fn commands_of_the_charts_own_test_are_understood() {
-    let Some(made) = made(&everything()) else { return };
-    let made = made.unwrap();
-    let commands = made.lines().filter_map(|line| line.trim().strip_prefix("args: "));
+fn chart_container_commands_are_accepted_by_cli() {
+    let Some(rendered) = render_chart(&all_features_values()) else { return };
+    let rendered = rendered.unwrap();
+    let commands = rendered.lines().filter_map(|line| line.trim().strip_prefix("args: "));
     let commands = commands.map(|line| serde_json::from_str::<Vec<String>>(line).unwrap());
     let commands: Vec<_> = commands.filter(|command| command[0] != "serve").collect();
     assert_eq!(commands.len(), 6, "a restore, a backup, one a node, and one that receives");
     let dir = tempfile::tempdir().unwrap();
     for command in commands {
-        let here =
+        let localize =
             |argument: &String| argument.replace("/keys/", &format!("{}/", dir.path().display()));
         let heliograph = Command::new(env!("CARGO_BIN_EXE_heliograph"))
-            .args(command.iter().map(here))
+            .args(command.iter().map(localize))
             .output()
             .unwrap();
         // It gets as far as what the pod has.
-        let lacks = match &*command[0] {
+        let expected_error = match &*command[0] {
             "backup" => "--url",
             "restore" => "/etc/heliograph/heliograph.toml",
             _ => "cannot read /tls/client-ca.crt",
         };
-        assert!(text(&heliograph).contains(lacks), "{}", text(&heliograph));
+        assert!(
+            combined_output(&heliograph).contains(expected_error),
+            "{}",
+            combined_output(&heliograph)
+        );
     }
 }
 
 #[test]
-fn acme_challenges_reach_pods_that_have_no_certificate_yet() {
+fn readiness_probe_excludes_certificate_with_acme() {
     let acme = json!({ "acme": { "names": ["relay.example.org"] } });
     for (values, is_excluded) in [(acme, true), (json!({}), false)] {
-        let Some(made) = made(&values) else { return };
-        assert_eq!(made.unwrap().contains("/readyz?exclude=certificate"), is_excluded);
+        let Some(rendered) = render_chart(&values) else { return };
+        assert_eq!(rendered.unwrap().contains("/readyz?exclude=certificate"), is_excluded);
     }
 }
 
 /// A default in the nodes' configuration would be reported as drift after `cluster set`.
 #[test]
-fn chart_writes_cluster_settings_only_if_they_are_set() {
+fn chart_writes_cluster_settings_only_when_set() {
     let set = json!({
         "client": { "registration": "open", "acknowledgement": "pong" },
         "push": { "enabled": true },
         "calls": { "stunUrls": [], "turnUrls": [] },
     });
     for (values, is_written) in [(json!({}), false), (set, true)] {
-        let Some(made) = made(&values) else { return };
-        let made = made.unwrap();
+        let Some(rendered) = render_chart(&values) else { return };
+        let rendered = rendered.unwrap();
         for key in ["registration", "acknowledgement", "enabled", "stun-urls", "turn-urls"] {
-            assert_eq!(made.contains(&format!("    {key} = ")), is_written, "{key}");
+            assert_eq!(rendered.contains(&format!("    {key} = ")), is_written, "{key}");
         }
     }
 }
 
 #[test]
-fn notes_do_not_claim_that_values_are_in_force() {
-    let notes = fs::read_to_string(Path::new(CHART).join("templates/NOTES.txt")).unwrap();
+fn notes_do_not_claim_values_are_applied() {
+    let notes = fs::read_to_string(Path::new(CHART_DIR).join("templates/NOTES.txt")).unwrap();
     assert!(!notes.contains("each mailbox on"), "{notes}");
     assert!(notes.contains("existing cluster") && notes.contains("heliograph doctor"), "{notes}");
 }

@@ -11,12 +11,12 @@ use std::{
 use serde_json::Value;
 
 /// What a door uses. The client is for its tests.
-const DOOR: &[&str] =
+const FRONTEND_DEPENDENCIES: &[&str] =
     &["heliograph-client", "heliograph-contracts", "heliograph-server", "heliograph-websocket"];
 
 /// Which crates of the workspace each may use. `chaos-tests` drives the built binary and the typed
 /// client; it uses `cluster` for simulation.
-pub(crate) const EDGES: &[(&str, &[&str])] = &[
+pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     // Stand in for dependencies of openraft and rmqtt-codec; nobody here uses them.
     ("base2histogram", &[]),
     ("rmqtt-utils", &[]),
@@ -33,8 +33,8 @@ pub(crate) const EDGES: &[(&str, &[&str])] = &[
         "heliograph-client",
         &["heliograph-contracts", "heliograph-mesh-wire", "heliograph-websocket"],
     ),
-    ("heliograph-acme", DOOR),
-    ("heliograph-admin", DOOR),
+    ("heliograph-acme", FRONTEND_DEPENDENCIES),
+    ("heliograph-admin", FRONTEND_DEPENDENCIES),
     (
         "heliograph-mesh",
         &[
@@ -85,7 +85,7 @@ pub(crate) const EDGES: &[(&str, &[&str])] = &[
     ("heliograph-mosaic-client", &["heliograph-mosaic-wire"]),
     // What clients and servers say: bytes alone.
     ("heliograph-mosaic-wire", &[]),
-    ("heliograph-page", DOOR),
+    ("heliograph-page", FRONTEND_DEPENDENCIES),
     (
         "heliograph-node",
         &[
@@ -127,7 +127,7 @@ pub(crate) const EDGES: &[(&str, &[&str])] = &[
 ];
 
 /// Libraries that belong to one layer: their types show nowhere else.
-const HOMES: &[(&str, &[&str])] = &[
+const LIBRARY_OWNERS: &[(&str, &[&str])] = &[
     ("sled", &["heliograph-storage"]),
     // The protocol of the last is QUIC.
     ("quinn", &["heliograph-transport", "heliograph-server", "heliograph-mosaic-client"]),
@@ -142,9 +142,9 @@ const HOMES: &[(&str, &[&str])] = &[
 
 /// Package name to the names of what it depends on: crates of the workspace also where tests alone
 /// use them, libraries only where the product does.
-type Graph = BTreeMap<String, BTreeSet<String>>;
+type DependencyGraph = BTreeMap<String, BTreeSet<String>>;
 
-fn graph(metadata: &Value) -> Graph {
+fn dependency_graph(metadata: &Value) -> DependencyGraph {
     let names = |package: &Value| {
         let dependencies = package["dependencies"].as_array().unwrap().iter();
         dependencies
@@ -158,10 +158,11 @@ fn graph(metadata: &Value) -> Graph {
 }
 
 /// What in `graph` is not allowed, in words.
-fn violations(graph: &Graph) -> Vec<String> {
+fn violations(graph: &DependencyGraph) -> Vec<String> {
     let mut found = Vec::new();
     for (package, dependencies) in graph {
-        let Some((_, allowed)) = EDGES.iter().find(|(name, _)| name == package) else {
+        let Some((_, allowed)) = ALLOWED_DEPENDENCIES.iter().find(|(name, _)| name == package)
+        else {
             found.push(format!("{package} is in no layer"));
             continue;
         };
@@ -172,8 +173,8 @@ fn violations(graph: &Graph) -> Vec<String> {
             if graph.contains_key(dependency) && !allowed.contains(&dependency.as_str()) {
                 found.push(format!("{package} must not use {dependency}"));
             }
-            let home = HOMES.iter().find(|(library, _)| library == dependency);
-            if home.is_some_and(|(_, homes)| !homes.contains(&package.as_str())) {
+            let entry = LIBRARY_OWNERS.iter().find(|(library, _)| library == dependency);
+            if entry.is_some_and(|(_, owners)| !owners.contains(&package.as_str())) {
                 found.push(format!("{package} must not use the library {dependency}"));
             }
         }
@@ -208,52 +209,53 @@ fn cargo_run_starts_heliograph() {
 }
 
 #[test]
-fn crates_use_only_the_layers_below_them() {
-    let graph = graph(&metadata());
-    assert_eq!(graph.len(), EDGES.len(), "a crate of the list is gone");
+fn crates_depend_only_on_lower_layers() {
+    let graph = dependency_graph(&metadata());
+    assert_eq!(graph.len(), ALLOWED_DEPENDENCIES.len(), "a crate of the list is gone");
     assert_eq!(violations(&graph), Vec::<String>::new());
 }
 
 /// A door is added in one place: whatever else has to know of one is a list that somebody forgets.
 #[test]
-fn doors_are_named_in_one_place() {
+fn frontend_crates_are_referenced_in_one_file() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     // Whatever is opened by the server, and opens none itself.
-    let is_door = |(name, uses): &&(&str, &[&str])| {
+    let is_frontend = |(name, uses): &&(&str, &[&str])| {
         uses.contains(&"heliograph-server") && *name != "heliograph-node"
     };
-    let doors = EDGES.iter().filter(is_door).map(|(name, _)| name.replace('-', "_"));
-    let doors: Vec<String> = doors.collect();
-    assert!(doors.len() > 4, "{doors:?}");
-    let names = |text: &str| {
+    let frontends =
+        ALLOWED_DEPENDENCIES.iter().filter(is_frontend).map(|(name, _)| name.replace('-', "_"));
+    let frontends: Vec<String> = frontends.collect();
+    assert!(frontends.len() > 4, "{frontends:?}");
+    let mentions_frontend = |text: &str| {
         let mut words = text.split(|c: char| !c.is_alphanumeric() && c != '_');
-        words.any(|word| doors.iter().any(|door| door == word))
+        words.any(|word| frontends.iter().any(|frontend| frontend == word))
     };
-    let mut named = BTreeSet::new();
+    let mut mentioning_files = BTreeSet::new();
     for folder in ["node/src", "chaos-tests/src", "cluster", "api/server/src", "api/client/src"] {
-        for file in sources(&root.join(folder)) {
+        for file in rust_files(&root.join(folder)) {
             let text = fs::read_to_string(&file).unwrap();
-            if names(&text) {
-                named.insert(file.strip_prefix(&root).unwrap().to_owned());
+            if mentions_frontend(&text) {
+                mentioning_files.insert(file.strip_prefix(&root).unwrap().to_owned());
             }
         }
     }
-    assert_eq!(named, BTreeSet::from(["node/src/doors.rs".into()]));
+    assert_eq!(mentioning_files, BTreeSet::from(["node/src/doors.rs".into()]));
 }
 
 /// The Rust files below a folder.
-fn sources(dir: &Path) -> Vec<PathBuf> {
+fn rust_files(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    let below = |path: PathBuf| if path.is_dir() { sources(&path) } else { vec![path] };
-    let files = entries.flat_map(below);
+    let expand = |path: PathBuf| if path.is_dir() { rust_files(&path) } else { vec![path] };
+    let files = entries.flat_map(expand);
     files.filter(|path| path.extension().is_some_and(|extension| extension == "rs")).collect()
 }
 
 #[test]
-fn a_wrong_edge_is_found() {
+fn layer_check_reports_forbidden_dependencies() {
     let crates = |list: &[(&str, &[&str])]| {
         let set = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
-        list.iter().map(|(name, uses)| ((*name).to_owned(), set(uses))).collect::<Graph>()
+        list.iter().map(|(name, uses)| ((*name).to_owned(), set(uses))).collect::<DependencyGraph>()
     };
     let server: &str = "heliograph-server";
     let contracts: &str = "heliograph-contracts";

@@ -14,37 +14,38 @@ use rustix::io::Errno;
 
 use super::{
     piece::{self, HEADER_BYTES},
-    store::{BlobId, BlobStore, Checksum, PIECE_BYTES_MAX},
+    store::{BlobId, BlobStore, Checksum, MAX_BLOB_CHUNK_BYTES},
 };
 use crate::{
-    Error, GroupId, Health,
+    Error, GroupId, StoreHealth,
     error::{io_error, sync_dir},
 };
 
 /// Where pieces are written before they have their names.
-const NEW: &str = "new";
+const STAGING_DIR: &str = "new";
 
 /// Pieces in a directory. No file is open but while it is read or written.
-pub struct FileBlobs {
+pub struct FileBlobStore {
     dir: PathBuf,
     /// Numbers files that are being written.
-    next: AtomicU64,
+    next_temp_id: AtomicU64,
     /// Groups whose directory is there, durably. A directory stays while it is held for reading.
     groups: RwLock<BTreeSet<GroupId>>,
     /// The first write or sync that failed. From then on nothing is written or removed.
-    failed: Mutex<Option<Error>>,
+    failure: Mutex<Option<Error>>,
 }
 
-impl FileBlobs {
+impl FileBlobStore {
     /// Opens a directory, creating it where there is none. What an earlier run left unfinished is removed;
     /// the names of what is complete are made durable before they are relied on.
     ///
     /// # Errors
     /// [`Error::Io`] where the directory cannot be used.
     pub fn open(dir: &Path) -> Result<Self, Error> {
-        let new = dir.join(NEW);
-        fs::create_dir_all(&new).map_err(|error| io_error("create", &new, error))?;
-        for entry in list(&new)? {
+        let staging_dir = dir.join(STAGING_DIR);
+        fs::create_dir_all(&staging_dir)
+            .map_err(|error| io_error("create", &staging_dir, error))?;
+        for entry in list_dir(&staging_dir)? {
             let path = entry?.path();
             fs::remove_file(&path).map_err(|error| io_error("remove", &path, error))?;
         }
@@ -64,16 +65,16 @@ impl FileBlobs {
     ///
     /// # Errors
     /// [`Error::Io`] where the directory cannot be read.
-    pub fn open_to_read(dir: &Path) -> Result<Self, Error> {
+    pub fn open_read_only(dir: &Path) -> Result<Self, Error> {
         Ok(Self::new(dir, groups(dir)?, Some(Error::FailSafe)))
     }
 
-    fn new(dir: &Path, groups: BTreeSet<GroupId>, failed: Option<Error>) -> Self {
+    fn new(dir: &Path, groups: BTreeSet<GroupId>, failure: Option<Error>) -> Self {
         Self {
             dir: dir.to_owned(),
-            next: AtomicU64::new(0),
+            next_temp_id: AtomicU64::new(0),
             groups: RwLock::new(groups),
-            failed: Mutex::new(failed),
+            failure: Mutex::new(failure),
         }
     }
 
@@ -86,7 +87,7 @@ impl FileBlobs {
     }
 
     /// Makes a group's directory.
-    fn make(&self, group: GroupId) -> Result<(), Error> {
+    fn create_group_dir(&self, group: GroupId) -> Result<(), Error> {
         let dir = self.group(group);
         let mut groups = self.groups.write();
         fs::create_dir_all(&dir).map_err(|error| io_error("create", &dir, error))?;
@@ -98,7 +99,7 @@ impl FileBlobs {
     /// Creates the store's own directories again if they were deleted while the node was running.
     /// Deleted pieces are fetched from other replicas, and this must not fail the disk.
     fn recreate_directories(&self) -> Result<(), Error> {
-        for dir in [self.dir.clone(), self.dir.join(NEW)] {
+        for dir in [self.dir.clone(), self.dir.join(STAGING_DIR)] {
             if !is_absent(&dir) {
                 continue;
             }
@@ -113,64 +114,68 @@ impl FileBlobs {
     }
 
     /// Gives a synced file its name, durably.
-    fn publish(&self, group: GroupId, part: &Path, target: &Path) -> Result<(), Error> {
+    fn publish(&self, group: GroupId, temp_path: &Path, target: &Path) -> Result<(), Error> {
         loop {
             let groups = self.groups.read();
             // The directory may have been deleted while the node was running.
             if groups.contains(&group) && !is_absent(&self.group(group)) {
-                fs::rename(part, target).map_err(|error| io_error("rename", target, error))?;
+                fs::rename(temp_path, target).map_err(|error| io_error("rename", target, error))?;
                 return sync_dir(&self.group(group));
             }
             drop(groups);
-            self.make(group)?;
+            self.create_group_dir(group)?;
         }
     }
 
-    fn note(&self, error: &Error) {
+    fn record_failure(&self, error: &Error) {
         tracing::error!(%error, "a piece of a blob could not be written: this disk is not trusted");
-        self.failed.lock().get_or_insert(error.clone());
+        self.failure.lock().get_or_insert(error.clone());
     }
 }
 
-impl BlobStore for FileBlobs {
+impl BlobStore for FileBlobStore {
     fn put(
         &self,
         group: GroupId,
         blob: BlobId,
         index: u32,
-        piece: &[u8],
+        chunk: &[u8],
     ) -> Result<Checksum, Error> {
-        if piece.len() > PIECE_BYTES_MAX {
-            return Err(Error::TooLarge { bytes: piece.len(), bytes_max: PIECE_BYTES_MAX });
+        if chunk.len() > MAX_BLOB_CHUNK_BYTES {
+            return Err(Error::TooLarge { bytes: chunk.len(), max_bytes: MAX_BLOB_CHUNK_BYTES });
         }
-        if self.failed.lock().is_some() {
+        if self.failure.lock().is_some() {
             return Err(Error::FailSafe);
         }
-        let checksum = piece::checksum(blob, index, piece);
-        let header = piece::header(piece.len(), &checksum);
-        let part = self.dir.join(NEW).join(self.next.fetch_add(1, Ordering::Relaxed).to_string());
-        let put = self
+        let checksum = piece::checksum(blob, index, chunk);
+        let header = piece::header(chunk.len(), &checksum);
+        let temp_path = self
+            .dir
+            .join(STAGING_DIR)
+            .join(self.next_temp_id.fetch_add(1, Ordering::Relaxed).to_string());
+        let result = self
             .recreate_directories()
-            .and_then(|()| write(&part, [&header, piece]))
-            .and_then(|()| self.publish(group, &part, &self.path(group, blob, index)));
-        put.inspect_err(|error| self.note(error))?;
+            .and_then(|()| write_and_sync(&temp_path, [&header, chunk]))
+            .and_then(|()| self.publish(group, &temp_path, &self.path(group, blob, index)));
+        result.inspect_err(|error| self.record_failure(error))?;
         Ok(checksum)
     }
 
     fn get(&self, group: GroupId, blob: BlobId, index: u32) -> Option<Bytes> {
         let path = self.path(group, blob, index);
-        let read = File::open(&path).and_then(|file| {
-            let bytes = file.metadata()?.len().min((HEADER_BYTES + PIECE_BYTES_MAX) as u64 + 1);
+        let result = File::open(&path).and_then(|file| {
+            let bytes =
+                file.metadata()?.len().min((HEADER_BYTES + MAX_BLOB_CHUNK_BYTES) as u64 + 1);
             let mut content = Vec::with_capacity(usize::try_from(bytes).unwrap_or(0));
             file.take(bytes).read_to_end(&mut content)?;
             Ok(content)
         });
-        match read {
-            Ok(content) if piece::is_sound(blob, index, &content) => {
+        match result {
+            Ok(content) if piece::is_valid(blob, index, &content) => {
                 return Some(Bytes::from(content).slice(HEADER_BYTES..));
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
-            Err(error) if is_passing(&error) => {
+            Err(error) if is_transient(&error) => {
                 tracing::warn!(?path, %error, "a piece of a blob cannot be read at the moment");
                 return None;
             }
@@ -179,7 +184,7 @@ impl BlobStore for FileBlobs {
                 tracing::error!(?path, %error, "a piece of a blob cannot be read: check this disk");
             }
         }
-        if self.failed.lock().is_none() {
+        if self.failure.lock().is_none() {
             self.remove(group, blob, index);
         }
         None
@@ -189,7 +194,7 @@ impl BlobStore for FileBlobs {
         let mut file = File::open(self.path(group, blob, index)).ok()?;
         let mut header = [0; HEADER_BYTES];
         file.read_exact(&mut header).ok()?;
-        piece::read_header(&header, file.metadata().ok()?.len())
+        piece::decode_header(&header, file.metadata().ok()?.len())
     }
 
     fn is_absent(&self, group: GroupId, blob: BlobId, index: u32) -> bool {
@@ -206,13 +211,17 @@ impl BlobStore for FileBlobs {
         }
     }
 
-    fn each(&self, group: GroupId, take: &mut dyn FnMut(BlobId, u32)) -> Result<(), Error> {
+    fn for_each_chunk(
+        &self,
+        group: GroupId,
+        visit: &mut dyn FnMut(BlobId, u32),
+    ) -> Result<(), Error> {
         if is_absent(&self.group(group)) {
             return Ok(());
         }
-        for entry in list(&self.group(group))? {
-            if let Some((blob, index)) = entry?.file_name().to_str().and_then(parse) {
-                take(blob, index);
+        for entry in list_dir(&self.group(group))? {
+            if let Some((blob, index)) = entry?.file_name().to_str().and_then(parse_file_name) {
+                visit(blob, index);
             }
         }
         Ok(())
@@ -232,13 +241,13 @@ impl BlobStore for FileBlobs {
         sync_dir(&self.dir)
     }
 
-    fn health(&self) -> Health {
-        self.failed.lock().clone().map_or(Health::Sound, Health::FailSafe)
+    fn health(&self) -> StoreHealth {
+        self.failure.lock().clone().map_or(StoreHealth::Healthy, StoreHealth::FailSafe)
     }
 }
 
 /// Writes and syncs a file.
-fn write(path: &Path, parts: [&[u8]; 2]) -> Result<(), Error> {
+fn write_and_sync(path: &Path, parts: [&[u8]; 2]) -> Result<(), Error> {
     let mut file = File::create(path).map_err(|error| io_error("create", path, error))?;
     for bytes in parts {
         file.write_all(bytes).map_err(|error| io_error("write", path, error))?;
@@ -252,27 +261,27 @@ fn is_absent(path: &Path) -> bool {
 }
 
 /// Whether an error says nothing of the file.
-fn is_passing(error: &io::Error) -> bool {
+fn is_transient(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM))
 }
 
 /// The groups that have a directory.
 fn groups(dir: &Path) -> Result<BTreeSet<GroupId>, Error> {
     let mut groups = BTreeSet::new();
-    for entry in list(dir)? {
+    for entry in list_dir(dir)? {
         let name = entry?.file_name();
         groups.extend(name.to_str().and_then(|name| name.parse().ok()).map(GroupId));
     }
     Ok(groups)
 }
 
-fn list(dir: &Path) -> Result<impl Iterator<Item = Result<fs::DirEntry, Error>> + '_, Error> {
-    let failed = move |error| io_error("list", dir, error);
-    Ok(fs::read_dir(dir).map_err(failed)?.map(move |entry| entry.map_err(failed)))
+fn list_dir(dir: &Path) -> Result<impl Iterator<Item = Result<fs::DirEntry, Error>> + '_, Error> {
+    let list_error = move |error| io_error("list", dir, error);
+    Ok(fs::read_dir(dir).map_err(list_error)?.map(move |entry| entry.map_err(list_error)))
 }
 
 /// What a file's name says.
-fn parse(name: &str) -> Option<(BlobId, u32)> {
+fn parse_file_name(name: &str) -> Option<(BlobId, u32)> {
     let (blob, index) = name.split_once('-')?;
     let id = u128::from_str_radix(blob, 16).ok().filter(|_| blob.len() == 32)?;
     Some((BlobId(id.to_be_bytes()), index.parse().ok()?))

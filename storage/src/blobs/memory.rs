@@ -13,17 +13,17 @@ use parking_lot::Mutex;
 
 use super::{
     piece::{self, HEADER_BYTES},
-    store::{BlobId, BlobStore, Checksum, PIECE_BYTES_MAX},
+    store::{BlobId, BlobStore, Checksum, MAX_BLOB_CHUNK_BYTES},
 };
-use crate::{Error, GroupId, Health};
+use crate::{Error, GroupId, StoreHealth};
 
 /// A piece's place.
-type Place = (GroupId, BlobId, u32);
+type ChunkKey = (GroupId, BlobId, u32);
 
-/// The disk of a [`MemoryBlobs`]: survives it, can be looked at, damaged and opened again.
+/// The disk of a [`MemoryBlobStore`]: survives it, can be looked at, damaged and opened again.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryBlobDisk {
-    files: Arc<Mutex<BTreeMap<Place, Bytes>>>,
+    files: Arc<Mutex<BTreeMap<ChunkKey, Bytes>>>,
 }
 
 impl MemoryBlobDisk {
@@ -33,30 +33,30 @@ impl MemoryBlobDisk {
     }
 
     /// What is on it.
-    pub fn files(&self) -> BTreeMap<Place, Bytes> {
+    pub fn files(&self) -> BTreeMap<ChunkKey, Bytes> {
         self.files.lock().clone()
     }
 
     /// Replaces a file's content, as damage does.
-    pub fn overwrite(&self, place: Place, content: Bytes) {
-        self.files.lock().insert(place, content);
+    pub fn overwrite(&self, key: ChunkKey, content: Bytes) {
+        self.files.lock().insert(key, content);
     }
 
     /// Loses a file.
-    pub fn lose(&self, place: Place) {
-        self.files.lock().remove(&place);
+    pub fn remove(&self, key: ChunkKey) {
+        self.files.lock().remove(&key);
     }
 }
 
-/// Pieces in memory: the twin of `FileBlobs`. A piece is on the disk when [`BlobStore::put`] answers, so
+/// Pieces in memory: the twin of `FileBlobStore`. A piece is on the disk when [`BlobStore::put`] answers, so
 /// a crash finds nothing that was promised and is not there.
 #[derive(Debug)]
-pub struct MemoryBlobs {
+pub struct MemoryBlobStore {
     disk: MemoryBlobDisk,
     is_crashed: AtomicBool,
 }
 
-impl MemoryBlobs {
+impl MemoryBlobStore {
     /// The pieces on `disk`.
     pub fn open(disk: &MemoryBlobDisk) -> Self {
         Self { disk: disk.clone(), is_crashed: AtomicBool::new(false) }
@@ -72,30 +72,30 @@ impl MemoryBlobs {
     }
 }
 
-impl BlobStore for MemoryBlobs {
+impl BlobStore for MemoryBlobStore {
     fn put(
         &self,
         group: GroupId,
         blob: BlobId,
         index: u32,
-        piece: &[u8],
+        chunk: &[u8],
     ) -> Result<Checksum, Error> {
-        if piece.len() > PIECE_BYTES_MAX {
-            return Err(Error::TooLarge { bytes: piece.len(), bytes_max: PIECE_BYTES_MAX });
+        if chunk.len() > MAX_BLOB_CHUNK_BYTES {
+            return Err(Error::TooLarge { bytes: chunk.len(), max_bytes: MAX_BLOB_CHUNK_BYTES });
         }
         if self.is_crashed() {
             return Err(Error::Closed);
         }
-        let checksum = piece::checksum(blob, index, piece);
-        let file = [&piece::header(piece.len(), &checksum)[..], piece].concat();
+        let checksum = piece::checksum(blob, index, chunk);
+        let file = [&piece::header(chunk.len(), &checksum)[..], chunk].concat();
         self.disk.files.lock().insert((group, blob, index), file.into());
         Ok(checksum)
     }
 
     fn get(&self, group: GroupId, blob: BlobId, index: u32) -> Option<Bytes> {
-        let place = (group, blob, index);
-        let file = self.disk.files.lock().get(&place).cloned()?;
-        if piece::is_sound(blob, index, &file) {
+        let key = (group, blob, index);
+        let file = self.disk.files.lock().get(&key).cloned()?;
+        if piece::is_valid(blob, index, &file) {
             return Some(file.slice(HEADER_BYTES..));
         }
         self.remove(group, blob, index);
@@ -104,7 +104,7 @@ impl BlobStore for MemoryBlobs {
 
     fn checksum(&self, group: GroupId, blob: BlobId, index: u32) -> Option<Checksum> {
         let file = self.disk.files.lock().get(&(group, blob, index)).cloned()?;
-        piece::read_header(file.first_chunk()?, file.len() as u64)
+        piece::decode_header(file.first_chunk()?, file.len() as u64)
     }
 
     fn is_absent(&self, group: GroupId, blob: BlobId, index: u32) -> bool {
@@ -117,12 +117,16 @@ impl BlobStore for MemoryBlobs {
         }
     }
 
-    fn each(&self, group: GroupId, take: &mut dyn FnMut(BlobId, u32)) -> Result<(), Error> {
+    fn for_each_chunk(
+        &self,
+        group: GroupId,
+        visit: &mut dyn FnMut(BlobId, u32),
+    ) -> Result<(), Error> {
         let files = self.disk.files.lock();
-        let of_group = files.keys().filter(|(of, ..)| *of == group);
-        let places: Vec<_> = of_group.map(|(_, blob, index)| (*blob, *index)).collect();
+        let group_keys = files.keys().filter(|(key_group, ..)| *key_group == group);
+        let chunks: Vec<_> = group_keys.map(|(_, blob, index)| (*blob, *index)).collect();
         drop(files);
-        places.into_iter().for_each(|(blob, index)| take(blob, index));
+        chunks.into_iter().for_each(|(blob, index)| visit(blob, index));
         Ok(())
     }
 
@@ -130,11 +134,11 @@ impl BlobStore for MemoryBlobs {
         if self.is_crashed() {
             return Err(Error::Closed);
         }
-        self.disk.files.lock().retain(|(of, ..), _| *of != group);
+        self.disk.files.lock().retain(|(key_group, ..), _| *key_group != group);
         Ok(())
     }
 
-    fn health(&self) -> Health {
-        Health::Sound
+    fn health(&self) -> StoreHealth {
+        StoreHealth::Healthy
     }
 }

@@ -13,8 +13,8 @@ mod store;
 #[cfg(test)]
 mod contract_test;
 
-pub use file::FileBlobs;
-pub use memory::{MemoryBlobDisk, MemoryBlobs};
+pub use file::FileBlobStore;
+pub use memory::{MemoryBlobDisk, MemoryBlobStore};
 pub use piece::checksum as checksum_of;
 pub use seal::{BLOB_KEY_BYTES, BlobKey};
-pub use store::{BlobId, BlobStore, Checksum, PIECE_BYTES_MAX, root_of};
+pub use store::{BlobId, BlobStore, Checksum, MAX_BLOB_CHUNK_BYTES, compute_root_checksum};

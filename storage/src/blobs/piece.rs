@@ -8,9 +8,9 @@ const MAGIC: [u8; 8] = *b"HELIOBL\x01";
 pub(super) const HEADER_BYTES: usize = 8 + 4 + 32;
 
 /// BLAKE3 over name, index and piece: a piece in another's place is found.
-pub fn checksum(blob: BlobId, index: u32, piece: &[u8]) -> Checksum {
+pub fn checksum(blob: BlobId, index: u32, chunk: &[u8]) -> Checksum {
     let mut hasher = blake3::Hasher::new();
-    hasher.update(&blob.0).update(&index.to_be_bytes()).update(piece);
+    hasher.update(&blob.0).update(&index.to_be_bytes()).update(chunk);
     *hasher.finalize().as_bytes()
 }
 
@@ -25,16 +25,16 @@ pub(super) fn header(length: usize, checksum: &Checksum) -> [u8; HEADER_BYTES] {
 }
 
 /// The checksum that the header of a file of `bytes` bytes tells; none where it does not fit.
-pub(super) fn read_header(header: &[u8; HEADER_BYTES], bytes: u64) -> Option<Checksum> {
+pub(super) fn decode_header(header: &[u8; HEADER_BYTES], file_len: u64) -> Option<Checksum> {
     let (magic, rest) = header.split_first_chunk::<8>()?;
     let (length, checksum) = rest.split_first_chunk::<4>()?;
     let length = u64::from(u32::from_be_bytes(*length));
-    let fits = *magic == MAGIC && length + HEADER_BYTES as u64 == bytes;
-    checksum.try_into().ok().filter(|_| fits)
+    let is_consistent = *magic == MAGIC && length + HEADER_BYTES as u64 == file_len;
+    checksum.try_into().ok().filter(|_| is_consistent)
 }
 
 /// Whether a file's content is that piece, whole.
-pub(super) fn is_sound(blob: BlobId, index: u32, file: &[u8]) -> bool {
-    let Some((header, piece)) = file.split_first_chunk() else { return false };
-    read_header(header, file.len() as u64) == Some(checksum(blob, index, piece))
+pub(super) fn is_valid(blob: BlobId, index: u32, file: &[u8]) -> bool {
+    let Some((header, chunk)) = file.split_first_chunk() else { return false };
+    decode_header(header, file.len() as u64) == Some(checksum(blob, index, chunk))
 }

@@ -12,7 +12,7 @@ use zeroize::Zeroize;
 /// The length of a key.
 pub const BLOB_KEY_BYTES: usize = 32;
 /// What sealing adds: nonce and tag.
-pub(super) const SEAL_BYTES: usize = NONCE_LEN + 16;
+pub(super) const ENCRYPTION_OVERHEAD_BYTES: usize = NONCE_LEN + 16;
 
 /// Sets what nonces are made with apart from everything else that is done with the key.
 const NONCE_CONTEXT: &str = "heliograph 2026 nonces of blobs";
@@ -32,24 +32,24 @@ impl BlobKey {
     }
 
     /// Seals a piece.
-    pub fn seal(&self, index: u32, piece: &[u8]) -> Vec<u8> {
-        let number = index.to_be_bytes();
+    pub fn encrypt(&self, index: u32, chunk: &[u8]) -> Vec<u8> {
+        let index_bytes = index.to_be_bytes();
         let mut hasher = blake3::Hasher::new_keyed(&blake3::derive_key(NONCE_CONTEXT, &self.0));
-        let hash = hasher.update(&number).update(piece).finalize();
+        let hash = hasher.update(&index_bytes).update(chunk).finalize();
         let nonce: [u8; NONCE_LEN] = *hash.as_bytes().first_chunk().expect("a hash is longer");
-        let mut sealed = Vec::with_capacity(piece.len() + SEAL_BYTES);
-        sealed.extend_from_slice(&nonce);
-        sealed.extend_from_slice(piece);
+        let mut encrypted = Vec::with_capacity(chunk.len() + ENCRYPTION_OVERHEAD_BYTES);
+        encrypted.extend_from_slice(&nonce);
+        encrypted.extend_from_slice(chunk);
         let nonce = Nonce::assume_unique_for_key(nonce);
-        let body = &mut sealed[NONCE_LEN..];
-        let tag = self.cipher().seal_in_place_separate_tag(nonce, Aad::from(number), body);
-        sealed.extend_from_slice(tag.expect("pieces are far below AES-GCM's 64 GiB").as_ref());
-        sealed
+        let body = &mut encrypted[NONCE_LEN..];
+        let tag = self.cipher().seal_in_place_separate_tag(nonce, Aad::from(index_bytes), body);
+        encrypted.extend_from_slice(tag.expect("pieces are far below AES-GCM's 64 GiB").as_ref());
+        encrypted
     }
 
     /// Opens what was sealed as this piece; none where it is something else.
-    pub fn open(&self, index: u32, sealed: &[u8]) -> Option<Vec<u8>> {
-        let (nonce, body) = sealed.split_first_chunk::<NONCE_LEN>()?;
+    pub fn decrypt(&self, index: u32, encrypted: &[u8]) -> Option<Vec<u8>> {
+        let (nonce, body) = encrypted.split_first_chunk::<NONCE_LEN>()?;
         let (nonce, mut body) = (Nonce::assume_unique_for_key(*nonce), body.to_vec());
         let aad = Aad::from(index.to_be_bytes());
         let length = self.cipher().open_in_place(nonce, aad, &mut body).ok()?.len();
@@ -75,21 +75,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn piece_opens_with_its_key_and_number_alone() {
+    fn chunk_decrypts_only_with_matching_key_and_index() {
         let (key, other) = (BlobKey::new([1; 32]), BlobKey::new([2; 32]));
-        for piece in [&b""[..], b"x", &[9; 70_000]] {
-            let sealed = key.seal(3, piece);
-            assert_eq!(sealed.len(), piece.len() + SEAL_BYTES);
-            assert_eq!(sealed, key.seal(3, piece), "the same on every node");
-            assert_ne!(sealed[..NONCE_LEN], key.seal(4, piece)[..NONCE_LEN]);
-            assert_eq!(key.open(3, &sealed).as_deref(), Some(piece));
-            assert_eq!(key.open(4, &sealed), None);
-            assert_eq!(other.open(3, &sealed), None);
-            assert_eq!(key.open(3, &sealed[..SEAL_BYTES - 1]), None);
-            let mut flipped = sealed.clone();
-            flipped[sealed.len() / 2] ^= 1;
-            assert_eq!(key.open(3, &flipped), None);
+        for chunk in [&b""[..], b"x", &[9; 70_000]] {
+            let encrypted = key.encrypt(3, chunk);
+            assert_eq!(encrypted.len(), chunk.len() + ENCRYPTION_OVERHEAD_BYTES);
+            assert_eq!(encrypted, key.encrypt(3, chunk), "the same on every node");
+            assert_ne!(encrypted[..NONCE_LEN], key.encrypt(4, chunk)[..NONCE_LEN]);
+            assert_eq!(key.decrypt(3, &encrypted).as_deref(), Some(chunk));
+            assert_eq!(key.decrypt(4, &encrypted), None);
+            assert_eq!(other.decrypt(3, &encrypted), None);
+            assert_eq!(key.decrypt(3, &encrypted[..ENCRYPTION_OVERHEAD_BYTES - 1]), None);
+            let mut flipped = encrypted.clone();
+            flipped[encrypted.len() / 2] ^= 1;
+            assert_eq!(key.decrypt(3, &flipped), None);
         }
-        assert_ne!(key.seal(3, b"x")[..NONCE_LEN], key.seal(3, b"y")[..NONCE_LEN]);
+        assert_ne!(key.encrypt(3, b"x")[..NONCE_LEN], key.encrypt(3, b"y")[..NONCE_LEN]);
     }
 }

@@ -5,10 +5,10 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, GroupId, Health};
+use crate::{Error, GroupId, StoreHealth};
 
 /// The largest piece: a mebibyte, and what sealing it adds.
-pub const PIECE_BYTES_MAX: usize = 1024 * 1024 + super::seal::SEAL_BYTES;
+pub const MAX_BLOB_CHUNK_BYTES: usize = 1024 * 1024 + super::seal::ENCRYPTION_OVERHEAD_BYTES;
 
 /// The name of a blob, unique in its group. Given by whoever writes it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -24,27 +24,27 @@ impl fmt::Debug for BlobId {
 pub type Checksum = [u8; 32];
 
 /// What tells a whole blob from any other: BLAKE3 over its pieces' checksums.
-pub fn root_of(pieces: impl IntoIterator<Item = Checksum>) -> Checksum {
+pub fn compute_root_checksum(checksums: impl IntoIterator<Item = Checksum>) -> Checksum {
     let mut hasher = blake3::Hasher::new();
-    for piece in pieces {
-        hasher.update(&piece);
+    for checksum in checksums {
+        hasher.update(&checksum);
     }
     *hasher.finalize().as_bytes()
 }
 
 /// Pieces of blobs of a node's groups. All calls block.
 pub trait BlobStore: Send + Sync + 'static {
-    /// Keeps a piece of at most [`PIECE_BYTES_MAX`], in the place of what was there. It is durable when
+    /// Keeps a piece of at most [`MAX_BLOB_CHUNK_BYTES`], in the place of what was there. It is durable when
     /// this answers, with its checksum; a crash before leaves what was there, or the piece.
     ///
     /// # Errors
-    /// A failed write or sync is final, as everywhere: see [`Health`].
+    /// A failed write or sync is final, as everywhere: see [`StoreHealth`].
     fn put(
         &self,
         group: GroupId,
         blob: BlobId,
         index: u32,
-        piece: &[u8],
+        chunk: &[u8],
     ) -> Result<Checksum, Error>;
 
     /// A piece as it was put, or none. One that is damaged is none, and is removed.
@@ -60,10 +60,10 @@ pub trait BlobStore: Send + Sync + 'static {
     /// absent.
     fn is_absent(&self, group: GroupId, blob: BlobId, index: u32) -> bool;
 
-    /// [`root_of`] the first `pieces` pieces by their headers, or none where one is missing.
-    fn root(&self, group: GroupId, blob: BlobId, pieces: u32) -> Option<Checksum> {
-        let checksums = (0..pieces).map(|index| self.checksum(group, blob, index));
-        checksums.collect::<Option<Vec<_>>>().map(root_of)
+    /// [`compute_root_checksum`] the first `pieces` pieces by their headers, or none where one is missing.
+    fn root_checksum(&self, group: GroupId, blob: BlobId, chunk_count: u32) -> Option<Checksum> {
+        let checksums = (0..chunk_count).map(|index| self.checksum(group, blob, index));
+        checksums.collect::<Option<Vec<_>>>().map(compute_root_checksum)
     }
 
     /// Removes a piece. Whether it comes back after a power cut is open: removing it again does no harm.
@@ -73,7 +73,11 @@ pub trait BlobStore: Send + Sync + 'static {
     ///
     /// # Errors
     /// When the directory cannot be read.
-    fn each(&self, group: GroupId, take: &mut dyn FnMut(BlobId, u32)) -> Result<(), Error>;
+    fn for_each_chunk(
+        &self,
+        group: GroupId,
+        visit: &mut dyn FnMut(BlobId, u32),
+    ) -> Result<(), Error>;
 
     /// Removes everything of a group.
     ///
@@ -82,5 +86,5 @@ pub trait BlobStore: Send + Sync + 'static {
     fn drop_group(&self, group: GroupId) -> Result<(), Error>;
 
     /// Whether the store still takes writes.
-    fn health(&self) -> Health;
+    fn health(&self) -> StoreHealth;
 }

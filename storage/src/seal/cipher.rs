@@ -13,10 +13,10 @@ use zeroize::Zeroizing;
 /// The length of a key.
 pub(super) const KEY_BYTES: usize = 32;
 /// What sealing adds to a body.
-pub(crate) const SEAL_BYTES: usize = COUNTER_BYTES + TAG_BYTES;
+pub(crate) const ENCRYPTION_OVERHEAD_BYTES: usize = COUNTER_BYTES + TAG_BYTES;
 
 /// Where in a sealed body what it opens to begins.
-pub(crate) const SEALED_AT: usize = COUNTER_BYTES;
+pub(crate) const CIPHERTEXT_OFFSET: usize = COUNTER_BYTES;
 
 const COUNTER_BYTES: usize = 8;
 const TAG_BYTES: usize = 16;
@@ -26,74 +26,83 @@ pub(super) type Secret = Zeroizing<[u8; KEY_BYTES]>;
 
 /// A key.
 pub(super) struct StorageKey {
-    number: u32,
+    id: u32,
     cipher: LessSafeKey,
     /// The next nonce.
     counter: AtomicU64,
     /// Who may be sealing with it now.
-    sealers: AtomicUsize,
+    active_encryptors: AtomicUsize,
 }
 
 impl StorageKey {
-    pub(super) fn new(number: u32, secret: &Secret) -> StorageKey {
+    pub(super) fn new(id: u32, secret: &Secret) -> StorageKey {
         let key = UnboundKey::new(&AES_256_GCM, &secret[..]).expect("the length is AES-256's");
         let cipher = LessSafeKey::new(key);
-        StorageKey { number, cipher, counter: AtomicU64::new(0), sealers: AtomicUsize::new(0) }
+        StorageKey {
+            id,
+            cipher,
+            counter: AtomicU64::new(0),
+            active_encryptors: AtomicUsize::new(0),
+        }
     }
 
-    pub(super) fn number(&self) -> u32 {
-        self.number
+    pub(super) fn id(&self) -> u32 {
+        self.id
     }
 
     /// A counter that nothing is sealed with.
-    pub(super) fn unique(&self) -> u64 {
+    pub(super) fn next_counter(&self) -> u64 {
         self.counter.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Appends `plain`, sealed, to `out`. What is sealed opens only with the same `aad`.
-    pub(super) fn seal(&self, aad: &[u8], plain: &[u8], out: &mut Vec<u8>) {
+    pub(super) fn encrypt(&self, aad: &[u8], plaintext: &[u8], out: &mut Vec<u8>) {
         // 2^64 seals do not happen.
-        let counter = self.unique().to_le_bytes();
+        let counter = self.next_counter().to_le_bytes();
         out.extend_from_slice(&counter);
         let start = out.len();
-        out.extend_from_slice(plain);
-        let sealed = self.cipher.seal_in_place_separate_tag(
+        out.extend_from_slice(plaintext);
+        let result = self.cipher.seal_in_place_separate_tag(
             nonce(counter),
             Aad::from(aad),
             &mut out[start..],
         );
-        let tag = sealed.expect("bodies are far below AES-GCM's 64 GiB");
+        let tag = result.expect("bodies are far below AES-GCM's 64 GiB");
         out.extend_from_slice(tag.as_ref());
     }
 
     /// Opens what was sealed, in place; answers the body, or `None` where it is not what was sealed.
-    pub(super) fn open<'a>(&self, aad: &[u8], sealed: &'a mut [u8]) -> Option<&'a mut [u8]> {
-        let (counter, body) = sealed.split_first_chunk_mut::<COUNTER_BYTES>()?;
+    pub(super) fn decrypt_in_place<'a>(
+        &self,
+        aad: &[u8],
+        encrypted: &'a mut [u8],
+    ) -> Option<&'a mut [u8]> {
+        let (counter, body) = encrypted.split_first_chunk_mut::<COUNTER_BYTES>()?;
         self.cipher.open_in_place(nonce(*counter), Aad::from(aad), body).ok()
     }
 
     /// Opens what was sealed and answers the body, in memory of just its length; `None` where it is not
     /// what was sealed.
-    pub(super) fn open_copy(&self, aad: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
-        let (counter, sealed) = sealed.split_first_chunk::<COUNTER_BYTES>()?;
-        let (body, tag) = sealed.split_last_chunk::<TAG_BYTES>()?;
+    pub(super) fn decrypt(&self, aad: &[u8], encrypted: &[u8]) -> Option<Vec<u8>> {
+        let (counter, encrypted) = encrypted.split_first_chunk::<COUNTER_BYTES>()?;
+        let (body, tag) = encrypted.split_last_chunk::<TAG_BYTES>()?;
         let (mut body, nonce) = (body.to_vec(), nonce(*counter));
         let (aad, tag) = (Aad::from(aad), Tag::from(*tag));
         self.cipher.open_in_place_separate_tag(nonce, aad, tag, &mut body, 0..).ok()?;
         Some(body)
     }
 
-    pub(super) fn begin_sealing(&self) {
-        self.sealers.fetch_add(1, Ordering::AcqRel);
+    pub(super) fn acquire(&self) {
+        self.active_encryptors.fetch_add(1, Ordering::AcqRel);
     }
 
-    pub(super) fn end_sealing(&self) {
-        self.sealers.fetch_sub(1, Ordering::AcqRel);
+    pub(super) fn release(&self) {
+        self.active_encryptors.fetch_sub(1, Ordering::AcqRel);
     }
 
     /// Whether somebody may be sealing with it.
-    pub(super) fn is_sealing(&self) -> bool {
-        self.sealers.load(Ordering::Acquire) > 0
+    pub(super) fn is_in_use(&self) -> bool {
+        self.active_encryptors.load(Ordering::Acquire) > 0
     }
 }
 
@@ -114,27 +123,33 @@ mod tests {
     }
 
     #[test]
-    fn sealed_body_opens_with_key_and_place_alone() {
+    fn body_decrypts_only_with_matching_key_and_aad() {
         let key = key();
         for body in [&b""[..], b"x", &[9; 70_000]] {
-            let mut sealed = b"before".to_vec();
-            key.seal(b"place", body, &mut sealed);
-            assert_eq!(sealed.len(), 6 + body.len() + SEAL_BYTES);
-            let sealed = &sealed[6..];
-            assert_eq!(key.open(b"place", &mut sealed.to_vec()).unwrap(), body);
-            assert_eq!(key.open_copy(b"place", sealed).unwrap(), body);
-            assert!(key.open_copy(b"other", sealed).is_none());
-            assert!(key.open(b"other", &mut sealed.to_vec()).is_none());
+            let mut encrypted = b"before".to_vec();
+            key.encrypt(b"place", body, &mut encrypted);
+            assert_eq!(encrypted.len(), 6 + body.len() + ENCRYPTION_OVERHEAD_BYTES);
+            let encrypted = &encrypted[6..];
+            assert_eq!(key.decrypt_in_place(b"place", &mut encrypted.to_vec()).unwrap(), body);
+            assert_eq!(key.decrypt(b"place", encrypted).unwrap(), body);
+            assert!(key.decrypt(b"other", encrypted).is_none());
+            assert!(key.decrypt_in_place(b"other", &mut encrypted.to_vec()).is_none());
             let other = StorageKey::new(7, &Zeroizing::new([8; KEY_BYTES]));
-            assert!(other.open(b"place", &mut sealed.to_vec()).is_none());
-            for at in [0, 7, sealed.len() / 2, sealed.len() - 1] {
-                let mut flipped = sealed.to_vec();
-                flipped[at] ^= 1;
-                assert!(key.open_copy(b"place", &flipped).is_none(), "byte {at}");
-                assert!(key.open(b"place", &mut flipped).is_none(), "byte {at}");
+            assert!(other.decrypt_in_place(b"place", &mut encrypted.to_vec()).is_none());
+            for offset in [0, 7, encrypted.len() / 2, encrypted.len() - 1] {
+                let mut flipped = encrypted.to_vec();
+                flipped[offset] ^= 1;
+                assert!(key.decrypt(b"place", &flipped).is_none(), "byte {offset}");
+                assert!(key.decrypt_in_place(b"place", &mut flipped).is_none(), "byte {offset}");
             }
-            assert!(key.open(b"place", &mut sealed[..SEAL_BYTES - 1].to_vec()).is_none());
-            assert!(key.open_copy(b"place", &sealed[..SEAL_BYTES - 1]).is_none());
+            assert!(
+                key.decrypt_in_place(
+                    b"place",
+                    &mut encrypted[..ENCRYPTION_OVERHEAD_BYTES - 1].to_vec()
+                )
+                .is_none()
+            );
+            assert!(key.decrypt(b"place", &encrypted[..ENCRYPTION_OVERHEAD_BYTES - 1]).is_none());
         }
     }
 
@@ -144,12 +159,12 @@ mod tests {
         let threads = [(); 4].map(|()| {
             let key = key.clone();
             std::thread::spawn(move || {
-                let seal = |_| {
-                    let mut sealed = Vec::new();
-                    key.seal(b"", b"body", &mut sealed);
-                    <[u8; 8]>::try_from(&sealed[..8]).unwrap()
+                let encrypt = |_| {
+                    let mut encrypted = Vec::new();
+                    key.encrypt(b"", b"body", &mut encrypted);
+                    <[u8; 8]>::try_from(&encrypted[..8]).unwrap()
                 };
-                (0..1_000).map(seal).collect::<Vec<_>>()
+                (0..1_000).map(encrypt).collect::<Vec<_>>()
             })
         });
         let nonces: BTreeSet<_> = threads.into_iter().flat_map(|t| t.join().unwrap()).collect();
@@ -158,12 +173,12 @@ mod tests {
 
     /// Bytes that an independent implementation (Python's `cryptography`) seals alike.
     #[test]
-    fn layout_stays() {
-        let mut sealed = Vec::new();
+    fn ciphertext_format_is_stable() {
+        let mut encrypted = Vec::new();
         let key = key();
         key.counter.store(0x0102, Ordering::Relaxed);
-        key.seal(b"place", b"body", &mut sealed);
-        let hex: String = sealed.iter().map(|byte| format!("{byte:02x}")).collect();
+        key.encrypt(b"place", b"body", &mut encrypted);
+        let hex: String = encrypted.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(hex, "0201000000000000940b9756108a4ed7b2721af7c9ff8da4562033c6");
     }
 }

@@ -5,24 +5,24 @@ use zeroize::Zeroizing;
 use super::cipher::{KEY_BYTES, Secret};
 
 /// A key file's length.
-pub(super) const KEY_FILE_BYTES: usize = CRC_AT + 4;
+pub(super) const KEY_FILE_BYTES: usize = CRC_OFFSET + 4;
 /// The first bytes of a file whose key is destroyed and whose name is still to go.
-pub(super) const GONE_MAGIC: [u8; 8] = *b"HELIOGON";
+pub(super) const DESTROYED_MAGIC: [u8; 8] = *b"HELIOGON";
 
 const MAGIC: [u8; 8] = *b"HELIOKEY";
 const VERSION: u32 = 1;
-const KEY_AT: usize = 32;
-const CRC_AT: usize = KEY_AT + KEY_BYTES;
+const KEY_OFFSET: usize = 32;
+const CRC_OFFSET: usize = KEY_OFFSET + KEY_BYTES;
 
 /// A key as its file tells it.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct KeyFile {
     /// Keys are numbered upwards in the order they were drawn.
-    pub(super) number: u32,
+    pub(super) id: u32,
     /// The key epoch it was drawn in.
     pub(super) epoch: u32,
     /// When that epoch began, milliseconds since the Unix epoch by this node's clock.
-    pub(super) epoch_began_ms: u64,
+    pub(super) epoch_start_ms: u64,
     /// The key.
     pub(super) secret: Secret,
 }
@@ -33,9 +33,9 @@ pub(super) enum KeyFileError {
     /// Not one, or a damaged one.
     Invalid,
     /// Its key was destroyed.
-    Gone,
+    Destroyed,
     /// A sound one of another build.
-    Version(u32),
+    UnsupportedVersion(u32),
 }
 
 impl KeyFile {
@@ -44,10 +44,10 @@ impl KeyFile {
         let mut out = Zeroizing::new(Vec::with_capacity(KEY_FILE_BYTES));
         out.extend_from_slice(&MAGIC);
         out.extend_from_slice(&VERSION.to_le_bytes());
-        out.extend_from_slice(&self.number.to_le_bytes());
+        out.extend_from_slice(&self.id.to_le_bytes());
         out.extend_from_slice(&self.epoch.to_le_bytes());
         out.extend_from_slice(&[0; 4]);
-        out.extend_from_slice(&self.epoch_began_ms.to_le_bytes());
+        out.extend_from_slice(&self.epoch_start_ms.to_le_bytes());
         out.extend_from_slice(&self.secret[..]);
         let crc = crc32c::crc32c(&out);
         out.extend_from_slice(&crc.to_le_bytes());
@@ -55,29 +55,30 @@ impl KeyFile {
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<KeyFile, KeyFileError> {
-        if bytes.starts_with(&GONE_MAGIC) {
-            return Err(KeyFileError::Gone);
+        if bytes.starts_with(&DESTROYED_MAGIC) {
+            return Err(KeyFileError::Destroyed);
         }
         let bytes: &[u8; KEY_FILE_BYTES] = bytes.try_into().map_err(|_| KeyFileError::Invalid)?;
-        if bytes[..8] != MAGIC || crc32c::crc32c(&bytes[..CRC_AT]) != u32_at(bytes, CRC_AT) {
+        if bytes[..8] != MAGIC || crc32c::crc32c(&bytes[..CRC_OFFSET]) != u32_at(bytes, CRC_OFFSET)
+        {
             return Err(KeyFileError::Invalid);
         }
         let mut secret = Zeroizing::new([0; KEY_BYTES]);
-        secret.copy_from_slice(&bytes[KEY_AT..CRC_AT]);
+        secret.copy_from_slice(&bytes[KEY_OFFSET..CRC_OFFSET]);
         match u32_at(bytes, 8) {
             VERSION => Ok(KeyFile {
-                number: u32_at(bytes, 12),
+                id: u32_at(bytes, 12),
                 epoch: u32_at(bytes, 16),
-                epoch_began_ms: u64::from_le_bytes(bytes[24..32].try_into().expect("8 bytes")),
+                epoch_start_ms: u64::from_le_bytes(bytes[24..32].try_into().expect("8 bytes")),
                 secret,
             }),
-            version => Err(KeyFileError::Version(version)),
+            version => Err(KeyFileError::UnsupportedVersion(version)),
         }
     }
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
+fn u32_at(bytes: &[u8], offset: usize) -> u32 {
+    u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("four bytes"))
 }
 
 #[cfg(test)]
@@ -87,30 +88,33 @@ mod tests {
     fn file() -> KeyFile {
         let mut secret = Zeroizing::new([0; KEY_BYTES]);
         secret.iter_mut().zip(0xa0..).for_each(|(byte, value)| *byte = value);
-        KeyFile { number: 7, epoch: 3, epoch_began_ms: 1_700_000_000_000, secret }
+        KeyFile { id: 7, epoch: 3, epoch_start_ms: 1_700_000_000_000, secret }
     }
 
     #[test]
-    fn round_trips_and_refuses_what_is_not_whole() {
+    fn key_file_round_trips_and_rejects_invalid_bytes() {
         let bytes = file().encode();
-        assert!(KeyFile::decode(&bytes).is_ok_and(|read| read == file()));
-        for at in 0..bytes.len() {
+        assert!(KeyFile::decode(&bytes).is_ok_and(|decoded| decoded == file()));
+        for offset in 0..bytes.len() {
             let mut flipped = bytes.clone();
-            flipped[at] ^= 1;
-            assert!(KeyFile::decode(&flipped).is_err(), "byte {at}");
-            assert!(KeyFile::decode(&bytes[..at]).is_err(), "cut at {at}");
+            flipped[offset] ^= 1;
+            assert!(KeyFile::decode(&flipped).is_err(), "byte {offset}");
+            assert!(KeyFile::decode(&bytes[..offset]).is_err(), "cut at {offset}");
         }
-        let gone = [&GONE_MAGIC[..], &[0; KEY_FILE_BYTES - 8]].concat();
-        assert_eq!(KeyFile::decode(&gone).err(), Some(KeyFileError::Gone));
-        let mut later = bytes.clone();
-        later[8] = 2;
-        let crc = crc32c::crc32c(&later[..CRC_AT]);
-        later[CRC_AT..].copy_from_slice(&crc.to_le_bytes());
-        assert_eq!(KeyFile::decode(&later).err(), Some(KeyFileError::Version(2)));
+        let destroyed = [&DESTROYED_MAGIC[..], &[0; KEY_FILE_BYTES - 8]].concat();
+        assert_eq!(KeyFile::decode(&destroyed).err(), Some(KeyFileError::Destroyed));
+        let mut newer_version = bytes.clone();
+        newer_version[8] = 2;
+        let crc = crc32c::crc32c(&newer_version[..CRC_OFFSET]);
+        newer_version[CRC_OFFSET..].copy_from_slice(&crc.to_le_bytes());
+        assert_eq!(
+            KeyFile::decode(&newer_version).err(),
+            Some(KeyFileError::UnsupportedVersion(2))
+        );
     }
 
     #[test]
-    fn file_has_the_documented_bytes() {
+    fn key_file_matches_documented_format() {
         let rows = file().encode();
         let hex: String = rows
             .chunks(16)

@@ -20,11 +20,11 @@ mod ring;
 mod ring_test;
 mod user;
 
-pub(crate) use cipher::{SEAL_BYTES, SEALED_AT};
+pub(crate) use cipher::{CIPHERTEXT_OFFSET, ENCRYPTION_OVERHEAD_BYTES};
 pub use key_disk::MemoryKeyDisk;
-pub use ring::{Entropy, KeyStatus, Keyring, Retirement};
-pub(crate) use ring::{KeyView, Sealer};
-pub(crate) use user::{KeyUser, Reseal};
+pub(crate) use ring::{Encryptor, KeyView};
+pub use ring::{KeyEntropy, KeyStatus, Keyring, RetirementProgress};
+pub(crate) use user::{EncryptedStore, ReencryptProgress};
 
 /// No storage key: the body is stored as handed in.
-pub(crate) const KEY_NONE: u32 = 0;
+pub(crate) const NO_KEY: u32 = 0;

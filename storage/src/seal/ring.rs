@@ -10,22 +10,22 @@ use parking_lot::{Mutex, RwLock};
 use zeroize::Zeroizing;
 
 use super::{
-    KEY_NONE,
-    cipher::{KEY_BYTES, SEAL_BYTES, StorageKey},
-    key_disk::{KeyDir, KeyDisk, MemoryKeyDisk, copy},
-    key_file::{GONE_MAGIC, KEY_FILE_BYTES, KeyFile, KeyFileError},
-    user::{KeyUser, Reseal},
+    NO_KEY,
+    cipher::{ENCRYPTION_OVERHEAD_BYTES, KEY_BYTES, StorageKey},
+    key_disk::{KeyDir, KeyDisk, MemoryKeyDisk, load_into_memory},
+    key_file::{DESTROYED_MAGIC, KEY_FILE_BYTES, KeyFile, KeyFileError},
+    user::{EncryptedStore, ReencryptProgress},
 };
 use crate::{Error, metrics};
 
 /// The first number of a ring is drawn below this: so that a ring that was lost is not taken for
 /// the new one, and numbers never run out.
-const FIRST_NUMBER_MAX: u32 = 1 << 30;
+const MAX_FIRST_KEY_ID: u32 = 1 << 30;
 /// A stray file with a larger number would leave none for the keys to come.
-const NUMBER_MAX: u32 = 1 << 31;
+const MAX_KEY_ID: u32 = 1 << 31;
 
 /// Fills a slice with unpredictable bytes; in production from the operating system.
-pub type Entropy = Box<dyn Fn(&mut [u8]) + Send + Sync>;
+pub type KeyEntropy = Box<dyn Fn(&mut [u8]) + Send + Sync>;
 
 /// The storage keys of a node. Cloning shares them.
 ///
@@ -40,11 +40,11 @@ pub struct Keyring {
 
 struct Inner {
     disk: Box<dyn KeyDisk>,
-    entropy: Entropy,
+    entropy: KeyEntropy,
     state: RwLock<State>,
-    users: Mutex<Vec<Weak<dyn KeyUser>>>,
+    stores: Mutex<Vec<Weak<dyn EncryptedStore>>>,
     /// One rotation or retirement at a time.
-    change: Mutex<()>,
+    rotation_lock: Mutex<()>,
     /// There was no key when it was opened.
     is_new: bool,
 }
@@ -55,13 +55,13 @@ struct State {
     /// Where and when the epoch of each key began, by number.
     epochs: BTreeMap<u32, Epoch>,
     /// Files that hold no key (any more), to be removed with the next that is destroyed.
-    remains: BTreeSet<u32>,
+    stale_files: BTreeSet<u32>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Epoch {
     number: u32,
-    began_ms: u64,
+    start_ms: u64,
 }
 
 /// How a ring stands.
@@ -72,29 +72,29 @@ pub struct KeyStatus {
     /// The oldest key there is: the current one where no other is left.
     pub oldest: u32,
     /// When the current key epoch began, milliseconds since the Unix epoch by this node's clock.
-    pub epoch_began_ms: u64,
+    pub epoch_start_ms: u64,
     /// When the oldest key's epoch began.
-    pub oldest_began_ms: u64,
+    pub oldest_epoch_start_ms: u64,
     /// The first key of the current epoch: earlier ones are to be destroyed.
-    pub epoch_first: u32,
+    pub first_in_epoch: u32,
     /// How many keys there are.
-    pub keys: usize,
+    pub key_count: usize,
 }
 
 impl KeyStatus {
     /// Whether keys of earlier epochs are still to be destroyed.
     pub fn is_retiring(&self) -> bool {
-        self.oldest < self.epoch_first
+        self.oldest < self.first_in_epoch
     }
 }
 
 /// What one [`Keyring::retire_step`] did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Retirement {
+pub enum RetirementProgress {
     /// There was nothing to do: only keys of the current epoch are left.
     Complete,
     /// So many bytes were sealed anew; go on.
-    Moved(u64),
+    Reencrypted(u64),
     /// A store is at it, or a write under an old key is not finished: ask again a little later.
     Waiting,
     /// So many keys were destroyed.
@@ -103,7 +103,7 @@ pub enum Retirement {
 
 impl Keyring {
     /// A ring without keys: what is written is not sealed. For tests and tools.
-    pub fn unsealed() -> Keyring {
+    pub fn unencrypted() -> Keyring {
         Keyring { inner: None }
     }
 
@@ -112,18 +112,18 @@ impl Keyring {
     ///
     /// # Errors
     /// [`Error::Io`] where the files cannot be read, written or locked (another process has them),
-    /// [`Error::Version`] where a later build wrote one. A damaged key is none of these: what
+    /// [`Error::UnsupportedVersion`] where a later build wrote one. A damaged key is none of these: what
     /// needs it will be found damaged.
-    pub fn open(dir: &Path, entropy: Entropy, now_ms: u64) -> Result<Keyring, Error> {
-        Keyring::open_on(Box::new(KeyDir::open(dir)?), entropy, now_ms)
+    pub fn open(dir: &Path, entropy: KeyEntropy, now_ms: u64) -> Result<Keyring, Error> {
+        Keyring::open_with_disk(Box::new(KeyDir::open(dir)?), entropy, now_ms)
     }
 
     /// Opens the keys of a stopped node to read what they seal, and changes nothing in `dir`.
     ///
     /// # Errors
     /// As [`Keyring::open`].
-    pub fn inspect(dir: &Path, entropy: Entropy) -> Result<Keyring, Error> {
-        Keyring::open_on(Box::new(copy(dir)?), entropy, 0)
+    pub fn inspect(dir: &Path, entropy: KeyEntropy) -> Result<Keyring, Error> {
+        Keyring::open_with_disk(Box::new(load_into_memory(dir)?), entropy, 0)
     }
 
     /// Opens the keys on a disk in memory.
@@ -132,75 +132,80 @@ impl Keyring {
     /// [`Error::Closed`] where the disk takes no writes.
     pub fn open_memory(
         disk: &MemoryKeyDisk,
-        entropy: Entropy,
+        entropy: KeyEntropy,
         now_ms: u64,
     ) -> Result<Keyring, Error> {
-        Keyring::open_on(Box::new(disk.clone()), entropy, now_ms)
+        Keyring::open_with_disk(Box::new(disk.clone()), entropy, now_ms)
     }
 
-    fn open_on(disk: Box<dyn KeyDisk>, entropy: Entropy, now_ms: u64) -> Result<Keyring, Error> {
+    fn open_with_disk(
+        disk: Box<dyn KeyDisk>,
+        entropy: KeyEntropy,
+        now_ms: u64,
+    ) -> Result<Keyring, Error> {
         let mut keys = BTreeMap::new();
         let mut epochs = BTreeMap::new();
-        let mut remains = BTreeSet::new();
-        let mut last = None;
-        for (number, content) in disk.list()? {
-            if number == KEY_NONE || number >= NUMBER_MAX {
+        let mut stale_files = BTreeSet::new();
+        let mut last_id = None;
+        for (key_id, content) in disk.list()? {
+            if key_id == NO_KEY || key_id >= MAX_KEY_ID {
                 continue;
             }
-            last = last.max(Some(number));
+            last_id = last_id.max(Some(key_id));
             match KeyFile::decode(&content) {
-                Ok(file) if file.number == number => {
-                    keys.insert(number, Arc::new(StorageKey::new(number, &file.secret)));
-                    let epoch = Epoch { number: file.epoch, began_ms: file.epoch_began_ms };
-                    epochs.insert(number, epoch);
+                Ok(file) if file.id == key_id => {
+                    keys.insert(key_id, Arc::new(StorageKey::new(key_id, &file.secret)));
+                    let epoch = Epoch { number: file.epoch, start_ms: file.epoch_start_ms };
+                    epochs.insert(key_id, epoch);
                 }
-                Err(KeyFileError::Gone) => drop(remains.insert(number)),
-                Err(KeyFileError::Version(version)) => {
-                    return Err(Error::Version { path: disk.path(number), version });
+                Err(KeyFileError::Destroyed) => drop(stale_files.insert(key_id)),
+                Err(KeyFileError::UnsupportedVersion(version)) => {
+                    return Err(Error::UnsupportedVersion { path: disk.path(key_id), version });
                 }
                 Ok(_) | Err(KeyFileError::Invalid) => {
-                    let path = disk.path(number);
+                    let path = disk.path(key_id);
                     tracing::error!(path = %path.display(), "a storage key is damaged");
-                    remains.insert(number);
+                    stale_files.insert(key_id);
                 }
             }
         }
         let epoch = epochs.values().copied().max_by_key(|epoch: &Epoch| epoch.number);
-        let epoch = epoch.unwrap_or(Epoch { number: 1, began_ms: now_ms });
-        let number = match last {
-            Some(last) => last + 1,
+        let epoch = epoch.unwrap_or(Epoch { number: 1, start_ms: now_ms });
+        let key_id = match last_id {
+            Some(last_id) => last_id + 1,
             None => {
                 let mut random = [0; 4];
                 entropy(&mut random);
-                u32::from_le_bytes(random) % FIRST_NUMBER_MAX + 1
+                u32::from_le_bytes(random) % MAX_FIRST_KEY_ID + 1
             }
         };
-        let current = draw(&*disk, &entropy, number, epoch)?;
-        keys.insert(number, current.clone());
-        epochs.insert(number, epoch);
+        let current = generate_key(&*disk, &entropy, key_id, epoch)?;
+        keys.insert(key_id, current.clone());
+        epochs.insert(key_id, epoch);
         metrics::storage_keys(keys.len());
-        let state = State { keys: Arc::new(keys), current, epochs, remains };
-        let (state, users) = (RwLock::new(state), Mutex::new(Vec::new()));
-        let is_new = last.is_none();
-        let inner = Inner { disk, entropy, state, users, change: Mutex::new(()), is_new };
+        let state = State { keys: Arc::new(keys), current, epochs, stale_files };
+        let (state, stores) = (RwLock::new(state), Mutex::new(Vec::new()));
+        let is_new = last_id.is_none();
+        let inner = Inner { disk, entropy, state, stores, rotation_lock: Mutex::new(()), is_new };
         Ok(Keyring { inner: Some(Arc::new(inner)) })
     }
 
     /// How the ring stands; `None` where nothing is sealed.
     pub fn status(&self) -> Option<KeyStatus> {
         let state = self.inner.as_ref()?.state.read();
-        let current = state.current.number();
+        let current = state.current.id();
         let epoch = state.epochs[&current];
         let (oldest, oldest_epoch) =
             state.epochs.first_key_value().expect("the current key is among them");
-        let of_epoch = state.epochs.iter().find(|(_, of)| of.number == epoch.number);
+        let first_of_epoch =
+            state.epochs.iter().find(|(_, key_epoch)| key_epoch.number == epoch.number);
         Some(KeyStatus {
             current,
             oldest: *oldest,
-            epoch_began_ms: epoch.began_ms,
-            oldest_began_ms: oldest_epoch.began_ms,
-            epoch_first: of_epoch.map_or(current, |(first, _)| *first),
-            keys: state.keys.len(),
+            epoch_start_ms: epoch.start_ms,
+            oldest_epoch_start_ms: oldest_epoch.start_ms,
+            first_in_epoch: first_of_epoch.map_or(current, |(first_id, _)| *first_id),
+            key_count: state.keys.len(),
         })
     }
 
@@ -210,18 +215,18 @@ impl Keyring {
     /// When the key cannot be made durable: the epoch goes on.
     pub fn rotate(&self, now_ms: u64) -> Result<(), Error> {
         let Some(inner) = &self.inner else { return Ok(()) };
-        let _change = inner.change.lock();
-        let (number, epoch) = {
+        let _guard = inner.rotation_lock.lock();
+        let (key_id, epoch) = {
             let state = inner.state.read();
-            let current = state.current.number();
-            let last = state.remains.last().copied().unwrap_or(current).max(current);
+            let current = state.current.id();
+            let last_id = state.stale_files.last().copied().unwrap_or(current).max(current);
             let epoch = state.epochs[&current].number.saturating_add(1);
-            (last + 1, Epoch { number: epoch, began_ms: now_ms })
+            (last_id + 1, Epoch { number: epoch, start_ms: now_ms })
         };
-        let key = draw(&*inner.disk, &inner.entropy, number, epoch)?;
+        let key = generate_key(&*inner.disk, &inner.entropy, key_id, epoch)?;
         let mut state = inner.state.write();
-        Arc::make_mut(&mut state.keys).insert(number, key.clone());
-        state.epochs.insert(number, epoch);
+        Arc::make_mut(&mut state.keys).insert(key_id, key.clone());
+        state.epochs.insert(key_id, epoch);
         state.current = key;
         metrics::storage_keys(state.keys.len());
         Ok(())
@@ -229,45 +234,45 @@ impl Keyring {
 
     /// Takes one step towards destroying the keys of earlier epochs: lets each store move forward
     /// what lives under them, and destroys them when all stores have. Blocks on the disk, for tens
-    /// of milliseconds; ask again until it answers [`Retirement::Complete`].
+    /// of milliseconds; ask again until it answers [`RetirementProgress::Complete`].
     ///
     /// # Errors
     /// When a store or the key directory fails: no key was destroyed that anything needs.
-    pub fn retire_step(&self) -> Result<Retirement, Error> {
-        let Some(inner) = &self.inner else { return Ok(Retirement::Complete) };
-        let _change = inner.change.lock();
-        let first = self.status().map_or(0, |status| status.epoch_first);
-        if !inner.holds_below(first) {
-            return Ok(Retirement::Complete);
+    pub fn retire_step(&self) -> Result<RetirementProgress, Error> {
+        let Some(inner) = &self.inner else { return Ok(RetirementProgress::Complete) };
+        let _guard = inner.rotation_lock.lock();
+        let first_id = self.status().map_or(0, |status| status.first_in_epoch);
+        if !inner.has_keys_below(first_id) {
+            return Ok(RetirementProgress::Complete);
         }
         // Nobody begins to seal with an old key; once nobody does, the stores' books are complete.
-        if inner.state.read().keys.range(..first).any(|(_, key)| key.is_sealing()) {
-            return Ok(Retirement::Waiting);
+        if inner.state.read().keys.range(..first_id).any(|(_, key)| key.is_in_use()) {
+            return Ok(RetirementProgress::Waiting);
         }
-        let users = inner.users.lock().clone();
+        let stores = inner.stores.lock().clone();
         let mut is_waiting = false;
-        for user in users {
+        for store in stores {
             // What a store that is closed needs, nobody can tell.
-            let user = user.upgrade().ok_or(Error::Closed)?;
-            match user.reseal(first)? {
-                Reseal::Moved(bytes) => {
-                    metrics::resealed(bytes);
-                    return Ok(Retirement::Moved(bytes));
+            let store = store.upgrade().ok_or(Error::Closed)?;
+            match store.reencrypt(first_id)? {
+                ReencryptProgress::Reencrypted(bytes) => {
+                    metrics::bytes_reencrypted(bytes);
+                    return Ok(RetirementProgress::Reencrypted(bytes));
                 }
-                Reseal::UnderWay => is_waiting = true,
-                Reseal::Done => {}
+                ReencryptProgress::InProgress => is_waiting = true,
+                ReencryptProgress::Done => {}
             }
         }
         if is_waiting {
-            return Ok(Retirement::Waiting);
+            return Ok(RetirementProgress::Waiting);
         }
-        inner.destroy_below(first).map(Retirement::Destroyed)
+        inner.destroy_below(first_id).map(RetirementProgress::Destroyed)
     }
 
     /// Shows the age of the oldest key, by the wall clock.
-    pub fn report(&self, now_ms: u64) {
+    pub fn record_metrics(&self, now_ms: u64) {
         if let Some(status) = self.status() {
-            metrics::oldest_key_age(now_ms.saturating_sub(status.oldest_began_ms));
+            metrics::oldest_key_age(now_ms.saturating_sub(status.oldest_epoch_start_ms));
         }
     }
 
@@ -278,33 +283,33 @@ impl Keyring {
     }
 
     /// Makes a store known that seals with these keys.
-    pub(crate) fn register(&self, user: Weak<dyn KeyUser>) {
+    pub(crate) fn register(&self, store: Weak<dyn EncryptedStore>) {
         if let Some(inner) = &self.inner {
-            inner.users.lock().push(user);
+            inner.stores.lock().push(store);
         }
     }
 
     /// The current key, to seal with. Taken for one write, and dropped when that is in the books.
-    pub(crate) fn sealer(&self) -> Sealer {
+    pub(crate) fn encryptor(&self) -> Encryptor {
         let key = self.inner.as_ref().map(|inner| {
             // Under the lock: after a rotation nobody begins to seal with the key before.
             let state = inner.state.read();
-            state.current.begin_sealing();
+            state.current.acquire();
             state.current.clone()
         });
-        Sealer { key, is_paused: false }
+        Encryptor { key, is_paused: false }
     }
 
     /// Lets a paused sealer seal on; `false` where its key may be destroyed by now, or is about
     /// to be: what it has sealed is lost.
-    pub(crate) fn resume(&self, sealer: &mut Sealer) -> bool {
-        let (Some(inner), Some(key)) = (&self.inner, &sealer.key) else { return true };
+    pub(crate) fn resume(&self, encryptor: &mut Encryptor) -> bool {
+        let (Some(inner), Some(key)) = (&self.inner, &encryptor.key) else { return true };
         let state = inner.state.read();
-        let epoch = state.epochs.get(&key.number()).map(|epoch| epoch.number);
-        let is_current = epoch == Some(state.epochs[&state.current.number()].number);
-        if is_current && sealer.is_paused {
-            key.begin_sealing();
-            sealer.is_paused = false;
+        let epoch = state.epochs.get(&key.id()).map(|epoch| epoch.number);
+        let is_current = epoch == Some(state.epochs[&state.current.id()].number);
+        if is_current && encryptor.is_paused {
+            key.acquire();
+            encryptor.is_paused = false;
         }
         is_current
     }
@@ -317,27 +322,28 @@ impl Keyring {
 }
 
 impl Inner {
-    fn holds_below(&self, first: u32) -> bool {
+    fn has_keys_below(&self, first_id: u32) -> bool {
         let state = self.state.read();
-        state.keys.range(..first).next().is_some() || state.remains.range(..first).next().is_some()
+        state.keys.range(..first_id).next().is_some()
+            || state.stale_files.range(..first_id).next().is_some()
     }
 
-    fn destroy_below(&self, first: u32) -> Result<usize, Error> {
-        let doomed: BTreeSet<u32> = {
+    fn destroy_below(&self, first_id: u32) -> Result<usize, Error> {
+        let to_destroy: BTreeSet<u32> = {
             let state = self.state.read();
-            let remains = state.remains.range(..first).copied();
-            remains.chain(state.keys.range(..first).map(|(number, _)| *number)).collect()
+            let stale_files = state.stale_files.range(..first_id).copied();
+            stale_files.chain(state.keys.range(..first_id).map(|(key_id, _)| *key_id)).collect()
         };
         let mut destroyed = 0;
-        for number in doomed {
-            let mut noise = Zeroizing::new([0; KEY_FILE_BYTES]);
-            (self.entropy)(&mut noise[..]);
-            noise[..GONE_MAGIC.len()].copy_from_slice(&GONE_MAGIC);
-            self.disk.destroy(number, &noise[..])?;
+        for key_id in to_destroy {
+            let mut filler = Zeroizing::new([0; KEY_FILE_BYTES]);
+            (self.entropy)(&mut filler[..]);
+            filler[..DESTROYED_MAGIC.len()].copy_from_slice(&DESTROYED_MAGIC);
+            self.disk.destroy(key_id, &filler[..])?;
             let mut state = self.state.write();
-            state.remains.remove(&number);
-            state.epochs.remove(&number);
-            destroyed += usize::from(Arc::make_mut(&mut state.keys).remove(&number).is_some());
+            state.stale_files.remove(&key_id);
+            state.epochs.remove(&key_id);
+            destroyed += usize::from(Arc::make_mut(&mut state.keys).remove(&key_id).is_some());
             metrics::storage_keys(state.keys.len());
         }
         metrics::keys_destroyed(destroyed);
@@ -347,17 +353,17 @@ impl Inner {
 }
 
 /// Draws a key and makes it durable.
-fn draw(
+fn generate_key(
     disk: &dyn KeyDisk,
-    entropy: &Entropy,
-    number: u32,
+    entropy: &KeyEntropy,
+    key_id: u32,
     epoch: Epoch,
 ) -> Result<Arc<StorageKey>, Error> {
     let mut secret = Zeroizing::new([0; KEY_BYTES]);
     entropy(&mut secret[..]);
-    let file = KeyFile { number, epoch: epoch.number, epoch_began_ms: epoch.began_ms, secret };
-    disk.create(number, &file.encode())?;
-    Ok(Arc::new(StorageKey::new(number, &file.secret)))
+    let file = KeyFile { id: key_id, epoch: epoch.number, epoch_start_ms: epoch.start_ms, secret };
+    disk.create(key_id, &file.encode())?;
+    Ok(Arc::new(StorageKey::new(key_id, &file.secret)))
 }
 
 impl std::fmt::Debug for Keyring {
@@ -367,45 +373,45 @@ impl std::fmt::Debug for Keyring {
 }
 
 /// Seals with one key, which is not destroyed as long as this lives.
-pub(crate) struct Sealer {
+pub(crate) struct Encryptor {
     key: Option<Arc<StorageKey>>,
     is_paused: bool,
 }
 
-impl Sealer {
-    /// The key's number; [`KEY_NONE`] where nothing is sealed.
+impl Encryptor {
+    /// The key's number; [`NO_KEY`] where nothing is sealed.
     pub(crate) fn key(&self) -> u32 {
-        self.key.as_ref().map_or(KEY_NONE, |key| key.number())
+        self.key.as_ref().map_or(NO_KEY, |key| key.id())
     }
 
     /// What sealing adds to a body.
     pub(crate) fn overhead(&self) -> usize {
-        if self.key.is_some() { SEAL_BYTES } else { 0 }
+        if self.key.is_some() { ENCRYPTION_OVERHEAD_BYTES } else { 0 }
     }
 
     /// Keeps no key from being destroyed until [`Keyring::resume`]: for what may never be finished.
     pub(crate) fn pause(&mut self) {
         if let Some(key) = self.key.as_ref().filter(|_| !self.is_paused) {
-            key.end_sealing();
+            key.release();
         }
         self.is_paused = true;
     }
 
     /// A number that no other call with this key answers.
-    pub(crate) fn unique(&self) -> u64 {
-        self.key.as_ref().map_or(0, |key| key.unique())
+    pub(crate) fn next_counter(&self) -> u64 {
+        self.key.as_ref().map_or(0, |key| key.next_counter())
     }
 
     /// Appends `plain` to `out`, sealed for the place that `aad` names.
-    pub(crate) fn seal(&self, aad: &[u8], plain: &[u8], out: &mut Vec<u8>) {
+    pub(crate) fn encrypt(&self, aad: &[u8], plaintext: &[u8], out: &mut Vec<u8>) {
         match &self.key {
-            Some(key) => key.seal(aad, plain, out),
-            None => out.extend_from_slice(plain),
+            Some(key) => key.encrypt(aad, plaintext, out),
+            None => out.extend_from_slice(plaintext),
         }
     }
 }
 
-impl Drop for Sealer {
+impl Drop for Encryptor {
     fn drop(&mut self) {
         self.pause();
     }
@@ -419,33 +425,33 @@ pub(crate) struct KeyView {
 
 impl KeyView {
     /// This key alone, so that holding it keeps no other in memory.
-    pub(crate) fn only(&self, key: u32) -> KeyView {
+    pub(crate) fn restrict_to(&self, key: u32) -> KeyView {
         let found = self.keys.get_key_value(&key);
-        let keys = found.map(|(number, key)| (*number, key.clone())).into_iter().collect();
+        let keys = found.map(|(key_id, key)| (*key_id, key.clone())).into_iter().collect();
         KeyView { keys: Arc::new(keys) }
     }
 
     /// Whether what is sealed with `key` can be opened.
-    pub(crate) fn holds(&self, key: u32) -> bool {
-        key == KEY_NONE || self.keys.contains_key(&key)
+    pub(crate) fn contains(&self, key_id: u32) -> bool {
+        key_id == NO_KEY || self.keys.contains_key(&key_id)
     }
 
     /// Opens `sealed` in place. `None` where the key is missing or it is not what was sealed.
-    pub(crate) fn open<'a>(
+    pub(crate) fn decrypt_in_place<'a>(
         &self,
-        key: u32,
+        key_id: u32,
         aad: &[u8],
-        sealed: &'a mut [u8],
+        encrypted: &'a mut [u8],
     ) -> Option<&'a mut [u8]> {
-        match key {
-            KEY_NONE => Some(sealed),
-            key => self.keys.get(&key)?.open(aad, sealed),
+        match key_id {
+            NO_KEY => Some(encrypted),
+            key_id => self.keys.get(&key_id)?.decrypt_in_place(aad, encrypted),
         }
     }
 
-    /// As [`KeyView::open`] of what is sealed, but leaves it as it is and answers the body in memory of
+    /// As [`KeyView::decrypt_in_place`] of what is sealed, but leaves it as it is and answers the body in memory of
     /// its own.
-    pub(crate) fn open_copy(&self, key: u32, aad: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
-        self.keys.get(&key)?.open_copy(aad, sealed)
+    pub(crate) fn decrypt(&self, key_id: u32, aad: &[u8], encrypted: &[u8]) -> Option<Vec<u8>> {
+        self.keys.get(&key_id)?.decrypt(aad, encrypted)
     }
 }

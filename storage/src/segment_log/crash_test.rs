@@ -7,18 +7,21 @@ use bytes::Bytes;
 
 use super::{
     SegmentLog,
-    random::Random,
+    random::TestRng,
     sim_disk::SimDisk,
-    test_support::{DEADLINE, Seen, answer, done, entry, open, see, see_all},
+    test_support::{
+        GroupContents, TIMEOUT, callback_channel, entry, open, read_all_groups, read_group,
+        write_and_wait,
+    },
 };
-use crate::{Error, GroupId, LogStore, Position};
+use crate::{Error, GroupId, LogPosition, LogStore};
 
 /// Each seed lives through several power cuts.
 const SEEDS: u64 = 150;
-const LIVES: u64 = 6;
+const RESTARTS: u64 = 6;
 
-type Model = BTreeMap<GroupId, Seen>;
-type Answers = Vec<(usize, mpsc::Receiver<Result<(), Error>>)>;
+type Model = BTreeMap<GroupId, GroupContents>;
+type PendingWrites = Vec<(usize, mpsc::Receiver<Result<(), Error>>)>;
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -29,118 +32,127 @@ enum Step {
     Drop { group: GroupId },
 }
 
-fn random_step(random: &mut Random) -> Step {
-    let group = GroupId(random.below(4) as u32);
-    match random.below(20) {
+fn random_step(rng: &mut TestRng) -> Step {
+    let group = GroupId(rng.below(4) as u32);
+    match rng.below(20) {
         0..12 => {
-            let (count, bytes) = (1 + random.below(6), 20 + random.below(700) as usize);
-            Step::Append { group, term: random.below(5), count, bytes }
+            let (count, bytes) = (1 + rng.below(6), 20 + rng.below(700) as usize);
+            Step::Append { group, term: rng.below(5), count, bytes }
         }
-        12..14 => Step::Vote { group, vote: random.below(1000) },
-        14..16 => Step::Truncate { group, back: random.below(6) },
-        16..19 => Step::Purge { group, ahead: random.below(12) },
+        12..14 => Step::Vote { group, vote: rng.below(1000) },
+        14..16 => Step::Truncate { group, back: rng.below(6) },
+        16..19 => Step::Purge { group, ahead: rng.below(12) },
         _ => Step::Drop { group },
     }
 }
 
 /// Asks the log and the model for the same.
-fn take(step: &Step, log: &SegmentLog, model: &mut Model) -> mpsc::Receiver<Result<(), Error>> {
-    let (done, answer) = done();
+fn apply_step(
+    step: &Step,
+    log: &SegmentLog,
+    model: &mut Model,
+) -> mpsc::Receiver<Result<(), Error>> {
+    let (done, result_rx) = callback_channel();
     match *step {
         Step::Append { group, term, count, bytes } => {
-            let seen = model.entry(group).or_default();
-            let next = seen.group.last.map_or(1, |last| last.index + 1);
+            let contents = model.entry(group).or_default();
+            let next = contents.state.last.map_or(1, |last| last.index + 1);
             let entries: Vec<_> =
                 (next..next + count).map(|index| entry(group, term, index, bytes)).collect();
-            seen.entries.extend(entries.iter().cloned());
-            seen.group.last = entries.last().map(|entry| entry.position);
+            contents.entries.extend(entries.iter().cloned());
+            contents.state.last = entries.last().map(|entry| entry.position);
             log.append(group, entries, done);
         }
         Step::Vote { group, vote } => {
             let vote = Bytes::from(vote.to_string());
-            model.entry(group).or_default().group.vote = Some(vote.clone());
+            model.entry(group).or_default().state.vote = Some(vote.clone());
             log.save_vote(group, vote, done);
         }
         Step::Truncate { group, back } => {
-            let last = model.get(&group).and_then(|seen| seen.group.last);
+            let last = model.get(&group).and_then(|contents| contents.state.last);
             let index = last.map(|last| last.index.saturating_sub(back));
-            if let Some(seen) = model.get_mut(&group) {
-                seen.entries.retain(|entry| Some(entry.position.index) <= index);
-                let last = seen.entries.last().map(|entry| entry.position);
-                seen.group.last = last.or(seen.group.purged);
+            if let Some(contents) = model.get_mut(&group) {
+                contents.entries.retain(|entry| Some(entry.position.index) <= index);
+                let last = contents.entries.last().map(|entry| entry.position);
+                contents.state.last = last.or(contents.state.purged);
             }
             log.truncate_after(group, index, done);
         }
         Step::Purge { group, ahead } => {
-            let seen = model.entry(group).or_default();
-            let index = seen.group.purged.map_or(0, |purged| purged.index) + ahead;
-            let upto = Position { term: 9, index };
-            if seen.group.purged.is_none_or(|purged| purged.index < index) {
-                seen.entries.retain(|entry| entry.position.index > index);
-                seen.group.purged = Some(upto);
-                let last = seen.entries.last().map(|entry| entry.position);
-                seen.group.last = last.or(Some(upto));
+            let contents = model.entry(group).or_default();
+            let index = contents.state.purged.map_or(0, |purged| purged.index) + ahead;
+            let up_to = LogPosition { term: 9, index };
+            if contents.state.purged.is_none_or(|purged| purged.index < index) {
+                contents.entries.retain(|entry| entry.position.index > index);
+                contents.state.purged = Some(up_to);
+                let last = contents.entries.last().map(|entry| entry.position);
+                contents.state.last = last.or(Some(up_to));
             }
-            log.purge(group, upto, done);
+            log.purge(group, up_to, done);
         }
         Step::Drop { group } => {
             model.remove(&group);
             log.drop_group(group, done);
         }
     }
-    answer
+    result_rx
 }
 
 /// Lives until the disk fails or the steps are done; every state that may be found afterwards.
-fn live(log: &SegmentLog, start: &Model, random: &mut Random) -> Vec<Model> {
+fn run_workload(log: &SegmentLog, start: &Model, rng: &mut TestRng) -> Vec<Model> {
     let mut states = vec![start.clone()];
-    let mut waiting: Answers = Vec::new();
+    let mut pending: PendingWrites = Vec::new();
     let mut model = start.clone();
     let mut acknowledged = 0;
     for number in 1..=60 {
-        let answer = take(&random_step(random), log, &mut model);
+        let result_rx = apply_step(&random_step(rng), log, &mut model);
         states.push(model.clone());
-        waiting.push((number, answer));
-        if random.below(3) == 0 {
+        pending.push((number, result_rx));
+        if rng.below(3) == 0 {
             // It fails where the disk does; what is found afterwards must not depend on it.
-            let _ = log.outline(8 << 10);
+            let _ = log.build_indexes(8 << 10);
         }
-        if random.below(4) == 0 && !collect(&mut waiting, &mut acknowledged) {
+        if rng.below(4) == 0 && !await_writes(&mut pending, &mut acknowledged) {
             break;
         }
     }
-    collect(&mut waiting, &mut acknowledged);
+    await_writes(&mut pending, &mut acknowledged);
     states.split_off(acknowledged)
 }
 
 /// Waits for all answers; `false` once one was an error.
-fn collect(waiting: &mut Answers, acknowledged: &mut usize) -> bool {
-    let mut sound = true;
-    for (number, answer) in waiting.drain(..) {
-        match answer.recv_timeout(DEADLINE).expect("an answer") {
+fn await_writes(pending: &mut PendingWrites, acknowledged: &mut usize) -> bool {
+    let mut all_ok = true;
+    for (number, result_rx) in pending.drain(..) {
+        match result_rx.recv_timeout(TIMEOUT).expect("an answer") {
             Ok(()) => {
-                assert!(sound, "a write was answered after an earlier one had failed");
+                assert!(all_ok, "a write was answered after an earlier one had failed");
                 *acknowledged = number;
             }
-            Err(_) => sound = false,
+            Err(_) => all_ok = false,
         }
     }
-    sound
+    all_ok
 }
 
-fn check(log: &SegmentLog, possible: &[Model], context: &str) -> Model {
-    scrub(log, context);
-    let seen = see_all(log);
-    let told = || possible.iter().map(brief).collect::<Vec<_>>();
-    assert!(possible.contains(&seen), "{context}: {:?} is none of {:#?}", brief(&seen), told());
-    seen
+fn assert_state_is_possible(log: &SegmentLog, possible: &[Model], context: &str) -> Model {
+    assert_scrub_clean(log, context);
+    let contents = read_all_groups(log);
+    let summaries = || possible.iter().map(summarize).collect::<Vec<_>>();
+    assert!(
+        possible.contains(&contents),
+        "{context}: {:?} is none of {:#?}",
+        summarize(&contents),
+        summaries()
+    );
+    contents
 }
 
 /// A scrub takes no cut for damage either.
-fn scrub(log: &SegmentLog, context: &str) {
+fn assert_scrub_clean(log: &SegmentLog, context: &str) {
     loop {
         let step = log.scrub(4 << 10).expect("the disk is sound");
-        assert_eq!(step.damages, 0, "{context}: the scrub found damage");
+        assert_eq!(step.corruptions, 0, "{context}: the scrub found damage");
         if step.is_last {
             return;
         }
@@ -148,34 +160,37 @@ fn scrub(log: &SegmentLog, context: &str) {
 }
 
 /// A model short enough to read in a failure.
-fn brief(model: &Model) -> Vec<String> {
-    let groups = model.iter().map(|(group, seen)| {
-        let (known, entries) = (&seen.group, &seen.entries);
-        let index = |position: Option<Position>| position.map(|p| (p.term, p.index));
+fn summarize(model: &Model) -> Vec<String> {
+    let groups = model.iter().map(|(group, contents)| {
+        let (state, entries) = (&contents.state, &contents.entries);
+        let index = |position: Option<LogPosition>| position.map(|p| (p.term, p.index));
         let first = entries.first().map(|entry| entry.position.index);
-        let (purged, last) = (index(known.purged), index(known.last));
-        format!("{}: {first:?} +{} {purged:?} {last:?} {:?}", group.0, entries.len(), known.vote)
+        let (purged, last) = (index(state.purged), index(state.last));
+        format!("{}: {first:?} +{} {purged:?} {last:?} {:?}", group.0, entries.len(), state.vote)
     });
     groups.collect()
 }
 
 #[test]
-fn answered_writes_survive_power_cuts_at_every_moment() {
+fn acknowledged_writes_survive_power_loss_at_any_point() {
     for seed in 0..SEEDS {
-        let (disk, mut random) = (SimDisk::new(seed), Random::new(!seed));
+        let (disk, mut rng) = (SimDisk::new(seed), TestRng::new(!seed));
         let mut possible = vec![Model::new()];
-        for life in 0..LIVES {
-            let context = format!("seed {seed}, life {life}");
+        for restart in 0..RESTARTS {
+            let context = format!("seed {seed}, life {restart}");
             let (log, report) = open(&disk).expect("the disk is sound");
-            assert!(report.damage.is_empty() && report.damaged.is_empty(), "{context} {report:?}");
-            let start = check(&log, &possible, &context);
-            disk.die_in(random.below(120));
-            possible = live(&log, &start, &mut random);
+            assert!(
+                report.corruptions.is_empty() && report.corrupt_groups.is_empty(),
+                "{context} {report:?}"
+            );
+            let start = assert_state_is_possible(&log, &possible, &context);
+            disk.crash_after(rng.below(120));
+            possible = run_workload(&log, &start, &mut rng);
             // Half the time the log is closed, which may or may not get through.
-            if random.below(2) == 0 {
+            if rng.below(2) == 0 {
                 log.close();
             }
-            disk.die_in(0);
+            disk.crash_after(0);
             drop(log);
             disk.power_cut();
         }
@@ -183,31 +198,34 @@ fn answered_writes_survive_power_cuts_at_every_moment() {
 }
 
 #[test]
-fn failed_operations_lose_nothing_that_was_answered() {
+fn io_failures_lose_no_acknowledged_writes() {
     for seed in 0..SEEDS {
-        let (disk, mut random) = (SimDisk::new(seed), Random::new(!seed));
+        let (disk, mut rng) = (SimDisk::new(seed), TestRng::new(!seed));
         let mut possible = vec![Model::new()];
-        for life in 0..LIVES {
-            let context = format!("seed {seed}, life {life}");
-            disk.fail_in(random.below(100));
+        for restart in 0..RESTARTS {
+            let context = format!("seed {seed}, life {restart}");
+            disk.fail_after(rng.below(100));
             let opened = open(&disk);
             let Ok((log, report)) = opened else {
-                assert!(disk.heal(), "{context}: open failed without a failure");
+                assert!(disk.clear_faults(), "{context}: open failed without a failure");
                 continue;
             };
-            assert!(report.damage.is_empty() && report.damaged.is_empty(), "{context} {report:?}");
+            assert!(
+                report.corruptions.is_empty() && report.corrupt_groups.is_empty(),
+                "{context} {report:?}"
+            );
             // It may have struck already, while the log was giving space back.
-            disk.heal();
-            let start = check(&log, &possible, &context);
-            disk.fail_in(random.below(60));
-            possible = live(&log, &start, &mut random);
+            disk.clear_faults();
+            let start = assert_state_is_possible(&log, &possible, &context);
+            disk.fail_after(rng.below(60));
+            possible = run_workload(&log, &start, &mut rng);
             drop(log);
-            disk.heal();
+            disk.clear_faults();
             // The machine goes on, or loses power with what the failure has left unwritten.
-            if random.below(2) == 0 {
+            if rng.below(2) == 0 {
                 let (log, _) = open(&disk).expect("the disk is sound again");
-                possible = vec![check(&log, &possible, &context)];
-                disk.die_in(0);
+                possible = vec![assert_state_is_possible(&log, &possible, &context)];
+                disk.crash_after(0);
                 drop(log);
                 disk.power_cut();
             }
@@ -216,25 +234,25 @@ fn failed_operations_lose_nothing_that_was_answered() {
 }
 
 #[test]
-fn openings_that_lose_power_lose_nothing() {
+fn power_loss_during_open_loses_no_data() {
     for seed in 0..SEEDS {
-        let (disk, mut random) = (SimDisk::new(seed), Random::new(!seed));
+        let (disk, mut rng) = (SimDisk::new(seed), TestRng::new(!seed));
         let (log, _) = open(&disk).expect("the disk is sound");
-        let possible = live(&log, &Model::new(), &mut random);
-        disk.die_in(0);
+        let possible = run_workload(&log, &Model::new(), &mut rng);
+        disk.crash_after(0);
         drop(log);
         disk.power_cut();
-        for cut in 0..25 {
-            disk.die_in(cut);
+        for crash_after in 0..25 {
+            disk.crash_after(crash_after);
             drop(open(&disk));
             disk.power_cut();
             let (log, report) = open(&disk).expect("the disk is sound");
             assert!(
-                report.damage.is_empty() && report.damaged.is_empty(),
+                report.corruptions.is_empty() && report.corrupt_groups.is_empty(),
                 "seed {seed} {report:?}"
             );
-            check(&log, &possible, &format!("seed {seed}, cut {cut}"));
-            disk.die_in(0);
+            assert_state_is_possible(&log, &possible, &format!("seed {seed}, cut {crash_after}"));
+            disk.crash_after(0);
             drop(log);
             disk.power_cut();
         }
@@ -244,56 +262,57 @@ fn openings_that_lose_power_lose_nothing() {
 /// Nothing that was answered goes missing unnoticed, wherever the end of the log is lost under a process
 /// that was killed.
 #[test]
-fn end_of_the_log_that_is_lost_is_never_taken_for_an_unfinished_write() {
-    let spare = GroupId(9);
-    let mut named = 0;
+fn lost_tail_is_never_mistaken_for_torn_write() {
+    let spare_group = GroupId(9);
+    let mut reported = 0;
     for seed in 0..SEEDS {
-        let (disk, mut random) = (SimDisk::new(seed), Random::new(!seed));
+        let (disk, mut rng) = (SimDisk::new(seed), TestRng::new(!seed));
         let (log, _) = open(&disk).expect("the disk is sound");
-        let states = live(&log, &Model::new(), &mut random);
+        let states = run_workload(&log, &Model::new(), &mut rng);
         let model = states.last().expect("where it ended");
         for vote in ["1", "2"] {
             // The note of a write is there when the next one is answered.
             let vote = Bytes::from_static(vote.as_bytes());
-            answer(&log, |log, done| log.save_vote(spare, vote, done)).expect("durable");
+            write_and_wait(&log, |log, done| log.save_vote(spare_group, vote, done))
+                .expect("durable");
         }
         let mut files = disk.contents();
         let segments = files.iter_mut().filter(|(path, _)| path.to_string_lossy().ends_with("log"));
         let (_, bytes) = segments.last().expect("a segment");
         let used = bytes.iter().rposition(|byte| *byte != 0).expect("it is written to");
-        let at = random.below(used as u64) as usize;
-        match random.below(2) {
-            0 => bytes.truncate(at),
-            _ => bytes[at..].fill(0),
+        let offset = rng.below(used as u64) as usize;
+        match rng.below(2) {
+            0 => bytes.truncate(offset),
+            _ => bytes[offset..].fill(0),
         }
-        let (log, report) = open(&SimDisk::with(&files, seed)).expect("damage is no error");
-        for (group, seen) in model.iter().filter(|(group, _)| log.groups().contains(group)) {
-            if !report.damaged.contains_key(group) {
-                let found = see(&log, *group).expect("a readable group");
-                assert_eq!(found, *seen, "seed {seed}: {report:?}");
+        let (log, report) = open(&SimDisk::with_files(&files, seed)).expect("damage is no error");
+        for (group, contents) in model.iter().filter(|(group, _)| log.groups().contains(group)) {
+            if !report.corrupt_groups.contains_key(group) {
+                let actual = read_group(&log, *group).expect("a readable group");
+                assert_eq!(actual, *contents, "seed {seed}: {report:?}");
             }
         }
-        named += u64::from(!report.damage.is_empty());
+        reported += u64::from(!report.corruptions.is_empty());
     }
-    assert!(named > SEEDS * 8 / 10, "only {named} of {SEEDS} losses were named");
+    assert!(reported > SEEDS * 8 / 10, "only {reported} of {SEEDS} losses were named");
 }
 
 #[test]
-fn disk_that_swallows_syncs_is_found_out() {
+fn check_detects_disk_that_ignores_syncs() {
     // The check itself can fail: without syncs, power cuts lose answered writes.
     let mut lost = 0;
     for seed in 0..20 {
-        let (disk, mut random) = (SimDisk::swallowing(seed), Random::new(!seed));
+        let (disk, mut rng) = (SimDisk::ignoring_syncs(seed), TestRng::new(!seed));
         let Ok((log, _)) = open(&disk) else { continue };
-        let possible = live(&log, &Model::new(), &mut random);
+        let possible = run_workload(&log, &Model::new(), &mut rng);
         drop(log);
         disk.power_cut();
-        let kept = open(&disk).is_ok_and(|(log, report)| {
-            report.damage.is_empty()
-                && report.damaged.is_empty()
-                && possible.contains(&see_all(&log))
+        let is_intact = open(&disk).is_ok_and(|(log, report)| {
+            report.corruptions.is_empty()
+                && report.corrupt_groups.is_empty()
+                && possible.contains(&read_all_groups(&log))
         });
-        lost += u32::from(!kept);
+        lost += u32::from(!is_intact);
     }
     assert!(lost > 10, "only {lost} of 20 power cuts were noticed");
 }

@@ -16,7 +16,7 @@ use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
 
 use crate::{
     lock::lock,
-    open_files::{OnDemand, OpenFiles},
+    open_files::{FileCache, LazyFile},
 };
 
 /// An open file.
@@ -37,7 +37,7 @@ pub(super) trait DiskFile: Send + Sync {
     }
     /// Lets the next read of a part come from the disk rather than from memory, where that can be
     /// had.
-    fn forget_cached(&self, offset: u64, bytes: u64) {
+    fn drop_page_cache(&self, offset: u64, bytes: u64) {
         let _ = (offset, bytes);
     }
     /// The file's size.
@@ -67,9 +67,9 @@ pub(super) trait Disk: Send + Sync {
 /// The file system. There may be thousands of segments: what is opened is open only now and again.
 #[derive(Debug, Default)]
 pub(super) struct RealDisk {
-    open: Arc<OpenFiles>,
+    open: Arc<FileCache>,
     /// By their paths, as long as somebody holds them.
-    files: Mutex<HashMap<PathBuf, Weak<OnDemand>>>,
+    files: Mutex<HashMap<PathBuf, Weak<LazyFile>>>,
 }
 
 impl DiskFile for File {
@@ -98,7 +98,7 @@ impl DiskFile for File {
         let _ = fadvise(self, offset, NonZeroU64::new(bytes), Advice::WillNeed);
     }
 
-    fn forget_cached(&self, offset: u64, bytes: u64) {
+    fn drop_page_cache(&self, offset: u64, bytes: u64) {
         // Advice: where it is not taken the read comes from memory.
         let _ = fadvise(self, offset, NonZeroU64::new(bytes), Advice::DontNeed);
     }
@@ -108,7 +108,7 @@ impl DiskFile for File {
     }
 }
 
-impl DiskFile for OnDemand {
+impl DiskFile for LazyFile {
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         DiskFile::read_at(&*self.get()?, bytes, offset)
     }
@@ -135,9 +135,9 @@ impl DiskFile for OnDemand {
         }
     }
 
-    fn forget_cached(&self, offset: u64, bytes: u64) {
+    fn drop_page_cache(&self, offset: u64, bytes: u64) {
         if let Ok(file) = self.get() {
-            file.forget_cached(offset, bytes);
+            file.drop_page_cache(offset, bytes);
         }
     }
 
@@ -153,8 +153,10 @@ impl Disk for RealDisk {
         }
         fs::create_dir_all(dir)?;
         // Every directory above may be new too; syncing one that is not costs nothing.
-        let above = dir.ancestors().skip(1).filter(|above| !above.as_os_str().is_empty());
-        above.take_while(|above| above.is_dir()).try_for_each(|above| self.sync_dir(above))
+        let ancestor = dir.ancestors().skip(1).filter(|ancestor| !ancestor.as_os_str().is_empty());
+        ancestor
+            .take_while(|ancestor| ancestor.is_dir())
+            .try_for_each(|ancestor| self.sync_dir(ancestor))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
@@ -174,7 +176,7 @@ impl Disk for RealDisk {
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        let file = OnDemand::new(&self.open, path, OpenOptions::new().read(true).write(true));
+        let file = LazyFile::new(&self.open, path, OpenOptions::new().read(true).write(true));
         let file = Arc::new(file);
         file.get()?;
         self.files.lock().insert(path.to_owned(), Arc::downgrade(&file));
@@ -192,9 +194,9 @@ impl Disk for RealDisk {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        let held = self.files.lock().remove(path);
-        if let Some(held) = held.and_then(|held| held.upgrade()) {
-            held.keep()?;
+        let shared_file = self.files.lock().remove(path);
+        if let Some(shared_file) = shared_file.and_then(|shared_file| shared_file.upgrade()) {
+            shared_file.pin()?;
         }
         fs::remove_file(path)
     }

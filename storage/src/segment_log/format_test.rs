@@ -7,13 +7,14 @@ use std::{path::Path, sync::Arc};
 use bytes::Bytes;
 
 use super::{
-    format::{Chain, Kind, Record, RecordHeader, SegmentHeader, record_at},
+    format::{CrcChain, Record, RecordHeader, RecordKind, SegmentHeader, decode_record},
     replay::segment_path,
     sim_disk::SimDisk,
-    test_support::{answer, config, keys, see_all},
+    test_support::{config, keys, read_all_groups, write_and_wait},
 };
 use crate::{
-    Error, GroupId, Keyring, LogEntry, LogStore, MemoryKeyDisk, OpenReport, Position, SegmentLog,
+    Error, GroupId, Keyring, LogEntry, LogPosition, LogStore, MemoryKeyDisk, RecoveryReport,
+    SegmentLog,
 };
 
 /// The documentation that shows these bytes.
@@ -27,10 +28,10 @@ fn hex(bytes: &[u8]) -> String {
     rows.collect()
 }
 
-fn open(disk: &SimDisk, key_disk: &MemoryKeyDisk) -> (SegmentLog, OpenReport) {
+fn open(disk: &SimDisk, key_disk: &MemoryKeyDisk) -> (SegmentLog, RecoveryReport) {
     let mut config = config(Path::new("/log"));
     config.keys = keys(key_disk, 7);
-    SegmentLog::open_on(Arc::new(disk.clone()), config).expect("it opens")
+    SegmentLog::open_with_disk(Arc::new(disk.clone()), config).expect("it opens")
 }
 
 fn small_log(key_disk: &MemoryKeyDisk) -> SimDisk {
@@ -38,39 +39,41 @@ fn small_log(key_disk: &MemoryKeyDisk) -> SimDisk {
     let (log, _) = open(&disk, key_disk);
     let group = GroupId(5);
     let vote = Bytes::from_static(b"vote");
-    answer(&log, |log, done| log.save_vote(group, vote, done)).expect("durable");
+    write_and_wait(&log, |log, done| log.save_vote(group, vote, done)).expect("durable");
     let payloads = [&b"first"[..], b"second"];
     let entries = payloads.iter().zip(1..).map(|(payload, index)| LogEntry {
-        position: Position { term: 3, index },
+        position: LogPosition { term: 3, index },
         payload: Bytes::from_static(payload),
     });
     let entries = entries.collect();
-    answer(&log, |log, done| log.append(group, entries, done)).expect("durable");
+    write_and_wait(&log, |log, done| log.append(group, entries, done)).expect("durable");
     disk
 }
 
 #[test]
-fn small_log_has_the_documented_bytes() {
+fn small_log_matches_documented_format() {
     let disk = small_log(&MemoryKeyDisk::new());
     let mut bytes = disk.contents()[&segment_path(Path::new("/log"), 1)].clone();
     let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last / 8 * 8 + 8);
     bytes.truncate(end);
     let header = SegmentHeader::decode(&bytes).expect("a header");
-    let mut shown = header.encode().to_vec();
-    let (mut chain, mut at) = (Chain::new(&header), 64);
+    let mut normalized = header.encode().to_vec();
+    let (mut chain, mut offset) = (CrcChain::new(&header), 64);
     // How many marks there are is up to the threads: they are left out, the rest is chained anew.
-    while let Some(Record { header, body, next, .. }) = record_at(&bytes, at, chain.seed) {
-        at = next;
-        if header.kind != Kind::Mark {
-            let header = RecordHeader { synced: shown.len() as u32, ..header };
-            chain.record(&mut shown, header, |out| out.extend_from_slice(body));
+    while let Some(Record { header, body, next_offset, .. }) =
+        decode_record(&bytes, offset, chain.seed)
+    {
+        offset = next_offset;
+        if header.kind != RecordKind::SyncMark {
+            let header = RecordHeader { synced_offset: normalized.len() as u32, ..header };
+            chain.append_record(&mut normalized, header, |out| out.extend_from_slice(body));
         }
     }
-    let hex = hex(&shown);
+    let hex = hex(&normalized);
     assert!(REFERENCE.contains(&hex), "the reference does not show these bytes:\n{hex}");
 }
 
-fn shown(block: usize) -> Vec<u8> {
+fn documented_bytes(block: usize) -> Vec<u8> {
     let block = REFERENCE.split("```hex\n").nth(block).and_then(|rest| rest.split("```").next());
     let rows = block.expect("the reference shows a log").lines();
     let digits = rows.flat_map(|row| row.split_whitespace().skip(1));
@@ -79,26 +82,26 @@ fn shown(block: usize) -> Vec<u8> {
 
 /// What version 1 wrote, unsealed, is read for ever, and so is version 2.
 #[test]
-fn documented_bytes_are_read() {
-    let closed = MemoryKeyDisk::new();
-    let disk = small_log(&closed);
+fn documented_versions_1_and_2_are_readable() {
+    let key_disk = MemoryKeyDisk::new();
+    let disk = small_log(&key_disk);
     disk.power_cut();
-    let expected = see_all(&open(&disk, &closed).0);
+    let expected = read_all_groups(&open(&disk, &key_disk).0);
     for block in [1, 2] {
         let path = segment_path(Path::new("/log"), 1);
         // What was set aside and not used is not shown.
-        let mut bytes = shown(block);
+        let mut bytes = documented_bytes(block);
         bytes.resize(16 << 10, 0);
-        let disk = SimDisk::with(&[(path, bytes)].into(), 1);
-        let (log, report) = open(&disk, &closed);
-        assert!(report.damage.is_empty() && report.tear.is_none(), "{report:?}");
-        assert_eq!(see_all(&log), expected);
-        assert_eq!(log.group(GroupId(5)).last, Some(Position { term: 3, index: 2 }));
+        let disk = SimDisk::with_files(&[(path, bytes)].into(), 1);
+        let (log, report) = open(&disk, &key_disk);
+        assert!(report.corruptions.is_empty() && report.torn_write.is_none(), "{report:?}");
+        assert_eq!(read_all_groups(&log), expected);
+        assert_eq!(log.group(GroupId(5)).last, Some(LogPosition { term: 3, index: 2 }));
     }
 }
 
 #[test]
-fn payloads_are_sealed_and_opened_with_their_key_alone() {
+fn payloads_are_encrypted_and_unreadable_without_key() {
     let key_disk = MemoryKeyDisk::new();
     let disk = small_log(&key_disk);
     for bytes in disk.contents().values() {
@@ -107,35 +110,38 @@ fn payloads_are_sealed_and_opened_with_their_key_alone() {
     disk.power_cut();
     let mut config = config(Path::new("/log"));
     config.keys = keys(&MemoryKeyDisk::new(), 9);
-    let refused = SegmentLog::open_on(Arc::new(disk.clone()), config.clone()).map(|_| ());
-    assert!(matches!(refused, Err(Error::KeysMissing { .. })), "nothing is given up: {refused:?}");
-    config.keys = Keyring::unsealed();
-    let refused = SegmentLog::open_on(Arc::new(disk.clone()), config).map(|_| ());
-    assert!(matches!(refused, Err(Error::KeysMissing { .. })), "{refused:?}");
+    let rejected = SegmentLog::open_with_disk(Arc::new(disk.clone()), config.clone()).map(|_| ());
+    assert!(
+        matches!(rejected, Err(Error::KeysMissing { .. })),
+        "nothing is given up: {rejected:?}"
+    );
+    config.keys = Keyring::unencrypted();
+    let rejected = SegmentLog::open_with_disk(Arc::new(disk.clone()), config).map(|_| ());
+    assert!(matches!(rejected, Err(Error::KeysMissing { .. })), "{rejected:?}");
     // An open log may seal anew what it moves: a copy, so that this one stays as it is.
-    let copy = SimDisk::with(&disk.contents(), 1);
-    assert!(open(&copy, &key_disk).1.damaged.is_empty());
+    let copy = SimDisk::with_files(&disk.contents(), 1);
+    assert!(open(&copy, &key_disk).1.corrupt_groups.is_empty());
 
     disk.power_cut();
-    let lost = key_disk.files().into_keys().next().expect("the first key sealed the log");
-    key_disk.remove(lost);
+    let lost_key = key_disk.files().into_keys().next().expect("the first key sealed the log");
+    key_disk.remove(lost_key);
     let (log, report) = open(&disk, &key_disk);
-    assert_eq!(report.damaged.into_keys().collect::<Vec<_>>(), [GroupId(5)]);
-    let refused = answer(&log, |log, done| log.save_vote(GroupId(5), Bytes::new(), done));
-    assert!(matches!(refused, Err(Error::Damage { .. })), "{refused:?}");
+    assert_eq!(report.corrupt_groups.into_keys().collect::<Vec<_>>(), [GroupId(5)]);
+    let rejected = write_and_wait(&log, |log, done| log.save_vote(GroupId(5), Bytes::new(), done));
+    assert!(matches!(rejected, Err(Error::Corruption { .. })), "{rejected:?}");
 }
 
 #[test]
-fn seeds_depend_on_the_salt() {
+fn checksum_seed_depends_on_salt_since_version_2() {
     let header = |version, salt| SegmentHeader {
         version,
-        made_bytes: 0,
+        allocated_bytes: 0,
         sequence: 1,
         epoch: 1,
         salt,
         previous_bytes: 0,
-        previous_chain: 0,
-        created_bytes: 120,
+        previous_crc: 0,
+        initial_bytes: 120,
     };
     assert_ne!(header(2, 1).seed(), header(2, 2).seed());
     assert_eq!(header(1, 1).seed(), 0x4867_4bc7, "as version 1 was written");

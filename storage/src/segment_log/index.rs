@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 
 use super::{
-    body::{ENTRY_HEADER_BYTES, GroupRow},
-    report::Damage,
+    body::{ENTRY_HEADER_BYTES, GroupSummary},
+    report::Corruption,
 };
-use crate::{GroupId, LogGroup, Position};
+use crate::{GroupId, GroupLogState, LogPosition};
 
 /// Where an entry lies on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Slot {
+pub(super) struct EntryLocation {
     /// The segment's sequence number.
     pub(super) segment: u64,
     /// The term, so that positions need no read.
@@ -20,220 +20,239 @@ pub(super) struct Slot {
     /// Of the entry's header in the file.
     pub(super) offset: u32,
     /// Of the payload, as it is stored.
-    pub(super) payload: u32,
+    pub(super) payload_len: u32,
     /// The storage key it is sealed with.
-    pub(super) key: u32,
+    pub(super) key_id: u32,
 }
 
-impl Slot {
+impl EntryLocation {
     /// The bytes the entry takes in its segment.
     pub(super) fn bytes(&self) -> u64 {
-        ENTRY_HEADER_BYTES as u64 + u64::from(self.payload)
+        ENTRY_HEADER_BYTES as u64 + u64::from(self.payload_len)
     }
 }
 
 /// How much of each segment lives, and of what each storage key has sealed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Usage {
-    live: BTreeMap<u64, u64>,
+pub(super) struct SegmentUsage {
+    live_bytes: BTreeMap<u64, u64>,
     /// Living entries by key; none is zero.
-    keys: BTreeMap<u32, u64>,
-    total: u64,
+    entries_by_key: BTreeMap<u32, u64>,
+    total_live_bytes: u64,
 }
 
-impl Usage {
+impl SegmentUsage {
     /// The living bytes of `segment`.
-    pub(super) fn of(&self, segment: u64) -> u64 {
-        self.live.get(&segment).copied().unwrap_or(0)
+    pub(super) fn live_bytes_in(&self, segment: u64) -> u64 {
+        self.live_bytes.get(&segment).copied().unwrap_or(0)
     }
 
     /// The living bytes of all segments.
-    pub(super) fn total(&self) -> u64 {
-        self.total
+    pub(super) fn total_live_bytes(&self) -> u64 {
+        self.total_live_bytes
     }
 
     /// Whether something lives that is sealed with a key before `key`, or not at all.
-    pub(super) fn lives_before(&self, key: u32) -> bool {
-        self.keys.first_key_value().is_some_and(|(oldest, _)| *oldest < key)
+    pub(super) fn has_entries_with_older_key(&self, key_id: u32) -> bool {
+        self.entries_by_key.first_key_value().is_some_and(|(oldest, _)| *oldest < key_id)
     }
 
     /// Forgets a segment that is gone.
-    pub(super) fn forget(&mut self, segment: u64) {
-        assert_eq!(self.live.remove(&segment).unwrap_or(0), 0, "a living segment is never removed");
+    pub(super) fn remove_segment(&mut self, segment: u64) {
+        assert_eq!(
+            self.live_bytes.remove(&segment).unwrap_or(0),
+            0,
+            "a living segment is never removed"
+        );
     }
 
-    fn add(&mut self, slot: &Slot) {
-        *self.live.entry(slot.segment).or_default() += slot.bytes();
-        self.total += slot.bytes();
-        *self.keys.entry(slot.key).or_default() += 1;
+    fn add(&mut self, location: &EntryLocation) {
+        *self.live_bytes.entry(location.segment).or_default() += location.bytes();
+        self.total_live_bytes += location.bytes();
+        *self.entries_by_key.entry(location.key_id).or_default() += 1;
     }
 
-    fn remove(&mut self, slot: &Slot) {
-        let live = self.live.get_mut(&slot.segment).expect("a slot was counted when it was added");
-        *live -= slot.bytes();
-        self.total -= slot.bytes();
-        let of_key = self.keys.get_mut(&slot.key).expect("a slot was counted when it was added");
-        *of_key -= 1;
-        if *of_key == 0 {
-            self.keys.remove(&slot.key);
+    fn remove(&mut self, location: &EntryLocation) {
+        let live_bytes = self
+            .live_bytes
+            .get_mut(&location.segment)
+            .expect("a slot was counted when it was added");
+        *live_bytes -= location.bytes();
+        self.total_live_bytes -= location.bytes();
+        let count = self
+            .entries_by_key
+            .get_mut(&location.key_id)
+            .expect("a slot was counted when it was added");
+        *count -= 1;
+        if *count == 0 {
+            self.entries_by_key.remove(&location.key_id);
         }
     }
 }
 
 /// What of a group is written.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Written {
+pub(super) struct WrittenGroup {
     /// The number of its last record.
-    pub(super) number: u64,
+    pub(super) record_number: u64,
     pub(super) vote: Option<Bytes>,
-    pub(super) purged: Option<Position>,
-    pub(super) last: Option<Position>,
+    pub(super) purged: Option<LogPosition>,
+    pub(super) last: Option<LogPosition>,
     /// Why it takes no writes, if so. A damaged group has no slots.
-    pub(super) damage: Option<Damage>,
-    first: u64,
-    slots: VecDeque<Slot>,
+    pub(super) corruption: Option<Corruption>,
+    first_index: u64,
+    locations: VecDeque<EntryLocation>,
 }
 
-impl Written {
+impl WrittenGroup {
     /// The index of the first entry, where there is one.
-    pub(super) fn first(&self) -> Option<u64> {
-        (!self.slots.is_empty()).then_some(self.first)
+    pub(super) fn first_index(&self) -> Option<u64> {
+        (!self.locations.is_empty()).then_some(self.first_index)
     }
 
     /// The index after the last entry, where there is one.
-    pub(super) fn end(&self) -> Option<u64> {
-        (!self.slots.is_empty()).then(|| self.first.saturating_add(self.slots.len() as u64))
+    pub(super) fn end_index(&self) -> Option<u64> {
+        (!self.locations.is_empty())
+            .then(|| self.first_index.saturating_add(self.locations.len() as u64))
     }
 
     /// What the log holds of the group.
-    pub(super) fn held(&self) -> LogGroup {
-        LogGroup { vote: self.vote.clone(), purged: self.purged, last: self.last }
+    pub(super) fn log_state(&self) -> GroupLogState {
+        GroupLogState { vote: self.vote.clone(), purged: self.purged, last: self.last }
     }
 
     /// Where the entry at `index` lies.
-    pub(super) fn slot(&self, index: u64) -> Option<Slot> {
-        let at = usize::try_from(index.checked_sub(self.first)?).ok()?;
-        self.slots.get(at).copied()
+    pub(super) fn location(&self, index: u64) -> Option<EntryLocation> {
+        let position = usize::try_from(index.checked_sub(self.first_index)?).ok()?;
+        self.locations.get(position).copied()
     }
 
     /// All entries, in order.
-    pub(super) fn slots(&self) -> impl Iterator<Item = (u64, Slot)> {
-        (self.first..).zip(self.slots.iter().copied())
+    pub(super) fn locations(&self) -> impl Iterator<Item = (u64, EntryLocation)> {
+        (self.first_index..).zip(self.locations.iter().copied())
     }
 
     /// How many bytes the entries after `index` take.
     pub(super) fn bytes_after(&self, index: u64) -> u64 {
-        let before = index.saturating_add(1).saturating_sub(self.first);
-        let before = usize::try_from(before).unwrap_or(usize::MAX);
-        self.slots.iter().skip(before).map(|slot| u64::from(slot.payload)).sum()
+        let skip = index.saturating_add(1).saturating_sub(self.first_index);
+        let skip = usize::try_from(skip).unwrap_or(usize::MAX);
+        self.locations.iter().skip(skip).map(|location| u64::from(location.payload_len)).sum()
     }
 
     /// The index of the last entry that is not among the last `bytes` bytes; 0 where all are.
-    pub(super) fn index_before(&self, bytes: u64) -> u64 {
-        let mut left = bytes;
-        let is_before = |slot: &Slot| {
-            let rest = left.checked_sub(u64::from(slot.payload));
-            left = rest.unwrap_or(0);
+    pub(super) fn index_before_tail(&self, bytes: u64) -> u64 {
+        let mut remaining = bytes;
+        let exceeds_budget = |location: &EntryLocation| {
+            let rest = remaining.checked_sub(u64::from(location.payload_len));
+            remaining = rest.unwrap_or(0);
             rest.is_none()
         };
-        let at = self.slots.iter().rposition(is_before);
-        at.map_or(0, |at| self.first + at as u64)
+        let position = self.locations.iter().rposition(exceeds_budget);
+        position.map_or(0, |position| self.first_index + position as u64)
     }
 
     /// Adds the entry at `index`, which follows the last one.
-    pub(super) fn append(&mut self, index: u64, slot: Slot, usage: &mut Usage) {
-        self.last = Some(Position { term: slot.term, index });
-        if self.damage.is_some() {
+    pub(super) fn append(&mut self, index: u64, location: EntryLocation, usage: &mut SegmentUsage) {
+        self.last = Some(LogPosition { term: location.term, index });
+        if self.corruption.is_some() {
             return;
         }
-        if self.slots.is_empty() {
-            self.first = index;
+        if self.locations.is_empty() {
+            self.first_index = index;
         }
-        debug_assert_eq!(index, self.first + self.slots.len() as u64);
-        usage.add(&slot);
-        self.slots.push_back(slot);
+        debug_assert_eq!(index, self.first_index + self.locations.len() as u64);
+        usage.add(&location);
+        self.locations.push_back(location);
     }
 
     /// Puts older entries, which end where the present ones begin, before them.
     pub(super) fn prepend(
         &mut self,
-        first: u64,
-        slots: impl DoubleEndedIterator<Item = Slot>,
-        usage: &mut Usage,
+        first_index: u64,
+        locations: impl DoubleEndedIterator<Item = EntryLocation>,
+        usage: &mut SegmentUsage,
     ) {
-        for slot in slots.rev() {
-            usage.add(&slot);
-            self.slots.push_front(slot);
+        for location in locations.rev() {
+            usage.add(&location);
+            self.locations.push_front(location);
         }
-        self.first = first;
+        self.first_index = first_index;
     }
 
     /// The entry at `index` lies elsewhere now.
-    pub(super) fn moved(&mut self, index: u64, slot: Slot, usage: &mut Usage) {
-        let at = index.checked_sub(self.first).and_then(|at| usize::try_from(at).ok());
-        if let Some(old) = at.and_then(|at| self.slots.get_mut(at)) {
+    pub(super) fn relocate(
+        &mut self,
+        index: u64,
+        location: EntryLocation,
+        usage: &mut SegmentUsage,
+    ) {
+        let position =
+            index.checked_sub(self.first_index).and_then(|position| usize::try_from(position).ok());
+        if let Some(old) = position.and_then(|position| self.locations.get_mut(position)) {
             usage.remove(old);
-            usage.add(&slot);
-            *old = slot;
+            usage.add(&location);
+            *old = location;
         }
     }
 
     /// Removes every entry after `last`.
-    pub(super) fn truncate(&mut self, last: Option<Position>, usage: &mut Usage) {
-        let end = last.map_or(self.first, |last| last.index.saturating_add(1));
-        let keep = usize::try_from(end.saturating_sub(self.first)).unwrap_or(usize::MAX);
-        while self.slots.len() > keep {
-            usage.remove(&self.slots.pop_back().expect("it is longer than what is kept"));
+    pub(super) fn truncate(&mut self, last: Option<LogPosition>, usage: &mut SegmentUsage) {
+        let end = last.map_or(self.first_index, |last| last.index.saturating_add(1));
+        let retained_count =
+            usize::try_from(end.saturating_sub(self.first_index)).unwrap_or(usize::MAX);
+        while self.locations.len() > retained_count {
+            usage.remove(&self.locations.pop_back().expect("it is longer than what is kept"));
         }
         self.last = last.or(self.purged);
     }
 
     /// Removes every entry up to `upto`.
-    pub(super) fn purge(&mut self, upto: Position, usage: &mut Usage) {
-        while !self.slots.is_empty() && self.first <= upto.index {
-            usage.remove(&self.slots.pop_front().expect("it is not empty"));
-            self.first += 1;
+    pub(super) fn purge(&mut self, up_to: LogPosition, usage: &mut SegmentUsage) {
+        while !self.locations.is_empty() && self.first_index <= up_to.index {
+            usage.remove(&self.locations.pop_front().expect("it is not empty"));
+            self.first_index += 1;
         }
-        self.purged = Some(upto);
-        self.last = self.last.filter(|last| last.index > upto.index).or(Some(upto));
+        self.purged = Some(up_to);
+        self.last = self.last.filter(|last| last.index > up_to.index).or(Some(up_to));
     }
 
     /// Gives the group up: its entries are no longer looked at, and it takes no writes.
-    pub(super) fn damaged(&mut self, damage: Damage, usage: &mut Usage) {
-        self.damage.get_or_insert(damage);
+    pub(super) fn mark_corrupt(&mut self, corruption: Corruption, usage: &mut SegmentUsage) {
+        self.corruption.get_or_insert(corruption);
         self.clear(usage);
     }
 
     /// Whether the entries are what lies between `purged` and `last`.
-    pub(super) fn whole(&self) -> bool {
-        let after = self.purged.map(|purged| purged.index.saturating_add(1));
-        match self.first().zip(self.end()) {
+    pub(super) fn is_complete(&self) -> bool {
+        let first_unpurged = self.purged.map(|purged| purged.index.saturating_add(1));
+        match self.first_index().zip(self.end_index()) {
             None => self.last == self.purged,
-            Some((first, end)) => {
-                after.map_or(first <= 1, |after| first == after)
+            Some((first_index, end)) => {
+                first_unpurged
+                    .map_or(first_index <= 1, |first_unpurged| first_index == first_unpurged)
                     && self.last.is_some_and(|last| last.index.saturating_add(1) == end)
             }
         }
     }
 
     /// Removes every entry, and leaves the rest.
-    pub(super) fn clear(&mut self, usage: &mut Usage) {
-        for slot in self.slots.drain(..) {
-            usage.remove(&slot);
+    pub(super) fn clear(&mut self, usage: &mut SegmentUsage) {
+        for location in self.locations.drain(..) {
+            usage.remove(&location);
         }
     }
 
     /// The group as a state record tells it.
-    pub(super) fn row(&self, group: GroupId) -> GroupRow {
-        GroupRow {
+    pub(super) fn summary(&self, group: GroupId) -> GroupSummary {
+        GroupSummary {
             group: group.0,
-            number: self.number,
+            record_number: self.record_number,
             vote: self.vote.clone(),
             purged: self.purged,
             last: self.last,
-            first: self.first().unwrap_or(0),
-            entries: self.slots.len() as u64,
-            damaged: self.damage.is_some(),
+            first_index: self.first_index().unwrap_or(0),
+            entry_count: self.locations.len() as u64,
+            is_corrupt: self.corruption.is_some(),
         }
     }
 }

@@ -3,40 +3,40 @@
 use std::{fs::OpenOptions, io, path::Path, sync::Arc};
 
 use super::{
-    config::OpenExpectations,
+    config::LogExpectations,
     disk::{Disk, DiskFile, RealDisk},
-    open::read_all,
-    report::OpenReport,
+    open::inspect_segments,
+    report::RecoveryReport,
 };
 use crate::{
     Error, Keyring,
-    open_files::{OnDemand, OpenFiles},
+    open_files::{FileCache, LazyFile},
 };
 
 /// What opening the log in `dir` would find. Nothing is written, and nothing is locked: the caller
 /// makes sure that no node runs.
 ///
 /// # Errors
-/// [`Error::Io`] where the files cannot be read, [`Error::Version`] where another build wrote them.
+/// [`Error::Io`] where the files cannot be read, [`Error::UnsupportedVersion`] where another build wrote them.
 pub fn inspect_log(
     dir: &Path,
-    expectations: &OpenExpectations,
+    expectations: &LogExpectations,
     keys: &Keyring,
-) -> Result<OpenReport, Error> {
-    read_all(&ReadOnly::default(), dir, expectations, keys)
+) -> Result<RecoveryReport, Error> {
+    inspect_segments(&ReadOnlyDisk::default(), dir, expectations, keys)
 }
 
 /// The file system, with every way to change it shut.
 #[derive(Default)]
-struct ReadOnly(Arc<OpenFiles>);
+struct ReadOnlyDisk(Arc<FileCache>);
 
-fn refused<T>() -> io::Result<T> {
+fn read_only_error<T>() -> io::Result<T> {
     Err(io::ErrorKind::ReadOnlyFilesystem.into())
 }
 
-impl Disk for ReadOnly {
+impl Disk for ReadOnlyDisk {
     fn create_dir(&self, _dir: &Path) -> io::Result<()> {
-        refused()
+        read_only_error()
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
@@ -44,28 +44,28 @@ impl Disk for ReadOnly {
     }
 
     fn create(&self, _path: &Path, _bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
-        refused()
+        read_only_error()
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        let file = OnDemand::new(&self.0, path, OpenOptions::new().read(true));
+        let file = LazyFile::new(&self.0, path, OpenOptions::new().read(true));
         file.get()?;
         Ok(Arc::new(file))
     }
 
     fn lock(&self, _path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        refused()
+        read_only_error()
     }
 
     fn rename(&self, _from: &Path, _to: &Path) -> io::Result<()> {
-        refused()
+        read_only_error()
     }
 
     fn remove(&self, _path: &Path) -> io::Result<()> {
-        refused()
+        read_only_error()
     }
 
     fn sync_dir(&self, _dir: &Path) -> io::Result<()> {
-        refused()
+        read_only_error()
     }
 }

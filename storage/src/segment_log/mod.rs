@@ -66,31 +66,32 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 
 pub use config::{
-    APPEND_BYTES_MAX, OpenExpectations, SEGMENT_BYTES, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN,
-    SegmentLogConfig, VOTE_BYTES_MAX,
+    DEFAULT_SEGMENT_BYTES, LogExpectations, MAX_APPEND_BYTES, MAX_SEGMENT_BYTES, MAX_VOTE_BYTES,
+    MIN_SEGMENT_BYTES, SegmentLogConfig,
 };
 pub use inspect::inspect_log;
-pub use report::{Damage, OpenReport, Tear};
+pub use report::{Corruption, RecoveryReport, TornWrite};
 
 use self::{
     disk::{Disk, DiskFile, RealDisk},
-    outliner::Outliner,
+    outliner::IndexBuilder,
     reader::Reader,
-    scrub::LogScrub,
-    shared::{Change, Inner, OnDamage, Phase, Shared, Waiting, record_bytes},
-    visible::Visible,
+    scrub::LogScrubber,
+    shared::{Inner, OnCorruption, Phase, Shared, WriteOp, WriterState, record_bytes},
+    visible::VisibleGroup,
     writer::Writer,
 };
 use crate::{
-    Done, Error, GroupId, Health, LogEntry, LogGroup, LogStore, Position, ScrubStep, seal::KeyUser,
+    Error, GroupId, GroupLogState, LogEntry, LogPosition, LogStore, ScrubStep, StoreHealth,
+    WriteCallback, seal::EncryptedStore,
 };
 
 /// The segment log of a node. Dropping it closes it.
 pub struct SegmentLog {
     shared: Arc<Shared>,
     threads: Mutex<Option<Threads>>,
-    scrub: Mutex<LogScrub>,
-    outliner: Mutex<Outliner>,
+    scrubber: Mutex<LogScrubber>,
+    index_builder: Mutex<IndexBuilder>,
 }
 
 struct Threads {
@@ -105,9 +106,9 @@ impl SegmentLog {
     ///
     /// # Errors
     /// [`Error::Io`] where the files cannot be read, written or locked (another process has them),
-    /// [`Error::Version`] where another build wrote them. Damage is no error: see [`OpenReport`].
-    pub fn open(config: SegmentLogConfig) -> Result<(SegmentLog, OpenReport), Error> {
-        SegmentLog::open_on(Arc::new(RealDisk::default()), config)
+    /// [`Error::UnsupportedVersion`] where another build wrote them. Damage is no error: see [`RecoveryReport`].
+    pub fn open(config: SegmentLogConfig) -> Result<(SegmentLog, RecoveryReport), Error> {
+        SegmentLog::open_with_disk(Arc::new(RealDisk::default()), config)
     }
 
     /// Like [`SegmentLog::open`], where what other files expect of the log is known only later: it is
@@ -115,29 +116,30 @@ impl SegmentLog {
     ///
     /// # Errors
     /// As [`SegmentLog::open`], and what `expect` answers.
-    pub fn open_expecting(
+    pub fn open_with_expectations(
         config: SegmentLogConfig,
-        expect: impl FnOnce() -> Result<OpenExpectations, Error>,
-    ) -> Result<(SegmentLog, OpenReport), Error> {
-        SegmentLog::open_with(Arc::new(RealDisk::default()), config, Box::new(expect))
+        load_expectations: impl FnOnce() -> Result<LogExpectations, Error>,
+    ) -> Result<(SegmentLog, RecoveryReport), Error> {
+        SegmentLog::open_inner(Arc::new(RealDisk::default()), config, Box::new(load_expectations))
     }
 
-    fn open_on(
+    fn open_with_disk(
         disk: Arc<dyn Disk>,
         config: SegmentLogConfig,
-    ) -> Result<(SegmentLog, OpenReport), Error> {
+    ) -> Result<(SegmentLog, RecoveryReport), Error> {
         let expectations = config.expectations.clone();
-        SegmentLog::open_with(disk, config, Box::new(|| Ok(expectations)))
+        SegmentLog::open_inner(disk, config, Box::new(|| Ok(expectations)))
     }
 
-    fn open_with(
+    fn open_inner(
         disk: Arc<dyn Disk>,
         mut config: SegmentLogConfig,
-        expect: open::Expect<'_>,
-    ) -> Result<(SegmentLog, OpenReport), Error> {
-        config.segment_bytes = config.segment_bytes.clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX);
-        let (opened, report) = open::open(&*disk, &mut config, expect)?;
-        let visible = opened.groups.iter().map(|(id, group)| (*id, Visible::new(group))).collect();
+        load_expectations: open::LoadExpectations<'_>,
+    ) -> Result<(SegmentLog, RecoveryReport), Error> {
+        config.segment_bytes = config.segment_bytes.clamp(MIN_SEGMENT_BYTES, MAX_SEGMENT_BYTES);
+        let (opened, report) = open::open(&*disk, &mut config, load_expectations)?;
+        let visible =
+            opened.groups.iter().map(|(id, group)| (*id, VisibleGroup::new(group))).collect();
         let dir = config.dir.clone();
         let shared = Arc::new(Shared {
             config,
@@ -148,39 +150,40 @@ impl SegmentLog {
                 segments: opened.segments,
                 queue: VecDeque::new(),
                 queue_bytes: 0,
-                writes: 0,
+                last_write_id: 0,
                 phase: Phase::Open,
                 failure: None,
-                waiting: Waiting::No,
-                unsound: BTreeSet::new(),
-                is_spent: false,
-                reseal_before: 0,
-                writer: None,
+                writer_state: WriterState::Busy,
+                corrupt_segments: BTreeSet::new(),
+                needs_roll: false,
+                reencrypt_below: 0,
+                writer_thread: None,
             }),
-            work: Condvar::new(),
-            room: Condvar::new(),
-            note: opened.note,
+            work_available: Condvar::new(),
+            queue_not_full: Condvar::new(),
+            watermark: opened.watermark,
         });
-        let user: Weak<dyn KeyUser> = Arc::downgrade(&(shared.clone() as Arc<dyn KeyUser>));
-        shared.config.keys.register(user);
-        let error = |source| crate::error::io_error("start a thread", &dir, source);
-        let reader = Reader::start(shared.clone()).map_err(error)?;
-        let outliner = Mutex::new(Outliner::new(disk.clone(), opened.outlined));
+        let store: Weak<dyn EncryptedStore> =
+            Arc::downgrade(&(shared.clone() as Arc<dyn EncryptedStore>));
+        shared.config.keys.register(store);
+        let spawn_error = |source| crate::error::io_error("start a thread", &dir, source);
+        let reader = Reader::spawn(shared.clone()).map_err(spawn_error)?;
+        let index_builder = Mutex::new(IndexBuilder::new(disk.clone(), opened.indexed));
         let writer = Writer::new(shared.clone(), disk, opened.active);
         let thread = std::thread::Builder::new().name("log-writer".into());
-        let writer = thread.spawn(move || writer.run()).map_err(error)?;
+        let writer = thread.spawn(move || writer.run()).map_err(spawn_error)?;
         let threads = Mutex::new(Some(Threads { writer, reader, _lock: opened.lock }));
-        Ok((SegmentLog { shared, threads, scrub: Mutex::default(), outliner }, report))
+        Ok((SegmentLog { shared, threads, scrubber: Mutex::default(), index_builder }, report))
     }
 
-    fn write(
+    fn enqueue(
         &self,
         group: GroupId,
-        done: Done,
+        done: WriteCallback,
         bytes: usize,
-        prepare: impl FnOnce(&mut Inner, u64) -> Change,
+        prepare: impl FnOnce(&mut Inner, u64) -> WriteOp,
     ) {
-        self.shared.write(group, done, bytes, OnDamage::Refuse, prepare);
+        self.shared.enqueue(group, done, bytes, OnCorruption::Reject, prepare);
     }
 }
 
@@ -189,13 +192,13 @@ impl LogStore for SegmentLog {
         self.shared.inner.lock().visible.keys().copied().collect()
     }
 
-    fn group(&self, group: GroupId) -> LogGroup {
+    fn group(&self, group: GroupId) -> GroupLogState {
         let inner = self.shared.inner.lock();
-        inner.visible.get(&group).map(Visible::group).unwrap_or_default()
+        inner.visible.get(&group).map(VisibleGroup::log_state).unwrap_or_default()
     }
 
-    fn durable_records(&self, group: GroupId) -> u64 {
-        self.shared.inner.lock().written.get(&group).map_or(0, |written| written.number)
+    fn durable_record_count(&self, group: GroupId) -> u64 {
+        self.shared.inner.lock().written.get(&group).map_or(0, |written| written.record_number)
     }
 
     fn bytes_after(&self, group: GroupId, index: u64) -> u64 {
@@ -203,61 +206,61 @@ impl LogStore for SegmentLog {
         inner.written.get(&group).map_or(0, |written| written.bytes_after(index))
     }
 
-    fn index_before(&self, group: GroupId, bytes: u64) -> u64 {
+    fn index_before_tail(&self, group: GroupId, bytes: u64) -> u64 {
         let inner = self.shared.inner.lock();
-        inner.written.get(&group).map_or(0, |written| written.index_before(bytes))
+        inner.written.get(&group).map_or(0, |written| written.index_before_tail(bytes))
     }
 
-    fn append(&self, group: GroupId, entries: Vec<LogEntry>, done: Done) {
-        let change = Change::Append(entries);
-        let bytes = record_bytes(&change, 0);
-        if bytes > APPEND_BYTES_MAX {
-            return done(Err(Error::TooLarge { bytes, bytes_max: APPEND_BYTES_MAX }));
+    fn append(&self, group: GroupId, entries: Vec<LogEntry>, done: WriteCallback) {
+        let op = WriteOp::Append(entries);
+        let bytes = record_bytes(&op, 0);
+        if bytes > MAX_APPEND_BYTES {
+            return done(Err(Error::TooLarge { bytes, max_bytes: MAX_APPEND_BYTES }));
         }
-        self.write(group, done, bytes, |inner, number| match change {
-            Change::Append(entries) if !entries.is_empty() => {
-                inner.visible.entry(group).or_default().append(&entries, number);
-                Change::Append(entries)
+        self.enqueue(group, done, bytes, |inner, write_id| match op {
+            WriteOp::Append(entries) if !entries.is_empty() => {
+                inner.visible.entry(group).or_default().append(&entries, write_id);
+                WriteOp::Append(entries)
             }
-            _ => Change::Nothing,
+            _ => WriteOp::Noop,
         });
     }
 
-    fn save_vote(&self, group: GroupId, vote: Bytes, done: Done) {
-        if vote.len() > VOTE_BYTES_MAX {
+    fn save_vote(&self, group: GroupId, vote: Bytes, done: WriteCallback) {
+        if vote.len() > MAX_VOTE_BYTES {
             let bytes = vote.len();
-            return done(Err(Error::TooLarge { bytes, bytes_max: VOTE_BYTES_MAX }));
+            return done(Err(Error::TooLarge { bytes, max_bytes: MAX_VOTE_BYTES }));
         }
-        self.write(group, done, vote.len(), |inner, _| {
+        self.enqueue(group, done, vote.len(), |inner, _| {
             inner.visible.entry(group).or_default().vote = Some(vote.clone());
-            Change::Vote(vote)
+            WriteOp::Vote(vote)
         });
     }
 
-    fn truncate_after(&self, group: GroupId, index: Option<u64>, done: Done) {
-        self.write(group, done, 0, |inner, _| {
+    fn truncate_after(&self, group: GroupId, index: Option<u64>, done: WriteCallback) {
+        self.enqueue(group, done, 0, |inner, _| {
             let written = inner.written.get(&group);
             match inner.visible.get_mut(&group) {
-                Some(visible) => Change::Truncate(visible.truncate(index, written)),
-                None => Change::Nothing,
+                Some(visible) => WriteOp::Truncate(visible.truncate(index, written)),
+                None => WriteOp::Noop,
             }
         });
     }
 
-    fn purge(&self, group: GroupId, upto: Position, done: Done) {
-        self.write(group, done, 0, |inner, _| {
-            match inner.visible.entry(group).or_default().purge(upto) {
-                true => Change::Purge(upto),
-                false => Change::Nothing,
+    fn purge(&self, group: GroupId, up_to: LogPosition, done: WriteCallback) {
+        self.enqueue(group, done, 0, |inner, _| {
+            match inner.visible.entry(group).or_default().purge(up_to) {
+                true => WriteOp::Purge(up_to),
+                false => WriteOp::Noop,
             }
         });
     }
 
-    fn drop_group(&self, group: GroupId, done: Done) {
-        self.shared.write(group, done, 0, OnDamage::Take, |inner, _| {
+    fn drop_group(&self, group: GroupId, done: WriteCallback) {
+        self.shared.enqueue(group, done, 0, OnCorruption::Accept, |inner, _| {
             match inner.visible.remove(&group) {
-                Some(_) => Change::Drop,
-                None => Change::Nothing,
+                Some(_) => WriteOp::Drop,
+                None => WriteOp::Noop,
             }
         });
     }
@@ -266,40 +269,41 @@ impl LogStore for SegmentLog {
         &self,
         group: GroupId,
         range: Range<u64>,
-        bytes_max: usize,
+        max_bytes: usize,
     ) -> Pin<Box<dyn Future<Output = Result<Vec<LogEntry>, Error>> + Send>> {
-        let plan = match self.shared.plan(group, range, bytes_max) {
+        let plan = match self.shared.plan(group, range, max_bytes) {
             Ok(plan) if !plan.spans.is_empty() => plan,
-            Ok(plan) => return Box::pin(ready(Ok(plan.recent))),
+            Ok(plan) => return Box::pin(ready(Ok(plan.cached))),
             Err(error) => return Box::pin(ready(Err(error))),
         };
-        let answer = self.threads.lock().as_ref().map(|threads| threads.reader.read(group, plan));
+        let result_rx =
+            self.threads.lock().as_ref().map(|threads| threads.reader.read(group, plan));
         Box::pin(async move {
-            match answer {
-                Some(answer) => answer.await.unwrap_or(Err(Error::Closed)),
+            match result_rx {
+                Some(result_rx) => result_rx.await.unwrap_or(Err(Error::Closed)),
                 None => Err(Error::Closed),
             }
         })
     }
 
-    fn damage(&self, group: GroupId) -> Option<Error> {
-        self.shared.inner.lock().damage(group)
+    fn corruption(&self, group: GroupId) -> Option<Error> {
+        self.shared.inner.lock().corruption(group)
     }
 
-    fn scrub(&self, bytes_max: usize) -> Result<ScrubStep, Error> {
-        self.scrub.lock().step(&self.shared, bytes_max)
+    fn scrub(&self, max_bytes: usize) -> Result<ScrubStep, Error> {
+        self.scrubber.lock().step(&self.shared, max_bytes)
     }
 
-    fn outline(&self, bytes_max: usize) -> Result<u64, Error> {
-        self.shared.note.sync_if_due()?;
-        self.outliner.lock().step(&self.shared, bytes_max)
+    fn build_indexes(&self, max_bytes: usize) -> Result<u64, Error> {
+        self.shared.watermark.sync_if_due()?;
+        self.index_builder.lock().step(&self.shared, max_bytes)
     }
 
-    fn probe(&self, done: Done) {
+    fn probe(&self, done: WriteCallback) {
         self.shared.probe(done);
     }
 
-    fn health(&self) -> Health {
+    fn health(&self) -> StoreHealth {
         self.shared.inner.lock().health()
     }
 
@@ -310,8 +314,8 @@ impl LogStore for SegmentLog {
                 inner.phase = Phase::Closing;
             }
         }
-        self.shared.work.notify_all();
-        self.shared.room.notify_all();
+        self.shared.work_available.notify_all();
+        self.shared.queue_not_full.notify_all();
         // Whoever takes the threads waits for them; a second close meanwhile returns at once.
         let threads = self.threads.lock().take();
         if let Some(threads) = threads {

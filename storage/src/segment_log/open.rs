@@ -7,131 +7,139 @@ use std::{
 };
 
 use super::{
-    body::{self, GroupRow},
-    config::{OpenExpectations, SegmentLogConfig},
+    body::{self, GroupSummary},
+    config::{LogExpectations, SegmentLogConfig},
     disk::{Disk, DiskFile},
     format::{
-        Chain, FORMAT_VERSION, Kind, LOG_GROUP, RecordHeader, SEGMENT_HEADER_BYTES, SegmentHeader,
+        CrcChain, FORMAT_VERSION, LOG_GROUP, RecordHeader, RecordKind, SEGMENT_HEADER_BYTES,
+        SegmentHeader,
     },
-    index::{Usage, Written},
-    note::Note,
-    outline::outline_path,
-    recover::{MISSING, Names, Recovered, Unproven, recover},
-    replay::{Replay, Replayed, Told, segment_path},
-    report::OpenReport,
+    index::{SegmentUsage, WrittenGroup},
+    note::SyncWatermark,
+    outline::index_path,
+    recover::{DirListing, REASON_MISSING_FILE, Recovered, UnconfirmedRecord, recover},
+    replay::{RecordData, Replay, ReplayOutput, segment_path},
+    report::RecoveryReport,
     scan::scan,
-    segment::{Active, Segment},
+    segment::{ActiveSegment, Segment},
 };
-use crate::{Error, GroupId, Keyring, error::io_error, seal::KEY_NONE};
+use crate::{Error, GroupId, Keyring, error::io_error, seal::NO_KEY};
 
 /// Held by the process that has the log open.
 const LOCK_FILE: &str = "lock";
 /// A segment before it is durable and gets its name.
-const NEW_SUFFIX: &str = ".new";
+const TEMP_SUFFIX: &str = ".new";
 
 /// What the log is when it is open.
-pub(super) struct Opened {
-    pub(super) groups: BTreeMap<GroupId, Written>,
-    pub(super) usage: Usage,
+pub(super) struct OpenedLog {
+    pub(super) groups: BTreeMap<GroupId, WrittenGroup>,
+    pub(super) usage: SegmentUsage,
     pub(super) segments: BTreeMap<u64, Segment>,
     /// The segments that have an outline.
-    pub(super) outlined: BTreeSet<u64>,
-    pub(super) active: Active,
-    pub(super) note: Note,
+    pub(super) indexed: BTreeSet<u64>,
+    pub(super) active: ActiveSegment,
+    pub(super) watermark: SyncWatermark,
     /// Keeps other processes out.
     pub(super) lock: Arc<dyn DiskFile>,
 }
 
 /// Answers what other files of the node noted of the log.
-pub(super) type Expect<'a> = Box<dyn FnOnce() -> Result<OpenExpectations, Error> + 'a>;
+pub(super) type LoadExpectations<'a> = Box<dyn FnOnce() -> Result<LogExpectations, Error> + 'a>;
 
 /// Opens the log of `config.dir`. `expect` is asked once it is read, before anything is written.
 pub(super) fn open(
     disk: &dyn Disk,
     config: &mut SegmentLogConfig,
-    expect: Expect<'_>,
-) -> Result<(Opened, OpenReport), Error> {
+    load_expectations: LoadExpectations<'_>,
+) -> Result<(OpenedLog, RecoveryReport), Error> {
     let dir = &config.dir.clone();
     disk.create_dir(dir).map_err(|source| io_error("create", dir, source))?;
     let lock = dir.join(LOCK_FILE);
     let lock = disk.lock(&lock).map_err(|source| io_error("lock", &lock, source))?;
-    let names = tidied(disk, dir)?;
-    let sequences = &names.segments;
+    let listing = remove_stray_files(disk, dir)?;
+    let sequences = &listing.segments;
     let mut replay = Replay::new(dir);
-    let read = recover(disk, dir, &names, &mut replay)?;
+    let recovered = recover(disk, dir, &listing, &mut replay)?;
     // What a killed process left in the page cache is not durable yet.
-    for (sequence, segment) in &read.segments {
+    for (sequence, segment) in &recovered.segments {
         let path = segment_path(dir, *sequence);
         segment.file.sync_all().map_err(|source| io_error("fsync", &path, source))?;
     }
     disk.sync_dir(dir).map_err(|source| io_error("fsync", dir, source))?;
 
-    config.expectations = expect()?;
+    config.expectations = load_expectations()?;
     // Each group that may turn out damaged needs a row to say so.
-    let expected = config.expectations.records_min.keys().copied();
-    let unproven = read.unproven.iter().map(|record| record.header.group);
-    expected.chain(unproven).for_each(|group| replay.expect_group(group));
-    let mut rows = replay.rows();
+    let expected = config.expectations.min_records.keys().copied();
+    let unconfirmed = recovered.unconfirmed.iter().map(|record| record.header.group);
+    expected.chain(unconfirmed).for_each(|group| replay.ensure_group(group));
+    let mut summaries = replay.summaries();
     let plan = NewSegment {
-        sequence: read.last_sequence + 1,
-        epoch: read.epoch.saturating_add(1),
+        sequence: recovered.last_sequence + 1,
+        epoch: recovered.epoch.saturating_add(1),
         salt: config.salt,
         segment_bytes: config.segment_bytes,
-        previous: read.previous,
-        first_segment: sequences.first().copied().unwrap_or(read.last_sequence + 1),
-        unproven: &read.unproven,
+        previous: recovered.previous,
+        first_segment: sequences.first().copied().unwrap_or(recovered.last_sequence + 1),
+        unconfirmed: &recovered.unconfirmed,
     };
-    let (_, _, places) = plan.bytes(&rows);
-    for (at, record) in places.into_iter().zip(&read.unproven) {
-        replay.record((plan.sequence, at), &record.header, Told::Body(&record.body));
+    let (_, _, offsets) = plan.encode(&summaries);
+    for (offset, record) in offsets.into_iter().zip(&recovered.unconfirmed) {
+        replay.apply_record(
+            (plan.sequence, offset),
+            &record.header,
+            RecordData::Body(&record.body),
+        );
     }
-    note_missing_front(sequences, &mut replay);
+    check_missing_first_segments(sequences, &mut replay);
     let replayed = replay.finish(&config.expectations, &config.keys.view());
-    if config.keys.is_new() && replayed.keyless > 0 {
+    if config.keys.is_new() && replayed.missing_keys > 0 {
         return Err(Error::KeysMissing { path: dir.clone() });
     }
     // Damage found just now outlives the files it was found in.
-    for row in &mut rows {
-        row.damaged |= replayed.groups.get(&row.id()).is_some_and(|group| group.damage.is_some());
+    for summary in &mut summaries {
+        summary.is_corrupt |=
+            replayed.groups.get(&summary.id()).is_some_and(|group| group.corruption.is_some());
     }
-    let (header, bytes, _) = plan.bytes(&rows);
-    let active = create(disk, config, &header, &bytes)?;
+    let (header, bytes, _) = plan.encode(&summaries);
+    let active = create_segment(disk, config, &header, &bytes)?;
     // One that tells of files that are gone must not come back with a power cut.
-    let note = Note::create(disk, dir, active.noted())?;
-    let report = report(&replayed, &read, sequences.len(), active.epoch);
-    let mut segments: BTreeMap<u64, Segment> = read.segments.into_iter().collect();
-    if let Some(last) = segments.get_mut(&read.last_sequence).filter(|_| read.previous.0 > 0) {
+    let watermark = SyncWatermark::create(disk, dir, active.synced_offset())?;
+    let report = report(&replayed, &recovered, sequences.len(), active.epoch);
+    let mut segments: BTreeMap<u64, Segment> = recovered.segments.into_iter().collect();
+    if let Some(last) =
+        segments.get_mut(&recovered.last_sequence).filter(|_| recovered.previous.0 > 0)
+    {
         // The new segment says how much of this one counts; the rest was set aside for it.
-        let path = segment_path(dir, read.last_sequence);
-        let cut = last.file.set_len(read.previous.0);
-        cut.map_err(|source| io_error("truncate", &path, source))?;
-        last.bytes = read.previous.0;
+        let path = segment_path(dir, recovered.last_sequence);
+        let result = last.file.set_len(recovered.previous.0);
+        result.map_err(|source| io_error("truncate", &path, source))?;
+        last.bytes = recovered.previous.0;
     }
     let segment = Segment { file: active.file.clone(), bytes: active.end };
     segments.insert(active.sequence, segment);
-    let (groups, usage, outlined) = (replayed.groups, replayed.usage, read.outlined);
-    Ok((Opened { groups, usage, segments, outlined, active, note, lock }, report))
+    let (groups, usage, indexed) = (replayed.groups, replayed.usage, recovered.indexed);
+    Ok((OpenedLog { groups, usage, segments, indexed, active, watermark, lock }, report))
 }
 
 /// Makes a segment whose first record is `rows`, durable before it has its name.
-pub(super) fn roll(
+pub(super) fn roll_segment(
     disk: &dyn Disk,
     config: &SegmentLogConfig,
-    active: &Active,
+    active: &ActiveSegment,
     first_segment: u64,
-    rows: &[GroupRow],
-) -> Result<Active, Error> {
+    summaries: &[GroupSummary],
+) -> Result<ActiveSegment, Error> {
     let plan = NewSegment {
         sequence: active.sequence + 1,
         epoch: active.epoch,
         salt: config.salt,
         segment_bytes: config.segment_bytes,
-        previous: (active.end, active.chain.last),
+        previous: (active.end, active.chain.last_crc),
         first_segment,
-        unproven: &[],
+        unconfirmed: &[],
     };
-    let (header, bytes, _) = plan.bytes(rows);
-    create(disk, config, &header, &bytes)
+    let (header, bytes, _) = plan.encode(summaries);
+    create_segment(disk, config, &header, &bytes)
 }
 
 struct NewSegment<'a> {
@@ -141,131 +149,157 @@ struct NewSegment<'a> {
     segment_bytes: u64,
     previous: (u64, u32),
     first_segment: u64,
-    unproven: &'a [Unproven],
+    unconfirmed: &'a [UnconfirmedRecord],
 }
 
 impl NewSegment<'_> {
     /// The bytes the segment starts with, and where the unproven records lie in them.
-    fn bytes(&self, rows: &[GroupRow]) -> (SegmentHeader, Vec<u8>, Vec<u64>) {
+    fn encode(&self, summaries: &[GroupSummary]) -> (SegmentHeader, Vec<u8>, Vec<u64>) {
         let mut header = SegmentHeader {
             version: FORMAT_VERSION,
-            made_bytes: 0,
+            allocated_bytes: 0,
             sequence: self.sequence,
             epoch: self.epoch,
             salt: self.salt,
             previous_bytes: self.previous.0,
-            previous_chain: self.previous.1,
-            created_bytes: 0,
+            previous_crc: self.previous.1,
+            initial_bytes: 0,
         };
         // The header's own checksum seeds the records', and it tells their length: measure first.
-        let (bytes, _) = self.records(&header, rows);
+        let (bytes, _) = self.encode_records(&header, summaries);
         let bytes = u32::try_from(bytes.len()).expect("a state record is far below 4 GiB");
-        header.created_bytes = bytes;
+        header.initial_bytes = bytes;
         let nominal = u32::try_from(self.segment_bytes).expect("segments are below 4 GiB");
-        header.made_bytes = nominal.max(bytes);
-        let (bytes, places) = self.records(&header, rows);
-        (header, bytes, places)
+        header.allocated_bytes = nominal.max(bytes);
+        let (bytes, offsets) = self.encode_records(&header, summaries);
+        (header, bytes, offsets)
     }
 
-    fn records(&self, header: &SegmentHeader, rows: &[GroupRow]) -> (Vec<u8>, Vec<u64>) {
+    fn encode_records(
+        &self,
+        header: &SegmentHeader,
+        summaries: &[GroupSummary],
+    ) -> (Vec<u8>, Vec<u64>) {
         let mut out = header.encode().to_vec();
-        let mut chain = Chain::new(header);
-        let synced = SEGMENT_HEADER_BYTES as u32;
-        let state =
-            RecordHeader { kind: Kind::State, group: LOG_GROUP, number: 0, key: KEY_NONE, synced };
-        chain.record(&mut out, state, |out| body::put_state(out, self.first_segment, rows));
-        let mut places = Vec::with_capacity(self.unproven.len());
-        for record in self.unproven {
-            places.push(out.len() as u64);
-            let header = RecordHeader { synced, ..record.header };
-            chain.record(&mut out, header, |out| out.extend_from_slice(&record.body));
+        let mut chain = CrcChain::new(header);
+        let synced_offset = SEGMENT_HEADER_BYTES as u32;
+        let state = RecordHeader {
+            kind: RecordKind::State,
+            group: LOG_GROUP,
+            record_number: 0,
+            key_id: NO_KEY,
+            synced_offset,
+        };
+        chain.append_record(&mut out, state, |out| {
+            body::encode_state(out, self.first_segment, summaries)
+        });
+        let mut offsets = Vec::with_capacity(self.unconfirmed.len());
+        for record in self.unconfirmed {
+            offsets.push(out.len() as u64);
+            let header = RecordHeader { synced_offset, ..record.header };
+            chain.append_record(&mut out, header, |out| out.extend_from_slice(&record.body));
         }
-        (out, places)
+        (out, offsets)
     }
 }
 
-fn create(
+fn create_segment(
     disk: &dyn Disk,
     config: &SegmentLogConfig,
     header: &SegmentHeader,
     bytes: &[u8],
-) -> Result<Active, Error> {
+) -> Result<ActiveSegment, Error> {
     let path = segment_path(&config.dir, header.sequence);
-    let new = path.with_extension("log.new");
+    let temp_path = path.with_extension("log.new");
     let file = disk
-        .create(&new, header.made_bytes.into())
-        .map_err(|source| io_error("create", &new, source))?;
-    file.write_at(bytes, 0).map_err(|source| io_error("write", &new, source))?;
-    file.sync_all().map_err(|source| io_error("fsync", &new, source))?;
-    disk.rename(&new, &path).map_err(|source| io_error("rename", &new, source))?;
+        .create(&temp_path, header.allocated_bytes.into())
+        .map_err(|source| io_error("create", &temp_path, source))?;
+    file.write_at(bytes, 0).map_err(|source| io_error("write", &temp_path, source))?;
+    file.sync_all().map_err(|source| io_error("fsync", &temp_path, source))?;
+    disk.rename(&temp_path, &path).map_err(|source| io_error("rename", &temp_path, source))?;
     disk.sync_dir(&config.dir).map_err(|source| io_error("fsync", &config.dir, source))?;
-    let mut chain = Chain::new(header);
-    chain.last = scan(bytes, header, 0).chain.last;
+    let mut chain = CrcChain::new(header);
+    chain.last_crc = scan(bytes, header, 0).chain.last_crc;
     let end = bytes.len() as u64;
-    Ok(Active { sequence: header.sequence, epoch: header.epoch, file, chain, end, synced: end })
+    Ok(ActiveSegment {
+        sequence: header.sequence,
+        epoch: header.epoch,
+        file,
+        chain,
+        end,
+        synced: end,
+    })
 }
 
 /// What the log of a stopped node holds; nothing is written.
-pub(super) fn read_all(
+pub(super) fn inspect_segments(
     disk: &dyn Disk,
     dir: &Path,
-    expectations: &OpenExpectations,
+    expectations: &LogExpectations,
     keys: &Keyring,
-) -> Result<OpenReport, Error> {
+) -> Result<RecoveryReport, Error> {
     // Who looks wants to know what is on the disk, so no outline stands for it.
-    let names = Names { outlines: BTreeSet::new(), ..Names::list(disk, dir)? };
-    let sequences = &names.segments;
+    let listing = DirListing { indexes: BTreeSet::new(), ..DirListing::list(disk, dir)? };
+    let sequences = &listing.segments;
     let mut replay = Replay::new(dir);
-    let read = recover(disk, dir, &names, &mut replay)?;
-    let expected = expectations.records_min.keys().copied();
-    expected.for_each(|group| replay.expect_group(group));
-    for record in &read.unproven {
-        let place = (read.last_sequence + 1, 0);
-        replay.record(place, &record.header, Told::Body(&record.body));
+    let recovered = recover(disk, dir, &listing, &mut replay)?;
+    let expected = expectations.min_records.keys().copied();
+    expected.for_each(|group| replay.ensure_group(group));
+    for record in &recovered.unconfirmed {
+        let location = (recovered.last_sequence + 1, 0);
+        replay.apply_record(location, &record.header, RecordData::Body(&record.body));
     }
-    note_missing_front(sequences, &mut replay);
+    check_missing_first_segments(sequences, &mut replay);
     let replayed = replay.finish(expectations, &keys.view());
-    if keys.is_new() && replayed.keyless > 0 {
+    if keys.is_new() && replayed.missing_keys > 0 {
         return Err(Error::KeysMissing { path: dir.to_path_buf() });
     }
-    Ok(report(&replayed, &read, sequences.len(), read.epoch))
+    Ok(report(&replayed, &recovered, sequences.len(), recovered.epoch))
 }
 
 /// Segments that the last record about it counts, and that are not there.
-fn note_missing_front(sequences: &[u64], replay: &mut Replay) {
-    let noted = replay.first_segment;
-    if sequences.first().is_some_and(|first| *first > noted && noted > 0) {
-        replay.damaged((noted, 0), MISSING);
+fn check_missing_first_segments(sequences: &[u64], replay: &mut Replay) {
+    let expected_first = replay.first_segment;
+    if sequences.first().is_some_and(|first| *first > expected_first && expected_first > 0) {
+        replay.report_corruption((expected_first, 0), REASON_MISSING_FILE);
     }
 }
 
-fn report(replayed: &Replayed, read: &Recovered, segments: usize, epoch: u64) -> OpenReport {
-    let damaged = replayed.groups.iter();
-    OpenReport {
-        damaged: damaged.filter_map(|(id, group)| Some((*id, group.damage.clone()?))).collect(),
-        groups: replayed.groups.iter().map(|(id, group)| (*id, group.held())).collect(),
-        damage: replayed.damage.clone(),
-        tear: read.tear.clone(),
+fn report(
+    replayed: &ReplayOutput,
+    recovered: &Recovered,
+    segments: usize,
+    epoch: u64,
+) -> RecoveryReport {
+    let groups = replayed.groups.iter();
+    RecoveryReport {
+        corrupt_groups: groups
+            .filter_map(|(id, group)| Some((*id, group.corruption.clone()?)))
+            .collect(),
+        groups: replayed.groups.iter().map(|(id, group)| (*id, group.log_state())).collect(),
+        corruptions: replayed.corruptions.clone(),
+        torn_write: recovered.torn_write.clone(),
         segments,
-        outlined: read.outlined.len(),
+        indexed_segments: recovered.indexed.len(),
         records: replayed.records,
-        bytes: read.bytes,
+        bytes_read: recovered.bytes,
         epoch,
     }
 }
 
 /// What there is. Removes segments that never got their name, and outlines whose segments went.
-fn tidied(disk: &dyn Disk, dir: &Path) -> Result<Names, Error> {
-    let names = disk.list(dir).map_err(|source| io_error("list", dir, source))?;
-    for name in names.iter().filter(|name| name.ends_with(NEW_SUFFIX)) {
+fn remove_stray_files(disk: &dyn Disk, dir: &Path) -> Result<DirListing, Error> {
+    let listing = disk.list(dir).map_err(|source| io_error("list", dir, source))?;
+    for name in listing.iter().filter(|name| name.ends_with(TEMP_SUFFIX)) {
         let path = dir.join(name);
         disk.remove(&path).map_err(|source| io_error("remove", &path, source))?;
     }
-    let names = Names::list(disk, dir)?;
-    let stray = names.outlines.iter().filter(|of| names.segments.binary_search(of).is_err());
-    for outline in stray {
-        let path = outline_path(dir, *outline);
+    let listing = DirListing::list(disk, dir)?;
+    let orphans =
+        listing.indexes.iter().filter(|sequence| listing.segments.binary_search(sequence).is_err());
+    for sequence in orphans {
+        let path = index_path(dir, *sequence);
         disk.remove(&path).map_err(|source| io_error("remove", &path, source))?;
     }
-    Ok(names)
+    Ok(listing)
 }

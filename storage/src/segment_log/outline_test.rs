@@ -10,19 +10,20 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    OpenExpectations, OpenReport, SegmentLog,
+    LogExpectations, RecoveryReport, SegmentLog,
     clock::now,
-    config::SEGMENT_BYTES_MIN,
-    open::read_all,
-    outline::{OUTLINE_SUFFIX, outline_path},
-    random::Random,
+    config::MIN_SEGMENT_BYTES,
+    open::inspect_segments,
+    outline::{INDEX_SUFFIX, index_path},
+    random::TestRng,
     replay::segment_path,
     sim_disk::SimDisk,
     test_support::{
-        DEADLINE, Seen, answer, block_on, config, entry, open, open_unsealed, outline, see, see_all,
+        GroupContents, TIMEOUT, block_on, build_all_indexes, config, entry, open, open_unencrypted,
+        read_all_groups, read_group, write_and_wait,
     },
 };
-use crate::{Error, GroupId, LogStore, Position};
+use crate::{Error, GroupId, LogPosition, LogStore};
 
 const A: GroupId = GroupId(1);
 const B: GroupId = GroupId(2);
@@ -36,7 +37,7 @@ fn dir() -> &'static Path {
 
 fn append(log: &SegmentLog, group: GroupId, from: u64, to: u64, bytes: usize) {
     let entries = (from..to).map(|index| entry(group, index / 10, index, bytes)).collect();
-    answer(log, |log, done| log.append(group, entries, done)).expect("durable");
+    write_and_wait(log, |log, done| log.append(group, entries, done)).expect("durable");
 }
 
 /// Segments with every kind of record, moved entries and an append larger than what a step reads
@@ -47,162 +48,178 @@ fn fill(log: &SegmentLog) {
         append(log, B, 1 + round * 3, 4 + round * 3, 400);
         if round == 3 {
             let vote = Bytes::from_static(b"b");
-            answer(log, |log, done| log.save_vote(B, vote, done)).expect("durable");
+            write_and_wait(log, |log, done| log.save_vote(B, vote, done)).expect("durable");
             append(log, C, 0, 2, 30);
         }
         if round == 5 {
-            answer(log, |log, done| log.truncate_after(B, Some(16), done)).expect("durable");
+            write_and_wait(log, |log, done| log.truncate_after(B, Some(16), done))
+                .expect("durable");
             append(log, B, 17, 19, 3000);
         }
         if round == 9 {
             // The first segment is mostly dead now: what lives in it moves.
-            let upto = Position { term: 16, index: 165 };
-            answer(log, |log, done| log.purge(A, upto, done)).expect("durable");
-            answer(log, |log, done| log.drop_group(C, done)).expect("durable");
+            let up_to = LogPosition { term: 16, index: 165 };
+            write_and_wait(log, |log, done| log.purge(A, up_to, done)).expect("durable");
+            write_and_wait(log, |log, done| log.drop_group(C, done)).expect("durable");
         }
     }
 }
 
 /// The files of a log whose sealed segments all have outlines, and what it answers.
-fn outlined() -> (Files, BTreeMap<GroupId, Seen>) {
+fn indexed_log() -> (Files, BTreeMap<GroupId, GroupContents>) {
     let disk = SimDisk::new(1);
     let (log, _) = open(&disk).expect("it opens");
     fill(&log);
-    outline(&log);
-    let truth = see_all(&log);
+    build_all_indexes(&log);
+    let expected = read_all_groups(&log);
     drop(log);
-    (disk.contents(), truth)
+    (disk.contents(), expected)
 }
 
-fn outlines(files: &Files) -> Vec<PathBuf> {
-    let names = files.keys().filter(|path| path.to_string_lossy().ends_with(OUTLINE_SUFFIX));
-    names.cloned().collect()
+fn index_files(files: &Files) -> Vec<PathBuf> {
+    let index_paths = files.keys().filter(|path| path.to_string_lossy().ends_with(INDEX_SUFFIX));
+    index_paths.cloned().collect()
 }
 
-fn without_outlines(files: &Files) -> Files {
+fn without_indexes(files: &Files) -> Files {
     let mut files = files.clone();
-    files.retain(|path, _| !path.to_string_lossy().ends_with(OUTLINE_SUFFIX));
+    files.retain(|path, _| !path.to_string_lossy().ends_with(INDEX_SUFFIX));
     files
 }
 
-fn open_files(files: &Files) -> (SegmentLog, OpenReport) {
-    open(&SimDisk::with(files, 1)).expect("damage is no error")
+fn open_files(files: &Files) -> (SegmentLog, RecoveryReport) {
+    open(&SimDisk::with_files(files, 1)).expect("damage is no error")
 }
 
 /// All but how it was read.
-fn found(report: &OpenReport) -> OpenReport {
-    OpenReport { bytes: 0, outlined: 0, ..report.clone() }
+fn comparable_report(report: &RecoveryReport) -> RecoveryReport {
+    RecoveryReport { bytes_read: 0, indexed_segments: 0, ..report.clone() }
 }
 
 #[test]
-fn an_outlined_log_is_found_as_the_same_and_hardly_read() {
-    let (files, truth) = outlined();
-    let (log, plain) = open_files(&without_outlines(&files));
+fn indexed_log_recovers_same_state_with_fewer_reads() {
+    let (files, expected) = indexed_log();
+    let (log, unindexed_report) = open_files(&without_indexes(&files));
     drop(log);
     let (log, report) = open_files(&files);
-    assert_eq!(found(&report), found(&plain));
-    assert_eq!(report.outlined, report.segments - 1, "the last one is not sealed yet");
+    assert_eq!(comparable_report(&report), comparable_report(&unindexed_report));
+    assert_eq!(report.indexed_segments, report.segments - 1, "the last one is not sealed yet");
     assert!(report.segments > 3, "{report:?}");
-    let last = files.keys().rfind(|path| path.extension().is_some_and(|of| of == "log"));
-    let of_outlines: usize = outlines(&files).iter().map(|path| files[path].len()).sum();
+    let last =
+        files.keys().rfind(|path| path.extension().is_some_and(|extension| extension == "log"));
+    let index_bytes: usize = index_files(&files).iter().map(|path| files[path].len()).sum();
     let last = files[last.expect("a segment")].len();
-    assert_eq!(report.bytes, (of_outlines + last) as u64);
-    assert!(of_outlines as u64 * 2 < plain.bytes - last as u64, "payloads are left out");
-    assert_eq!(see_all(&log), truth);
+    assert_eq!(report.bytes_read, (index_bytes + last) as u64);
+    assert!(
+        index_bytes as u64 * 2 < unindexed_report.bytes_read - last as u64,
+        "payloads are left out"
+    );
+    assert_eq!(read_all_groups(&log), expected);
 }
 
 #[test]
-fn writes_go_on_over_an_outlined_log() {
-    let (files, _) = outlined();
-    let disk = SimDisk::with(&files, 1);
+fn indexed_log_accepts_further_writes() {
+    let (files, _) = indexed_log();
+    let disk = SimDisk::with_files(&files, 1);
     let (log, _) = open(&disk).expect("it opens");
     append(&log, A, 281, 400, 90);
-    outline(&log);
-    let truth = see_all(&log);
+    build_all_indexes(&log);
+    let expected = read_all_groups(&log);
     drop(log);
     let (log, report) = open(&disk).expect("it opens");
-    assert_eq!(report.outlined, report.segments - 1);
-    assert_eq!(see_all(&log), truth);
+    assert_eq!(report.indexed_segments, report.segments - 1);
+    assert_eq!(read_all_groups(&log), expected);
 }
 
 #[test]
-fn a_damaged_outline_costs_nothing_but_its_use() {
-    let (files, truth) = outlined();
-    let (_, sound) = open_files(&files);
+fn corrupt_index_is_ignored_without_data_loss() {
+    let (files, expected) = indexed_log();
+    let (_, intact_report) = open_files(&files);
     let mut flips = 0;
-    for path in outlines(&files) {
-        for at in (0..files[&path].len()).step_by(53) {
+    for path in index_files(&files) {
+        for offset in (0..files[&path].len()).step_by(53) {
             let mut files = files.clone();
-            files.get_mut(&path).expect("the file")[at] ^= 1 << (at % 8);
+            files.get_mut(&path).expect("the file")[offset] ^= 1 << (offset % 8);
             let (log, report) = open_files(&files);
-            assert_eq!(report.outlined, sound.outlined - 1, "{} at {at}", path.display());
-            assert_eq!(found(&report), found(&sound));
-            assert_eq!(see_all(&log), truth);
+            assert_eq!(
+                report.indexed_segments,
+                intact_report.indexed_segments - 1,
+                "{} at {offset}",
+                path.display()
+            );
+            assert_eq!(comparable_report(&report), comparable_report(&intact_report));
+            assert_eq!(read_all_groups(&log), expected);
             flips += 1;
         }
         for len in [0, 3, 39, 43, files[&path].len() - 1] {
             let mut files = files.clone();
             files.get_mut(&path).expect("the file").truncate(len);
             let (log, report) = open_files(&files);
-            assert_eq!(report.outlined, sound.outlined - 1, "{} of {len}", path.display());
-            assert_eq!(see_all(&log), truth);
+            assert_eq!(
+                report.indexed_segments,
+                intact_report.indexed_segments - 1,
+                "{} of {len}",
+                path.display()
+            );
+            assert_eq!(read_all_groups(&log), expected);
         }
     }
     assert!(flips > 50);
 }
 
 #[test]
-fn an_outline_of_another_segment_does_not_count() {
-    let (files, truth) = outlined();
-    let (_, sound) = open_files(&files);
-    let names = outlines(&files);
+fn index_of_different_segment_is_ignored() {
+    let (files, expected) = indexed_log();
+    let (_, intact_report) = open_files(&files);
+    let index_paths = index_files(&files);
     let mut swapped = files.clone();
-    swapped.insert(names[1].clone(), files[&names[0]].clone());
+    swapped.insert(index_paths[1].clone(), files[&index_paths[0]].clone());
     // One of a log before this one, whose segments had other salts.
     let earlier = SimDisk::new(2);
     let mut other = config(dir());
     other.salt ^= 1;
-    let (log, _) = SegmentLog::open_on(Arc::new(earlier.clone()), other).expect("opens");
+    let (log, _) = SegmentLog::open_with_disk(Arc::new(earlier.clone()), other).expect("opens");
     fill(&log);
-    outline(&log);
+    build_all_indexes(&log);
     drop(log);
-    swapped.insert(names[2].clone(), earlier.contents()[&names[2]].clone());
+    swapped.insert(index_paths[2].clone(), earlier.contents()[&index_paths[2]].clone());
     let (log, report) = open_files(&swapped);
-    assert_eq!(report.outlined, sound.outlined - 2);
-    assert_eq!(found(&report), found(&sound));
-    assert_eq!(see_all(&log), truth);
+    assert_eq!(report.indexed_segments, intact_report.indexed_segments - 2);
+    assert_eq!(comparable_report(&report), comparable_report(&intact_report));
+    assert_eq!(read_all_groups(&log), expected);
 }
 
 #[test]
-fn nonsense_under_a_sound_checksum_is_survived() {
-    let (files, _) = outlined();
-    let names = outlines(&files);
+fn random_index_with_valid_checksum_does_not_panic() {
+    let (files, _) = indexed_log();
+    let index_paths = index_files(&files);
     let mut used = 0;
     for seed in 0..1000 {
-        let mut random = Random::new(seed);
+        let mut rng = TestRng::new(seed);
         let mut files = files.clone();
-        let path = &names[random.below(names.len() as u64) as usize];
+        let path = &index_paths[rng.below(index_paths.len() as u64) as usize];
         let bytes = files.get_mut(path).expect("the file");
         let end = bytes.len() - 4;
-        for _ in 0..=random.below(4) {
-            let at = 36 + random.below(end as u64 - 36) as usize;
-            bytes[at] = random.below(256) as u8;
+        for _ in 0..=rng.below(4) {
+            let offset = 36 + rng.below(end as u64 - 36) as usize;
+            bytes[offset] = rng.below(256) as u8;
         }
         let crc = crc32c::crc32c(&bytes[..end]);
         bytes[end..].copy_from_slice(&crc.to_le_bytes());
-        let disk = SimDisk::with(&files, seed);
+        let disk = SimDisk::with_files(&files, seed);
         let (log, report) = match open(&disk) {
             Ok(opened) => opened,
             // It says that entries are sealed with keys that nobody has.
             Err(Error::KeysMissing { .. }) => continue,
             Err(error) => panic!("seed {seed}: {error}"),
         };
-        used += usize::from(report.outlined == names.len());
+        used += usize::from(report.indexed_segments == index_paths.len());
         for group in log.groups() {
             // What it says lies where nothing does is found by the read.
             let read = block_on(log.read(group, 0..u64::MAX, 1 << 20));
-            let is_told = matches!(read, Ok(_) | Err(Error::Damage { .. } | Error::Purged { .. }));
-            assert!(is_told, "seed {seed}: {read:?}");
+            let is_expected =
+                matches!(read, Ok(_) | Err(Error::Corruption { .. } | Error::Purged { .. }));
+            assert!(is_expected, "seed {seed}: {read:?}");
         }
         // No byte of nonsense makes this one.
         append(&log, GroupId(0x7777_7777), 0, 200, 90);
@@ -211,150 +228,153 @@ fn nonsense_under_a_sound_checksum_is_survived() {
 }
 
 /// Which segment holds the first living entry of `A`, and the files with that entry damaged.
-fn harm(files: &Files, truth: &BTreeMap<GroupId, Seen>) -> (u64, Files) {
+fn corrupt_entry(files: &Files, expected: &BTreeMap<GroupId, GroupContents>) -> (u64, Files) {
     let mut files = files.clone();
-    let payload = truth[&A].entries[3].payload.clone();
-    let find = |bytes: &[u8]| bytes.windows(payload.len()).position(|part| part == payload);
-    let (path, at) = files
+    let payload = expected[&A].entries[3].payload.clone();
+    let find = |bytes: &[u8]| bytes.windows(payload.len()).position(|window| window == payload);
+    let (path, offset) = files
         .iter()
         .find_map(|(path, bytes)| Some((path.clone(), find(bytes)?)))
         .expect("it is there");
-    files.get_mut(&path).expect("the file")[at] ^= 1;
+    files.get_mut(&path).expect("the file")[offset] ^= 1;
     let stem = path.file_stem().expect("a name").to_string_lossy().into_owned();
     (u64::from_str_radix(&stem, 16).expect("a sequence"), files)
 }
 
-/// Like [`outlined`], in the clear, so that a payload can be found.
-fn outlined_unsealed() -> (Files, BTreeMap<GroupId, Seen>) {
+/// Like [`indexed_log`], in the clear, so that a payload can be found.
+fn indexed_unencrypted_log() -> (Files, BTreeMap<GroupId, GroupContents>) {
     let disk = SimDisk::new(1);
-    let log = open_unsealed(&disk);
+    let log = open_unencrypted(&disk);
     fill(&log);
-    outline(&log);
-    let truth = see_all(&log);
+    build_all_indexes(&log);
+    let expected = read_all_groups(&log);
     drop(log);
-    (disk.contents(), truth)
+    (disk.contents(), expected)
 }
 
 #[test]
-fn damage_behind_an_outline_is_found_when_read_and_told_by_the_next_open() {
-    let (files, truth) = outlined_unsealed();
-    let (segment, files) = harm(&files, &truth);
-    let disk = SimDisk::with(&files, 1);
+fn indexed_segment_corruption_is_detected_on_read_and_next_open() {
+    let (files, expected) = indexed_unencrypted_log();
+    let (segment, files) = corrupt_entry(&files, &expected);
+    let disk = SimDisk::with_files(&files, 1);
     let keys = config(dir()).keys;
-    let inspected = read_all(&disk, dir(), &OpenExpectations::default(), &keys).expect("readable");
-    assert!(inspected.damaged.contains_key(&A), "who looks reads everything: {inspected:?}");
+    let inspected =
+        inspect_segments(&disk, dir(), &LogExpectations::default(), &keys).expect("readable");
+    assert!(inspected.corrupt_groups.contains_key(&A), "who looks reads everything: {inspected:?}");
     let (log, report) = open(&disk).expect("it opens");
-    assert!(report.damage.is_empty() && report.damaged.is_empty(), "{report:?}");
-    let index = truth[&A].entries[3].position.index;
+    assert!(report.corruptions.is_empty() && report.corrupt_groups.is_empty(), "{report:?}");
+    let index = expected[&A].entries[3].position.index;
     let read = block_on(log.read(A, index..index + 1, 1));
-    assert!(matches!(read, Err(Error::Damage { .. })), "{read:?}");
-    let refused = answer(&log, |log, done| log.save_vote(A, Bytes::from_static(b"a"), done));
-    assert!(matches!(refused, Err(Error::Damage { .. })), "{refused:?}");
-    assert_eq!(see(&log, B).expect("readable"), truth[&B]);
-    outline(&log);
-    assert!(!disk.contents().contains_key(&outline_path(dir(), segment)));
+    assert!(matches!(read, Err(Error::Corruption { .. })), "{read:?}");
+    let rejected =
+        write_and_wait(&log, |log, done| log.save_vote(A, Bytes::from_static(b"a"), done));
+    assert!(matches!(rejected, Err(Error::Corruption { .. })), "{rejected:?}");
+    assert_eq!(read_group(&log, B).expect("readable"), expected[&B]);
+    build_all_indexes(&log);
+    assert!(!disk.contents().contains_key(&index_path(dir(), segment)));
     drop(log);
     let (_, report) = open(&disk).expect("it opens");
-    assert_eq!(report.damaged.keys().collect::<Vec<_>>(), [&A], "{report:?}");
-    let places: BTreeSet<_> = report.damage.iter().map(|damage| damage.path.clone()).collect();
-    assert_eq!(places, BTreeSet::from([segment_path(dir(), segment)]));
+    assert_eq!(report.corrupt_groups.keys().collect::<Vec<_>>(), [&A], "{report:?}");
+    let paths: BTreeSet<_> =
+        report.corruptions.iter().map(|corruption| corruption.path.clone()).collect();
+    assert_eq!(paths, BTreeSet::from([segment_path(dir(), segment)]));
 }
 
 #[test]
-fn the_scrub_finds_damage_behind_an_outline() {
-    let (files, truth) = outlined_unsealed();
-    let (segment, files) = harm(&files, &truth);
-    let disk = SimDisk::with(&files, 1);
+fn scrub_detects_corruption_in_indexed_segment() {
+    let (files, expected) = indexed_unencrypted_log();
+    let (segment, files) = corrupt_entry(&files, &expected);
+    let disk = SimDisk::with_files(&files, 1);
     let (log, _) = open(&disk).expect("it opens");
-    let mut damages = 0;
+    let mut corruptions = 0;
     loop {
         let step = log.scrub(4 << 10).expect("the disk is sound");
-        damages += step.damages;
+        corruptions += step.corruptions;
         if step.is_last {
             break;
         }
     }
-    assert_eq!(damages, 1);
-    assert!(log.damage(A).is_some() && log.damage(B).is_none());
-    outline(&log);
-    assert!(!disk.contents().contains_key(&outline_path(dir(), segment)));
+    assert_eq!(corruptions, 1);
+    assert!(log.corruption(A).is_some() && log.corruption(B).is_none());
+    build_all_indexes(&log);
+    assert!(!disk.contents().contains_key(&index_path(dir(), segment)));
 }
 
 #[test]
-fn an_unsound_segment_gets_no_outline() {
-    let (files, truth) = outlined_unsealed();
+fn corrupt_segment_is_not_indexed() {
+    let (files, expected) = indexed_unencrypted_log();
     let (log, _) = open_files(&files);
     drop(log);
-    let disk = SimDisk::with(&without_outlines(&files), 1);
+    let disk = SimDisk::with_files(&without_indexes(&files), 1);
     let (log, report) = open(&disk).expect("it opens");
-    assert!(report.damage.is_empty());
+    assert!(report.corruptions.is_empty());
     // Behind the open log's back.
-    let payload = truth[&A].entries[3].payload.clone();
-    let harmed = std::cell::Cell::new(0);
-    disk.change(|bytes| {
-        let found = bytes.windows(payload.len()).position(|part| part == payload);
-        if let Some(at) = found {
-            bytes[at] ^= 1;
-            harmed.set(harmed.get() + 1);
+    let payload = expected[&A].entries[3].payload.clone();
+    let corrupted = std::cell::Cell::new(0);
+    disk.mutate_files(|bytes| {
+        let position = bytes.windows(payload.len()).position(|window| window == payload);
+        if let Some(offset) = position {
+            bytes[offset] ^= 1;
+            corrupted.set(corrupted.get() + 1);
         }
     });
-    assert!(harmed.get() > 0);
-    outline(&log);
+    assert!(corrupted.get() > 0);
+    build_all_indexes(&log);
     let sealed = report.segments;
-    let there = outlines(&disk.contents()).len();
-    assert_eq!(there, sealed - harmed.get(), "all but the damaged");
+    let index_count = index_files(&disk.contents()).len();
+    assert_eq!(index_count, sealed - corrupted.get(), "all but the damaged");
 }
 
 #[test]
-fn outlines_go_with_their_segments() {
-    let (files, _) = outlined();
-    let disk = SimDisk::with(&files, 1);
+fn indexes_are_deleted_with_their_segments() {
+    let (files, _) = indexed_log();
+    let disk = SimDisk::with_files(&files, 1);
     let (log, _) = open(&disk).expect("it opens");
     let purge = |log: &SegmentLog, group, index| {
-        let upto = Position { term: 40, index };
-        answer(log, |log, done| log.purge(group, upto, done)).expect("durable");
+        let up_to = LogPosition { term: 40, index };
+        write_and_wait(log, |log, done| log.purge(group, up_to, done)).expect("durable");
     };
     purge(&log, A, 280);
     purge(&log, B, 42);
     append(&log, A, 281, 282, 90);
     // The writer removes dead segments after it has answered.
-    let began = now();
-    while outlines(&disk.contents()).len() == outlines(&files).len() {
-        assert!(now() < began + DEADLINE, "the outlines stay");
+    let started_at = now();
+    while index_files(&disk.contents()).len() == index_files(&files).len() {
+        assert!(now() < started_at + TIMEOUT, "the outlines stay");
         std::thread::yield_now();
-        outline(&log);
+        build_all_indexes(&log);
     }
-    let left = |disk: &SimDisk| -> Vec<PathBuf> {
+    let orphaned_indexes = |disk: &SimDisk| -> Vec<PathBuf> {
         let files = disk.contents();
         let segments: Vec<_> =
-            outlines(&files).iter().map(|path| path.with_extension("log")).collect();
+            index_files(&files).iter().map(|path| path.with_extension("log")).collect();
         segments.into_iter().filter(|path| !files.contains_key(path)).collect()
     };
     // Or between two looks of this one.
     log.close();
-    outline(&log);
-    assert_eq!(left(&disk), Vec::<PathBuf>::new());
+    build_all_indexes(&log);
+    assert_eq!(orphaned_indexes(&disk), Vec::<PathBuf>::new());
     drop(log);
     // One that was left by a process that died.
     let mut files = disk.contents();
-    files.insert(outline_path(dir(), 1), vec![0; 64]);
-    let disk = SimDisk::with(&files, 1);
+    files.insert(index_path(dir(), 1), vec![0; 64]);
+    let disk = SimDisk::with_files(&files, 1);
     drop(open(&disk).expect("it opens"));
-    assert_eq!(left(&disk), Vec::<PathBuf>::new());
+    assert_eq!(orphaned_indexes(&disk), Vec::<PathBuf>::new());
 }
 
 #[test]
-fn a_disk_that_takes_no_outline_is_told_and_asked_once() {
+fn index_write_failure_is_reported_and_not_retried() {
     let disk = SimDisk::new(1);
     let (log, _) = open(&disk).expect("it opens");
     fill(&log);
     let mut failed = 0;
     loop {
         // The write is behind the reads of a segment of this size.
-        let read = log.outline(SEGMENT_BYTES_MIN as usize * 2);
+        let read = log.build_indexes(MIN_SEGMENT_BYTES as usize * 2);
         match read {
             Ok(0) => break,
-            Ok(_) => disk.fail_in(2),
+            Ok(_) => disk.fail_after(2),
             Err(error) => {
                 assert!(matches!(error, Error::Io { .. }), "{error:?}");
                 failed += 1;
@@ -363,10 +383,10 @@ fn a_disk_that_takes_no_outline_is_told_and_asked_once() {
         }
     }
     assert!(failed > 0);
-    disk.heal();
-    let truth = see_all(&log);
+    disk.clear_faults();
+    let expected = read_all_groups(&log);
     drop(log);
     let (log, report) = open(&disk).expect("it opens");
-    assert!(report.damage.is_empty());
-    assert_eq!(see_all(&log), truth);
+    assert!(report.corruptions.is_empty());
+    assert_eq!(read_all_groups(&log), expected);
 }

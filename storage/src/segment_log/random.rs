@@ -1,11 +1,11 @@
 //! Chance that a seed repeats.
 
 /// A small seeded generator (splitmix64).
-pub(super) struct Random(u64);
+pub(super) struct TestRng(u64);
 
-impl Random {
-    pub(super) fn new(seed: u64) -> Random {
-        Random(seed)
+impl TestRng {
+    pub(super) fn new(seed: u64) -> TestRng {
+        TestRng(seed)
     }
 
     pub(super) fn below(&mut self, bound: u64) -> u64 {

@@ -9,82 +9,82 @@ use futures_channel::oneshot;
 
 use super::{
     compact::read_span,
-    shared::{Plan, Shared},
+    shared::{ReadPlan, Shared},
 };
 use crate::{Error, GroupId, LogEntry, metrics};
 
 /// Reads that may wait: some for each group and peer. A call past it blocks.
-const READS_MAX: usize = 1024;
+const MAX_QUEUED_READS: usize = 1024;
 
 /// What a read answers.
-pub(super) type Answer = Result<Vec<LogEntry>, Error>;
+pub(super) type ReadResult = Result<Vec<LogEntry>, Error>;
 
 /// A read that needs the files.
-pub(super) struct Read {
+pub(super) struct ReadRequest {
     group: GroupId,
-    plan: Plan,
-    answer: oneshot::Sender<Answer>,
+    plan: ReadPlan,
+    result_tx: oneshot::Sender<ReadResult>,
 }
 
 /// The way to the reader's thread.
 pub(super) struct Reader {
-    reads: mpsc::SyncSender<Read>,
+    requests: mpsc::SyncSender<ReadRequest>,
     thread: JoinHandle<()>,
 }
 
 impl Reader {
     /// Starts the thread.
-    pub(super) fn start(shared: Arc<Shared>) -> std::io::Result<Reader> {
-        let (reads, queue) = mpsc::sync_channel::<Read>(READS_MAX);
+    pub(super) fn spawn(shared: Arc<Shared>) -> std::io::Result<Reader> {
+        let (requests, queue) = mpsc::sync_channel::<ReadRequest>(MAX_QUEUED_READS);
         let thread = std::thread::Builder::new().name("log-reader".into()).spawn(move || {
-            for read in queue {
-                let answer = answer(&shared, read.group, read.plan);
+            for request in queue {
+                let result = execute_read(&shared, request.group, request.plan);
                 // A caller that no longer waits is no error.
-                let _ = read.answer.send(answer);
+                let _ = request.result_tx.send(result);
             }
         })?;
-        Ok(Reader { reads, thread })
+        Ok(Reader { requests, thread })
     }
 
     /// Queues a read.
-    pub(super) fn read(&self, group: GroupId, plan: Plan) -> oneshot::Receiver<Answer> {
-        let (answer, receiver) = oneshot::channel();
+    pub(super) fn read(&self, group: GroupId, plan: ReadPlan) -> oneshot::Receiver<ReadResult> {
+        let (result_tx, receiver) = oneshot::channel();
         // Without a thread the sender is dropped, and the receiver answers that.
-        let _ = self.reads.send(Read { group, plan, answer });
+        let _ = self.requests.send(ReadRequest { group, plan, result_tx });
         receiver
     }
 
     /// Ends the thread after what is queued.
     pub(super) fn stop(self) {
-        drop(self.reads);
+        drop(self.requests);
         if self.thread.join().is_err() {
             tracing::error!("the log's reader panicked");
         }
     }
 }
 
-fn answer(shared: &Shared, group: GroupId, plan: Plan) -> Answer {
+fn execute_read(shared: &Shared, group: GroupId, plan: ReadPlan) -> ReadResult {
     metrics::log_file_read();
     let mut entries = Vec::new();
     for span in &plan.spans {
         match read_span(&shared.config.dir, group, span, &plan.keys)? {
-            Ok(read) => entries.extend(read),
-            Err(damage) => {
+            Ok(span_entries) => entries.extend(span_entries),
+            Err(corruption) => {
                 let mut inner = shared.inner.lock();
                 let first = span.entries.first();
-                let current = first.is_some_and(|(index, slot)| {
-                    inner.written.get(&group).and_then(|written| written.slot(*index))
-                        == Some(*slot)
+                let is_current = first.is_some_and(|(index, location)| {
+                    inner.written.get(&group).and_then(|written| written.location(*index))
+                        == Some(*location)
                 });
                 // What was truncated or dropped meanwhile costs nobody anything.
-                if current {
-                    inner.lose(group, span.segment, &damage);
-                    shared.work.notify_one();
+                if is_current {
+                    inner.mark_group_corrupt(group, span.segment, &corruption);
+                    shared.work_available.notify_one();
                 }
-                return Err(damage.into());
+                return Err(corruption.into());
             }
         }
     }
-    entries.extend(plan.recent);
+    entries.extend(plan.cached);
     Ok(entries)
 }

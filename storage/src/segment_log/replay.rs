@@ -13,70 +13,70 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    body::{self, EntryAt, GroupRow},
-    config::OpenExpectations,
-    format::{Kind, LOG_GROUP, RECORD_HEADER_BYTES, RecordHeader},
-    index::{Slot, Usage, Written},
+    body::{self, EntryHeader, GroupSummary},
+    config::LogExpectations,
+    format::{LOG_GROUP, RECORD_HEADER_BYTES, RecordHeader, RecordKind},
+    index::{EntryLocation, SegmentUsage, WrittenGroup},
     outline,
-    report::Damage,
+    report::Corruption,
 };
 use crate::{GroupId, seal::KeyView};
 
-const LOST: &str = "records of this group are missing";
-const EARLIER: &str = "found at an earlier open";
-const HOLE: &str = "entries are missing";
-const SHORT: &str = "the log ends before what a checkpoint noted";
-const UNKNOWN: &str = "records behind this group's last one are unreadable";
-const KEY: &str = "the storage key of entries of this group is missing";
-const BODY: &str = "a record's body is not of its kind";
+const REASON_MISSING_RECORDS: &str = "records of this group are missing";
+const REASON_PREVIOUSLY_CORRUPT: &str = "found at an earlier open";
+const REASON_MISSING_ENTRIES: &str = "entries are missing";
+const REASON_BEHIND_CHECKPOINT: &str = "the log ends before what a checkpoint noted";
+const REASON_UNREADABLE_TAIL: &str = "records behind this group's last one are unreadable";
+const REASON_MISSING_KEY: &str = "the storage key of entries of this group is missing";
+const REASON_MALFORMED_BODY: &str = "a record's body is not of its kind";
 
 /// Where a record stands: segment and offset. Places are ordered as the log is.
-pub(super) type Place = (u64, u64);
+pub(super) type RecordLocation = (u64, u64);
 
 /// What is known of a record beside its frame.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Told<'a> {
+pub(super) enum RecordData<'a> {
     /// Its body.
     Body(&'a [u8]),
     /// Its entries without their payloads, from an outline.
-    Outlined(&'a [u8]),
+    Indexed(&'a [u8]),
 }
 
 /// The groups as the records so far leave them.
 #[derive(Debug, Default)]
 pub(super) struct Replay {
-    damage: Vec<(Place, Damage)>,
+    corruptions: Vec<(RecordLocation, Corruption)>,
     /// The first segment of the log, as the last record about it says.
     pub(super) first_segment: u64,
     records: u64,
     groups: BTreeMap<GroupId, ReplayGroup>,
-    usage: Usage,
+    usage: SegmentUsage,
     dir: PathBuf,
     /// A state record was read: groups it does not name do not exist.
-    started: bool,
+    has_state_record: bool,
 }
 
 #[derive(Debug, Default)]
 struct ReplayGroup {
-    written: Written,
+    written: WrittenGroup,
     /// Entries that a state record told of and whose segment is gone: they were moved to records
     /// that are still to come.
-    awaited: Range<u64>,
-    arrived: BTreeMap<u64, Slot>,
-    seen: Place,
+    pending_relocations: Range<u64>,
+    relocated: BTreeMap<u64, EntryLocation>,
+    last_record: RecordLocation,
 }
 
 /// What the log holds.
 #[derive(Debug, Default)]
-pub(super) struct Replayed {
+pub(super) struct ReplayOutput {
     /// By group.
-    pub(super) groups: BTreeMap<GroupId, Written>,
+    pub(super) groups: BTreeMap<GroupId, WrittenGroup>,
     /// What of each segment lives.
-    pub(super) usage: Usage,
+    pub(super) usage: SegmentUsage,
     /// All places of damage.
-    pub(super) damage: Vec<Damage>,
+    pub(super) corruptions: Vec<Corruption>,
     /// How many groups have living entries whose storage key is missing.
-    pub(super) keyless: usize,
+    pub(super) missing_keys: usize,
     /// How many records there were.
     pub(super) records: u64,
 }
@@ -93,253 +93,307 @@ impl Replay {
     }
 
     /// Notes damage at `place`.
-    pub(super) fn damaged(&mut self, place: Place, reason: &'static str) {
-        let damage = self.damage_at(place, reason);
-        self.damage.push((place, damage));
+    pub(super) fn report_corruption(&mut self, location: RecordLocation, reason: &'static str) {
+        let corruption = self.corruption_at(location, reason);
+        self.corruptions.push((location, corruption));
     }
 
     /// Applies the record that starts at `place`.
-    pub(super) fn record(&mut self, place: Place, header: &RecordHeader, told: Told<'_>) {
+    pub(super) fn apply_record(
+        &mut self,
+        location: RecordLocation,
+        header: &RecordHeader,
+        data: RecordData<'_>,
+    ) {
         self.records += 1;
-        let sound = match header.kind {
-            Kind::Mark => Some(()),
-            Kind::Head => body::head(told.body()).map(|first| self.first_segment = first),
-            Kind::State => body::state(told.body()).map(|(first, rows)| {
+        let applied = match header.kind {
+            RecordKind::SyncMark => Some(()),
+            RecordKind::Head => {
+                body::decode_head(data.body()).map(|first| self.first_segment = first)
+            }
+            RecordKind::State => body::decode_state(data.body()).map(|(first, summaries)| {
                 self.first_segment = first;
-                self.state(place, rows);
+                self.apply_state_record(location, summaries);
             }),
-            _ => self.group_record(place, header, told),
+            _ => self.apply_group_record(location, header, data),
         };
-        if sound.is_none() {
-            self.damaged(place, BODY);
+        if applied.is_none() {
+            self.report_corruption(location, REASON_MALFORMED_BODY);
         }
     }
 
     /// All groups as they stand, as a state record tells them.
-    pub(super) fn rows(&self) -> Vec<GroupRow> {
-        let rows = self.groups.iter().map(|(id, group)| {
-            let row = group.written.row(*id);
-            match group.awaited.is_empty() {
-                true => row,
-                false => GroupRow {
-                    first: group.awaited.start,
-                    entries: row.entries + (group.awaited.end - group.awaited.start),
-                    ..row
+    pub(super) fn summaries(&self) -> Vec<GroupSummary> {
+        let summaries = self.groups.iter().map(|(id, group)| {
+            let summary = group.written.summary(*id);
+            match group.pending_relocations.is_empty() {
+                true => summary,
+                false => GroupSummary {
+                    first_index: group.pending_relocations.start,
+                    entry_count: summary.entry_count
+                        + (group.pending_relocations.end - group.pending_relocations.start),
+                    ..summary
                 },
             }
         });
-        rows.collect()
+        summaries.collect()
     }
 
     /// Ends: what is still missing is lost.
-    pub(super) fn finish(mut self, expectations: &OpenExpectations, keys: &KeyView) -> Replayed {
+    pub(super) fn finish(mut self, expectations: &LogExpectations, keys: &KeyView) -> ReplayOutput {
         let mut usage = std::mem::take(&mut self.usage);
-        let (mut groups, mut keyless) = (BTreeMap::new(), Vec::new());
+        let (mut groups, mut missing_keys) = (BTreeMap::new(), Vec::new());
         for (id, mut group) in self.groups {
-            let place = group.seen;
-            let path = segment_path(&self.dir, place.0);
-            if let Some((_, damage)) = self.damage.iter().find(|(at, _)| *at > place) {
-                group.written.damaged(Damage { reason: UNKNOWN, ..damage.clone() }, &mut usage);
-            } else if !group.settle(&mut usage) {
-                let damage = Damage { path, offset: place.1, reason: HOLE };
-                group.written.damaged(damage, &mut usage);
+            let location = group.last_record;
+            let path = segment_path(&self.dir, location.0);
+            if let Some((_, corruption)) =
+                self.corruptions.iter().find(|(corrupt_at, _)| *corrupt_at > location)
+            {
+                group.written.mark_corrupt(
+                    Corruption { reason: REASON_UNREADABLE_TAIL, ..corruption.clone() },
+                    &mut usage,
+                );
+            } else if !group.merge_relocated(&mut usage) {
+                let corruption =
+                    Corruption { path, offset: location.1, reason: REASON_MISSING_ENTRIES };
+                group.written.mark_corrupt(corruption, &mut usage);
             }
-            let unopenable = group.written.slots().find(|(_, slot)| !keys.holds(slot.key));
-            if let Some((_, slot)) = unopenable {
-                let path = segment_path(&self.dir, slot.segment);
-                let damage = Damage { path, offset: u64::from(slot.offset), reason: KEY };
-                keyless.push(damage.clone());
-                group.written.damaged(damage, &mut usage);
+            let undecryptable = group
+                .written
+                .locations()
+                .find(|(_, entry_location)| !keys.contains(entry_location.key_id));
+            if let Some((_, entry_location)) = undecryptable {
+                let path = segment_path(&self.dir, entry_location.segment);
+                let corruption = Corruption {
+                    path,
+                    offset: u64::from(entry_location.offset),
+                    reason: REASON_MISSING_KEY,
+                };
+                missing_keys.push(corruption.clone());
+                group.written.mark_corrupt(corruption, &mut usage);
             }
-            let min = expectations.records_min.get(&id);
-            if min.is_some_and(|min| group.written.number < *min) {
-                let damage = Damage { path: self.dir.clone(), offset: 0, reason: SHORT };
-                group.written.damaged(damage, &mut usage);
+            let min = expectations.min_records.get(&id);
+            if min.is_some_and(|min| group.written.record_number < *min) {
+                let corruption = Corruption {
+                    path: self.dir.clone(),
+                    offset: 0,
+                    reason: REASON_BEHIND_CHECKPOINT,
+                };
+                group.written.mark_corrupt(corruption, &mut usage);
             }
             groups.insert(id, group.written);
         }
-        let (records, count) = (self.records, keyless.len());
-        let damage = self.damage.into_iter().map(|(_, damage)| damage).chain(keyless).collect();
-        Replayed { groups, usage, damage, keyless: count, records }
+        let (records, count) = (self.records, missing_keys.len());
+        let corruption = self
+            .corruptions
+            .into_iter()
+            .map(|(_, corruption)| corruption)
+            .chain(missing_keys)
+            .collect();
+        ReplayOutput { groups, usage, corruptions: corruption, missing_keys: count, records }
     }
 
     /// Makes a group known that other files, or records still to come, tell of.
-    pub(super) fn expect_group(&mut self, group: GroupId) {
+    pub(super) fn ensure_group(&mut self, group: GroupId) {
         if group != LOG_GROUP {
             self.groups.entry(group).or_default();
         }
     }
 
-    fn damage_at(&self, place: Place, reason: &'static str) -> Damage {
-        Damage { path: segment_path(&self.dir, place.0), offset: place.1, reason }
+    fn corruption_at(&self, location: RecordLocation, reason: &'static str) -> Corruption {
+        Corruption { path: segment_path(&self.dir, location.0), offset: location.1, reason }
     }
 
-    fn state(&mut self, place: Place, rows: Vec<GroupRow>) {
-        let lost = self.damage_at(place, LOST);
-        let named: BTreeSet<GroupId> = rows.iter().map(GroupRow::id).collect();
-        for (_, group) in self.groups.iter_mut().filter(|(id, _)| !named.contains(id)) {
+    fn apply_state_record(&mut self, location: RecordLocation, summaries: Vec<GroupSummary>) {
+        let missing = self.corruption_at(location, REASON_MISSING_RECORDS);
+        let listed: BTreeSet<GroupId> = summaries.iter().map(GroupSummary::id).collect();
+        for (_, group) in self.groups.iter_mut().filter(|(id, _)| !listed.contains(id)) {
             // Absence never deletes: its drop was not read.
-            group.lose(lost.clone(), &mut self.usage);
-            group.seen = place;
+            group.mark_corrupt(missing.clone(), &mut self.usage);
+            group.last_record = location;
         }
-        for row in rows {
-            let first = !self.started && !self.groups.contains_key(&row.id());
-            let group = self.groups.entry(row.id()).or_default();
-            if first {
-                group.awaited = row.first..row.first.saturating_add(row.entries);
-            } else if group.written.number != row.number {
-                group.lose(lost.clone(), &mut self.usage);
+        for summary in summaries {
+            let is_first = !self.has_state_record && !self.groups.contains_key(&summary.id());
+            let group = self.groups.entry(summary.id()).or_default();
+            if is_first {
+                group.pending_relocations =
+                    summary.first_index..summary.first_index.saturating_add(summary.entry_count);
+            } else if group.written.record_number != summary.record_number {
+                group.mark_corrupt(missing.clone(), &mut self.usage);
             }
-            if row.damaged {
-                group.lose(Damage { reason: EARLIER, ..lost.clone() }, &mut self.usage);
+            if summary.is_corrupt {
+                group.mark_corrupt(
+                    Corruption { reason: REASON_PREVIOUSLY_CORRUPT, ..missing.clone() },
+                    &mut self.usage,
+                );
             }
-            group.adopt(&row);
-            group.seen = place;
+            group.apply_summary(&summary);
+            group.last_record = location;
         }
-        self.started = true;
+        self.has_state_record = true;
     }
 
-    fn group_record(&mut self, place: Place, header: &RecordHeader, told: Told<'_>) -> Option<()> {
+    fn apply_group_record(
+        &mut self,
+        location: RecordLocation,
+        header: &RecordHeader,
+        data: RecordData<'_>,
+    ) -> Option<()> {
         if header.group == LOG_GROUP {
             return None;
         }
-        let damage =
-            |reason| Damage { path: segment_path(&self.dir, place.0), offset: place.1, reason };
+        let corruption = |reason| Corruption {
+            path: segment_path(&self.dir, location.0),
+            offset: location.1,
+            reason,
+        };
         let group = self.groups.entry(header.group).or_default();
-        if group.written.number.checked_add(1) != Some(header.number) {
-            group.lose(damage(LOST), &mut self.usage);
+        if group.written.record_number.checked_add(1) != Some(header.record_number) {
+            group.mark_corrupt(corruption(REASON_MISSING_RECORDS), &mut self.usage);
         }
-        group.written.number = header.number;
-        group.seen = place;
-        if header.kind == Kind::Drop {
+        group.written.record_number = header.record_number;
+        group.last_record = location;
+        if header.kind == RecordKind::Drop {
             group.written.clear(&mut self.usage);
             self.groups.remove(&header.group);
             return Some(());
         }
-        let done = group.apply(place, header, told, &mut self.usage);
-        if done.is_none() {
-            group.lose(damage(BODY), &mut self.usage);
+        let applied = group.apply(location, header, data, &mut self.usage);
+        if applied.is_none() {
+            group.mark_corrupt(corruption(REASON_MALFORMED_BODY), &mut self.usage);
         }
-        done
+        applied
     }
 }
 
-impl<'a> Told<'a> {
+impl<'a> RecordData<'a> {
     /// The body of a record that has no entries: outlines tell all of it.
     fn body(self) -> &'a [u8] {
         match self {
-            Told::Body(body) | Told::Outlined(body) => body,
+            RecordData::Body(body) | RecordData::Indexed(body) => body,
         }
     }
 
     /// Where the entries lie; `key` is their record's.
-    fn entries(self, key: u32) -> Option<Vec<EntryAt>> {
+    fn entries(self, key_id: u32) -> Option<Vec<EntryHeader>> {
         match self {
-            Told::Body(body) => body::entries_at(body),
-            Told::Outlined(told) => outline::entries_at(told, key),
+            RecordData::Body(body) => body::decode_entry_headers(body),
+            RecordData::Indexed(data) => outline::decode_entry_headers(data, key_id),
         }
     }
 }
 
 impl ReplayGroup {
-    fn lose(&mut self, damage: Damage, usage: &mut Usage) {
-        self.written.damaged(damage, usage);
-        self.arrived.clear();
-        self.awaited = 0..0;
+    fn mark_corrupt(&mut self, corruption: Corruption, usage: &mut SegmentUsage) {
+        self.written.mark_corrupt(corruption, usage);
+        self.relocated.clear();
+        self.pending_relocations = 0..0;
     }
 
     /// A state record is the later word on votes and marks; entries come from their own records.
-    fn adopt(&mut self, row: &GroupRow) {
-        self.written.number = row.number;
-        self.written.vote = row.vote.clone();
-        self.written.purged = row.purged;
-        self.written.last = row.last;
+    fn apply_summary(&mut self, summary: &GroupSummary) {
+        self.written.record_number = summary.record_number;
+        self.written.vote = summary.vote.clone();
+        self.written.purged = summary.purged;
+        self.written.last = summary.last;
     }
 
     fn apply(
         &mut self,
-        place: Place,
+        location: RecordLocation,
         header: &RecordHeader,
-        told: Told<'_>,
-        usage: &mut Usage,
+        data: RecordData<'_>,
+        usage: &mut SegmentUsage,
     ) -> Option<()> {
         match header.kind {
-            Kind::Vote => self.written.vote = Some(Bytes::copy_from_slice(told.body())),
-            Kind::Entries => {
-                for entry in told.entries(header.key)? {
-                    self.append(entry, slot(place, &entry)?, usage)?;
+            RecordKind::Vote => self.written.vote = Some(Bytes::copy_from_slice(data.body())),
+            RecordKind::Entries => {
+                for entry in data.entries(header.key_id)? {
+                    self.append(entry, entry_location(location, &entry)?, usage)?;
                 }
             }
-            Kind::Moved => {
-                for entry in told.entries(header.key)? {
-                    self.moved(entry, slot(place, &entry)?, usage);
+            RecordKind::Relocated => {
+                for entry in data.entries(header.key_id)? {
+                    self.relocate(entry, entry_location(location, &entry)?, usage);
                 }
             }
-            Kind::Truncate => {
-                let last = body::truncate(told.body())?;
-                let end = last.map_or(self.awaited.start, |last| last.index.saturating_add(1));
-                self.awaited.end = self.awaited.end.min(end);
-                self.arrived.split_off(&end);
+            RecordKind::Truncate => {
+                let last = body::decode_truncate(data.body())?;
+                let end = last
+                    .map_or(self.pending_relocations.start, |last| last.index.saturating_add(1));
+                self.pending_relocations.end = self.pending_relocations.end.min(end);
+                self.relocated.split_off(&end);
                 self.written.truncate(last, usage);
             }
-            Kind::Purge => {
-                let upto = body::position(told.body())?;
-                let start = upto.index.saturating_add(1);
-                self.awaited.start = self.awaited.start.max(start);
-                self.arrived = self.arrived.split_off(&start);
-                self.written.purge(upto, usage);
+            RecordKind::Purge => {
+                let up_to = body::decode_position(data.body())?;
+                let start = up_to.index.saturating_add(1);
+                self.pending_relocations.start = self.pending_relocations.start.max(start);
+                self.relocated = self.relocated.split_off(&start);
+                self.written.purge(up_to, usage);
             }
-            Kind::Drop | Kind::State | Kind::Head | Kind::Mark => return None,
+            RecordKind::Drop | RecordKind::State | RecordKind::Head | RecordKind::SyncMark => {
+                return None;
+            }
         }
         Some(())
     }
 
-    fn append(&mut self, entry: EntryAt, slot: Slot, usage: &mut Usage) -> Option<()> {
+    fn append(
+        &mut self,
+        entry: EntryHeader,
+        location: EntryLocation,
+        usage: &mut SegmentUsage,
+    ) -> Option<()> {
         let index = entry.position.index;
         let is_next = match self.written.last {
             Some(last) => last.index.checked_add(1) == Some(index),
             None => index <= 1,
         };
         // A state record may have told of another last one than there is.
-        let is_adjacent = self.written.end().is_none_or(|end| end == index);
-        let follows = self.written.damage.is_some() || (is_next && is_adjacent);
-        follows.then(|| self.written.append(index, slot, usage))
+        let is_adjacent = self.written.end_index().is_none_or(|end| end == index);
+        let is_contiguous = self.written.corruption.is_some() || (is_next && is_adjacent);
+        is_contiguous.then(|| self.written.append(index, location, usage))
     }
 
-    fn moved(&mut self, entry: EntryAt, slot: Slot, usage: &mut Usage) {
+    fn relocate(&mut self, entry: EntryHeader, location: EntryLocation, usage: &mut SegmentUsage) {
         let index = entry.position.index;
-        if self.awaited.contains(&index) {
-            self.arrived.insert(index, slot);
-        } else if self.written.slot(index).is_some_and(|old| old.term == slot.term) {
-            self.written.moved(index, slot, usage);
+        if self.pending_relocations.contains(&index) {
+            self.relocated.insert(index, location);
+        } else if self.written.location(index).is_some_and(|old| old.term == location.term) {
+            self.written.relocate(index, location, usage);
         }
     }
 
     /// Puts the entries that were moved before those that were not; `false` where some are missing.
-    fn settle(&mut self, usage: &mut Usage) -> bool {
-        if self.written.damage.is_some() {
+    fn merge_relocated(&mut self, usage: &mut SegmentUsage) -> bool {
+        if self.written.corruption.is_some() {
             return true;
         }
-        if !self.awaited.is_empty() {
-            let whole = self.arrived.len() as u64 == self.awaited.end - self.awaited.start
-                && self.written.first().is_none_or(|first| first == self.awaited.end);
-            if !whole {
+        if !self.pending_relocations.is_empty() {
+            let is_complete = self.relocated.len() as u64
+                == self.pending_relocations.end - self.pending_relocations.start
+                && self
+                    .written
+                    .first_index()
+                    .is_none_or(|first| first == self.pending_relocations.end);
+            if !is_complete {
                 return false;
             }
-            let arrived = std::mem::take(&mut self.arrived);
-            self.written.prepend(self.awaited.start, arrived.into_values(), usage);
+            let relocated = std::mem::take(&mut self.relocated);
+            self.written.prepend(self.pending_relocations.start, relocated.into_values(), usage);
         }
-        self.written.whole()
+        self.written.is_complete()
     }
 }
 
-fn slot(place: Place, entry: &EntryAt) -> Option<Slot> {
-    let offset = place.1 + RECORD_HEADER_BYTES as u64 + entry.offset as u64;
-    Some(Slot {
-        segment: place.0,
+fn entry_location(location: RecordLocation, entry: &EntryHeader) -> Option<EntryLocation> {
+    let offset = location.1 + RECORD_HEADER_BYTES as u64 + entry.offset as u64;
+    Some(EntryLocation {
+        segment: location.0,
         term: entry.position.term,
         offset: u32::try_from(offset).ok()?,
-        payload: u32::try_from(entry.payload).ok()?,
-        key: entry.key,
+        payload_len: u32::try_from(entry.payload_len).ok()?,
+        key_id: entry.key_id,
     })
 }

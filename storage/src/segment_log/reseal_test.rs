@@ -13,19 +13,19 @@ use bytes::Bytes;
 
 use super::{
     SegmentLog,
-    body::{entries_at, open_entry},
+    body::{decode_entry_headers, decrypt_entry},
     format::{RECORD_HEADER_BYTES, SegmentHeader},
-    random::Random,
-    scan::{Item, scan},
+    random::TestRng,
+    scan::{ScanItem, scan},
     sim_disk::SimDisk,
-    test_support::{answer, config, entry, open_unsealed, see_all},
+    test_support::{config, entry, open_unencrypted, read_all_groups, write_and_wait},
 };
-use crate::{Error, GroupId, Keyring, MemoryKeyDisk, Position, Retirement};
+use crate::{Error, GroupId, Keyring, LogPosition, MemoryKeyDisk, RetirementProgress};
 
 const A: GroupId = GroupId(1);
 const B: GroupId = GroupId(2);
 
-fn ring(disk: &MemoryKeyDisk) -> Keyring {
+fn open_keyring(disk: &MemoryKeyDisk) -> Keyring {
     static CALLS: AtomicU64 = AtomicU64::new(1);
     let entropy = |bytes: &mut [u8]| {
         let call = CALLS.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -38,47 +38,50 @@ fn ring(disk: &MemoryKeyDisk) -> Keyring {
 fn open(disk: &SimDisk, keys: &Keyring) -> SegmentLog {
     let mut config = config(Path::new("/log"));
     config.keys = keys.clone();
-    let (log, report) = SegmentLog::open_on(Arc::new(disk.clone()), config).expect("it opens");
-    assert!(report.damaged.is_empty(), "{report:?}");
+    let (log, report) =
+        SegmentLog::open_with_disk(Arc::new(disk.clone()), config).expect("it opens");
+    assert!(report.corrupt_groups.is_empty(), "{report:?}");
     log
 }
 
 fn append(log: &SegmentLog, group: GroupId, indexes: std::ops::Range<u64>) {
     let entries = indexes.map(|index| entry(group, 1, index, 300)).collect();
-    answer(log, |log, done| log.append(group, entries, done)).expect("durable");
+    write_and_wait(log, |log, done| log.append(group, entries, done)).expect("durable");
 }
 
 /// Retires all it can; each vote that is answered is one more step of the log's writer.
-fn retire(log: &SegmentLog, keys: &Keyring) -> Result<usize, Error> {
+fn retire_old_keys(log: &SegmentLog, keys: &Keyring) -> Result<usize, Error> {
     let mut destroyed = 0;
     loop {
         match keys.retire_step()? {
-            Retirement::Complete => return Ok(destroyed),
-            Retirement::Destroyed(keys) => destroyed += keys,
-            Retirement::Moved(_) | Retirement::Waiting => {
+            RetirementProgress::Complete => return Ok(destroyed),
+            RetirementProgress::Destroyed(keys) => destroyed += keys,
+            RetirementProgress::Reencrypted(_) | RetirementProgress::Waiting => {
                 let vote = Bytes::from_static(b"vote");
-                answer(log, |log, done| log.save_vote(B, vote, done))?;
+                write_and_wait(log, |log, done| log.save_vote(B, vote, done))?;
             }
         }
     }
 }
 
 /// How many entries of the files, dead ones among them, `keys` can open.
-fn openable(disk: &SimDisk, keys: &Keyring) -> usize {
+fn count_decryptable(disk: &SimDisk, keys: &Keyring) -> usize {
     let mut count = 0;
     let files = disk.contents().into_iter();
-    let segments = files.filter(|(path, _)| path.extension().is_some_and(|ending| ending == "log"));
+    let segments =
+        files.filter(|(path, _)| path.extension().is_some_and(|extension| extension == "log"));
     for (_, mut bytes) in segments {
         let header = SegmentHeader::decode(&bytes).expect("a segment");
         let copy = bytes.clone();
         for item in scan(&copy, &header, 0).items {
-            let Item::Record(at, record) = item else { continue };
-            let of_entries = entries_at(record.body).filter(|_| record.header.key != 0);
-            for found in of_entries.into_iter().flatten() {
-                let at = at + RECORD_HEADER_BYTES + found.offset;
+            let ScanItem::Record(offset, record) = item else { continue };
+            let headers = decode_entry_headers(record.body).filter(|_| record.header.key_id != 0);
+            for entry_header in headers.into_iter().flatten() {
+                let offset = offset + RECORD_HEADER_BYTES + entry_header.offset;
                 let group = record.header.group;
-                let opened = open_entry(&mut bytes, at, group, found.position, &keys.view());
-                count += usize::from(opened.is_some());
+                let decrypted =
+                    decrypt_entry(&mut bytes, offset, group, entry_header.position, &keys.view());
+                count += usize::from(decrypted.is_some());
             }
         }
     }
@@ -86,82 +89,82 @@ fn openable(disk: &SimDisk, keys: &Keyring) -> usize {
 }
 
 #[test]
-fn dead_entries_are_forgotten_with_their_key_and_living_ones_move() {
+fn rotation_reencrypts_live_entries_and_makes_purged_ones_unreadable() {
     let (disk, key_disk) = (SimDisk::new(1), MemoryKeyDisk::new());
-    let keys = ring(&key_disk);
+    let keys = open_keyring(&key_disk);
     let log = open(&disk, &keys);
     append(&log, A, 1..30);
     append(&log, B, 1..30);
     append(&log, A, 30..60);
-    let upto = Position { term: 1, index: 50 };
-    answer(&log, |log, done| log.purge(A, upto, done)).expect("durable");
+    let up_to = LogPosition { term: 1, index: 50 };
+    write_and_wait(&log, |log, done| log.purge(A, up_to, done)).expect("durable");
     let copy = disk.contents();
-    assert!(openable(&disk, &keys) >= 9 + 29);
+    assert!(count_decryptable(&disk, &keys) >= 9 + 29);
     keys.rotate(1).expect("a key is drawn");
-    assert_eq!(retire(&log, &keys).expect("retired"), 1);
+    assert_eq!(retire_old_keys(&log, &keys).expect("retired"), 1);
     assert_eq!(key_disk.files().len(), 1);
 
-    let now = see_all(&log);
-    assert_eq!((now[&A].entries.len(), now[&B].entries.len()), (9, 29));
-    assert_eq!(openable(&disk, &keys), 9 + 29, "the living ones, once each");
-    let stolen = SimDisk::with(&copy, 3);
-    assert_eq!(openable(&stolen, &keys), 0, "a copy made before is illegible now");
+    let current = read_all_groups(&log);
+    assert_eq!((current[&A].entries.len(), current[&B].entries.len()), (9, 29));
+    assert_eq!(count_decryptable(&disk, &keys), 9 + 29, "the living ones, once each");
+    let stolen = SimDisk::with_files(&copy, 3);
+    assert_eq!(count_decryptable(&stolen, &keys), 0, "a copy made before is illegible now");
     drop(log);
     disk.power_cut();
-    assert_eq!(see_all(&open(&disk, &ring(&key_disk))), now);
+    assert_eq!(read_all_groups(&open(&disk, &open_keyring(&key_disk))), current);
 }
 
 #[test]
-fn unsealed_log_of_an_earlier_build_is_sealed_by_the_first_rotation() {
+fn first_rotation_encrypts_unencrypted_log() {
     let (disk, key_disk) = (SimDisk::new(1), MemoryKeyDisk::new());
-    let log = open_unsealed(&disk);
+    let log = open_unencrypted(&disk);
     append(&log, A, 1..20);
-    let before = see_all(&log);
+    let before = read_all_groups(&log);
     drop(log);
-    let keys = ring(&key_disk);
+    let keys = open_keyring(&key_disk);
     let log = open(&disk, &keys);
-    assert_eq!(see_all(&log), before);
-    assert_eq!(openable(&disk, &keys), 0);
+    assert_eq!(read_all_groups(&log), before);
+    assert_eq!(count_decryptable(&disk, &keys), 0);
     keys.rotate(1).expect("a key is drawn");
-    retire(&log, &keys).expect("retired");
-    assert_eq!(openable(&disk, &keys), 19);
-    let mut now = see_all(&log);
-    now.remove(&B);
-    assert_eq!(now, before);
+    retire_old_keys(&log, &keys).expect("retired");
+    assert_eq!(count_decryptable(&disk, &keys), 19);
+    let mut current = read_all_groups(&log);
+    current.remove(&B);
+    assert_eq!(current, before);
 }
 
 /// The power of the log's disk or of the keys' disk goes at any moment of a rotation.
 #[test]
-fn power_cut_while_keys_change_loses_nothing() {
-    let mut cut_short = 0;
+fn power_loss_during_key_rotation_loses_no_entries() {
+    let mut interrupted = 0;
     for seed in 0..60 {
-        let mut random = Random::new(seed);
+        let mut rng = TestRng::new(seed);
         let (disk, key_disk) = (SimDisk::new(seed), MemoryKeyDisk::new());
-        let mut keys = ring(&key_disk);
+        let mut keys = open_keyring(&key_disk);
         let mut log = open(&disk, &keys);
         let mut next = 1;
-        for life in 0..4 {
-            let count = 5 + random.below(30);
+        for restart in 0..4 {
+            let count = 5 + rng.below(30);
             append(&log, A, next..next + count);
             next += count;
-            let purged = Position { term: 1, index: next - 1 - random.below(count) };
-            answer(&log, |log, done| log.purge(A, purged, done)).expect("durable");
-            let expected = see_all(&log).remove(&A).expect("the group");
-            match random.below(2) {
-                0 => disk.die_in(random.below(25)),
-                _ => key_disk.power_off_after(random.below(5) as usize),
+            let purged = LogPosition { term: 1, index: next - 1 - rng.below(count) };
+            write_and_wait(&log, |log, done| log.purge(A, purged, done)).expect("durable");
+            let expected = read_all_groups(&log).remove(&A).expect("the group");
+            match rng.below(2) {
+                0 => disk.crash_after(rng.below(25)),
+                _ => key_disk.power_off_after(rng.below(5) as usize),
             }
-            let done = keys.rotate(life).and_then(|()| retire(&log, &keys).map(drop));
-            cut_short += usize::from(done.is_err());
+            let done = keys.rotate(restart).and_then(|()| retire_old_keys(&log, &keys).map(drop));
+            interrupted += usize::from(done.is_err());
             drop(log);
-            disk.heal();
+            disk.clear_faults();
             disk.power_cut();
             key_disk.power_on();
-            keys = ring(&key_disk);
+            keys = open_keyring(&key_disk);
             log = open(&disk, &keys);
-            let found = see_all(&log).remove(&A).expect("the group");
-            assert_eq!(found, expected, "seed {seed}, life {life}");
+            let actual = read_all_groups(&log).remove(&A).expect("the group");
+            assert_eq!(actual, expected, "seed {seed}, life {restart}");
         }
     }
-    assert!(cut_short > 60, "{cut_short} of 240 were cut short");
+    assert!(interrupted > 60, "{interrupted} of 240 were cut short");
 }

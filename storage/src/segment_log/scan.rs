@@ -9,11 +9,13 @@
 
 use std::ops::Range;
 
-use super::format::{ALIGN, Chain, Record, SEGMENT_HEADER_BYTES, SegmentHeader, record_at};
+use super::format::{
+    CrcChain, RECORD_ALIGNMENT, Record, SEGMENT_HEADER_BYTES, SegmentHeader, decode_record,
+};
 
 /// What stands in a segment.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Item<'a> {
+pub(super) enum ScanItem<'a> {
     /// A record and where it starts.
     Record(usize, Record<'a>),
     /// Something else, from here to the next record.
@@ -22,90 +24,105 @@ pub(super) enum Item<'a> {
 
 /// A segment's records.
 #[derive(Debug)]
-pub(super) struct Scan<'a> {
+pub(super) struct SegmentScan<'a> {
     /// In order.
-    pub(super) items: Vec<Item<'a>>,
+    pub(super) items: Vec<ScanItem<'a>>,
     /// Where the sound part ends: behind the last record that counts.
     pub(super) end: usize,
     /// The checksum of that record.
-    pub(super) chain: Chain,
+    pub(super) chain: CrcChain,
     /// Up to where the segment is known to have been durable.
     pub(super) durable: usize,
     /// The checksum of the last record that ends at or below `durable`.
-    pub(super) durable_chain: u32,
+    pub(super) durable_crc: u32,
     /// An unfinished write was cut at `end`.
-    pub(super) torn: bool,
+    pub(super) is_torn: bool,
 }
 
 /// Walks `bytes` from behind the header. At least `durable_min` bytes are known to have been durable.
-pub(super) fn scan<'a>(bytes: &'a [u8], header: &SegmentHeader, durable_min: usize) -> Scan<'a> {
-    let chain = Chain::new(header);
-    let created = header.created_bytes as usize;
-    let mut scan = Scan {
+pub(super) fn scan<'a>(
+    bytes: &'a [u8],
+    header: &SegmentHeader,
+    min_durable: usize,
+) -> SegmentScan<'a> {
+    let chain = CrcChain::new(header);
+    let initial_bytes = header.initial_bytes as usize;
+    let mut scan = SegmentScan {
         items: Vec::new(),
         end: SEGMENT_HEADER_BYTES,
         chain,
-        durable: created.max(durable_min),
-        durable_chain: chain.last,
-        torn: false,
+        durable: initial_bytes.max(min_durable),
+        durable_crc: chain.last_crc,
+        is_torn: false,
     };
-    let mut at = SEGMENT_HEADER_BYTES;
-    let used = used(bytes);
+    let mut offset = SEGMENT_HEADER_BYTES;
+    let used_len = used_len(bytes);
     loop {
-        let next = record_at(bytes, at, chain.seed).filter(|next| next.chain == scan.chain.last);
-        let (found, next) = match next {
-            Some(record) => (at, record),
-            None => match next_record(bytes, at + ALIGN..used, chain.seed) {
-                Some((found, record)) => {
-                    scan.items.push(Item::Gap(at));
-                    (found, record)
+        let next = decode_record(bytes, offset, chain.seed)
+            .filter(|next| next.previous_crc == scan.chain.last_crc);
+        let (record_offset, next) = match next {
+            Some(record) => (offset, record),
+            None => {
+                match find_next_record(bytes, offset + RECORD_ALIGNMENT..used_len, chain.seed) {
+                    Some((record_offset, record)) => {
+                        scan.items.push(ScanItem::Gap(offset));
+                        (record_offset, record)
+                    }
+                    None => break,
                 }
-                None => break,
-            },
+            }
         };
-        scan.items.push(Item::Record(found, next));
-        scan.durable = scan.durable.max(next.header.synced as usize);
-        scan.chain.last = next.crc;
-        at = next.next;
+        scan.items.push(ScanItem::Record(record_offset, next));
+        scan.durable = scan.durable.max(next.header.synced_offset as usize);
+        scan.chain.last_crc = next.crc;
+        offset = next.next_offset;
     }
-    scan.end = at;
-    scan.torn = at < used;
-    scan.cut_unfinished();
-    scan.settle_durable();
-    scan.durable_chain = scan.chain_at(scan.durable);
+    scan.end = offset;
+    scan.is_torn = offset < used_len;
+    scan.truncate_torn_write();
+    scan.align_durable_to_record();
+    scan.durable_crc = scan.crc_at(scan.durable);
     scan
 }
 
-impl Scan<'_> {
+impl SegmentScan<'_> {
     /// A gap in bytes that were never durable is where an unfinished write begins to fail: nothing
     /// behind it counts.
-    fn cut_unfinished(&mut self) {
+    fn truncate_torn_write(&mut self) {
         let durable = self.durable;
-        let unfinished =
-            self.items.iter().position(|item| matches!(item, Item::Gap(at) if *at >= durable));
-        if let Some(cut) = unfinished {
-            let Item::Gap(at) = self.items[cut] else { unreachable!("the position of a gap") };
-            self.items.truncate(cut);
-            self.end = at;
-            self.torn = true;
-            self.chain.last = self.chain_at(at);
+        let first_torn = self
+            .items
+            .iter()
+            .position(|item| matches!(item, ScanItem::Gap(offset) if *offset >= durable));
+        if let Some(index) = first_torn {
+            let ScanItem::Gap(offset) = self.items[index] else {
+                unreachable!("the position of a gap")
+            };
+            self.items.truncate(index);
+            self.end = offset;
+            self.is_torn = true;
+            self.chain.last_crc = self.crc_at(offset);
         }
     }
 
     /// Syncs end at the end of a record; a file that says otherwise has lied about the last one.
-    fn settle_durable(&mut self) {
+    fn align_durable_to_record(&mut self) {
         let durable = self.durable;
         let straddling = self.items.iter().rev().find_map(|item| match item {
-            Item::Record(at, record) if *at < durable && durable < record.next => Some(*at),
+            ScanItem::Record(offset, record)
+                if *offset < durable && durable < record.next_offset =>
+            {
+                Some(*offset)
+            }
             _ => None,
         });
         self.durable = straddling.unwrap_or(durable);
     }
 
     /// The checksum of the last record that ends at or below `limit`.
-    fn chain_at(&self, limit: usize) -> u32 {
+    fn crc_at(&self, limit: usize) -> u32 {
         let crc = self.items.iter().rev().find_map(|item| match item {
-            Item::Record(_, record) if record.next <= limit => Some(record.crc),
+            ScanItem::Record(_, record) if record.next_offset <= limit => Some(record.crc),
             _ => None,
         });
         crc.unwrap_or(self.chain.seed)
@@ -113,17 +130,19 @@ impl Scan<'_> {
 }
 
 /// The first sound record that starts in `places`.
-fn next_record(bytes: &[u8], places: Range<usize>, seed: u32) -> Option<(usize, Record<'_>)> {
-    places.step_by(ALIGN).find_map(|at| record_at(bytes, at, seed).map(|record| (at, record)))
+fn find_next_record(bytes: &[u8], offsets: Range<usize>, seed: u32) -> Option<(usize, Record<'_>)> {
+    offsets
+        .step_by(RECORD_ALIGNMENT)
+        .find_map(|offset| decode_record(bytes, offset, seed).map(|record| (offset, record)))
 }
 
 /// Where the zeros begin that `bytes` end in: no record starts there. Most of a segment is such space, and is
 /// compared a block at a time.
-fn used(bytes: &[u8]) -> usize {
+fn used_len(bytes: &[u8]) -> usize {
     const ZEROS: [u8; 4096] = [0; 4096];
     let blocks = bytes.rchunks(ZEROS.len());
-    let blank: usize =
+    let zero_bytes: usize =
         blocks.take_while(|block| **block == ZEROS[..block.len()]).map(<[u8]>::len).sum();
-    let rest = &bytes[..bytes.len() - blank];
+    let rest = &bytes[..bytes.len() - zero_bytes];
     rest.iter().rposition(|&byte| byte != 0).map_or(0, |last| last + 1)
 }

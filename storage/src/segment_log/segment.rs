@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{disk::DiskFile, format::Chain, note::Synced};
+use super::{disk::DiskFile, format::CrcChain, note::SyncedOffset};
 
 /// A segment file.
 #[derive(Clone)]
@@ -14,21 +14,21 @@ pub(super) struct Segment {
 }
 
 /// The segment that is written to.
-pub(super) struct Active {
+pub(super) struct ActiveSegment {
     pub(super) sequence: u64,
     pub(super) epoch: u64,
     pub(super) file: Arc<dyn DiskFile>,
-    pub(super) chain: Chain,
+    pub(super) chain: CrcChain,
     /// Where the next record goes.
     pub(super) end: u64,
     /// Up to where the file is durable.
     pub(super) synced: u64,
 }
 
-impl Active {
+impl ActiveSegment {
     /// What is to be noted of it.
-    pub(super) fn noted(&self) -> Synced {
+    pub(super) fn synced_offset(&self) -> SyncedOffset {
         let bytes = u32::try_from(self.synced).expect("segments are below 4 GiB");
-        Synced { sequence: self.sequence, seed: self.chain.seed, bytes }
+        SyncedOffset { sequence: self.sequence, seed: self.chain.seed, bytes }
     }
 }

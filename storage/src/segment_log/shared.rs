@@ -14,47 +14,47 @@ use super::{
     body::{self, ENTRIES_HEADER_BYTES, ENTRY_HEADER_BYTES},
     config::SegmentLogConfig,
     disk::DiskFile,
-    format::{LOG_GROUP, RECORD_HEADER_BYTES, padded},
-    index::{Slot, Usage, Written},
-    note::Note,
-    report::Damage,
+    format::{LOG_GROUP, RECORD_HEADER_BYTES, align_up},
+    index::{EntryLocation, SegmentUsage, WrittenGroup},
+    note::SyncWatermark,
+    report::Corruption,
     segment::Segment,
-    visible::Visible,
+    visible::VisibleGroup,
 };
 use crate::{
-    Done, Error, GroupId, Health, LogEntry, Position, metrics,
-    seal::{KeyUser, KeyView, Reseal, Sealer},
+    Error, GroupId, LogEntry, LogPosition, StoreHealth, WriteCallback, metrics,
+    seal::{EncryptedStore, Encryptor, KeyView, ReencryptProgress},
 };
 
 /// What a write asks for.
 #[derive(Debug)]
-pub(super) enum Change {
+pub(super) enum WriteOp {
     Append(Vec<LogEntry>),
     Vote(Bytes),
     /// To this last position.
-    Truncate(Option<Position>),
-    Purge(Position),
+    Truncate(Option<LogPosition>),
+    Purge(LogPosition),
     Drop,
     /// Nothing to write: its callback keeps its turn.
-    Nothing,
+    Noop,
     /// Writes no record, but makes an idle writer sync. See [`crate::LogStore::probe`].
     Probe,
 }
 
 /// A queued write.
-pub(super) struct Write {
+pub(super) struct QueuedWrite {
     pub(super) group: GroupId,
-    pub(super) change: Change,
+    pub(super) op: WriteOp,
     pub(super) bytes: usize,
-    pub(super) number: u64,
-    pub(super) done: Done,
+    pub(super) write_id: u64,
+    pub(super) done: WriteCallback,
 }
 
 /// What becomes of a write to a damaged group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum OnDamage {
-    Refuse,
-    Take,
+pub(super) enum OnCorruption {
+    Reject,
+    Accept,
 }
 
 /// Whether the log takes calls.
@@ -68,34 +68,34 @@ pub(super) enum Phase {
 
 /// What the writer is doing, so that callers wake it only where that helps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Waiting {
-    No,
+pub(super) enum WriterState {
+    Busy,
     /// For any write.
     Idle,
     /// For the next sync to be due.
-    Spacing,
+    Lingering,
 }
 
 /// Everything behind the lock.
 pub(super) struct Inner {
-    pub(super) visible: BTreeMap<GroupId, Visible>,
-    pub(super) written: BTreeMap<GroupId, Written>,
-    pub(super) usage: Usage,
+    pub(super) visible: BTreeMap<GroupId, VisibleGroup>,
+    pub(super) written: BTreeMap<GroupId, WrittenGroup>,
+    pub(super) usage: SegmentUsage,
     pub(super) segments: BTreeMap<u64, Segment>,
-    pub(super) queue: VecDeque<Write>,
+    pub(super) queue: VecDeque<QueuedWrite>,
     pub(super) queue_bytes: usize,
-    pub(super) writes: u64,
+    pub(super) last_write_id: u64,
     pub(super) phase: Phase,
     pub(super) failure: Option<Error>,
-    pub(super) waiting: Waiting,
+    pub(super) writer_state: WriterState,
     /// Segments that turned out unsound and have not lost their outlines for it yet.
-    pub(super) unsound: BTreeSet<u64>,
+    pub(super) corrupt_segments: BTreeSet<u64>,
     /// The segment that is written to turned out unsound. The next one is to begin, which tells how many records
     /// each group has: an open could not tell who had some behind the damage.
-    pub(super) is_spent: bool,
+    pub(super) needs_roll: bool,
     /// What is sealed with an earlier key is to be moved.
-    pub(super) reseal_before: u32,
-    pub(super) writer: Option<ThreadId>,
+    pub(super) reencrypt_below: u32,
+    pub(super) writer_thread: Option<ThreadId>,
 }
 
 /// The lock and its signals.
@@ -103,27 +103,27 @@ pub(super) struct Shared {
     pub(super) config: SegmentLogConfig,
     pub(super) inner: Mutex<Inner>,
     /// There is work, or the log closes.
-    pub(super) work: Condvar,
+    pub(super) work_available: Condvar,
     /// There is room in the queue, or the log failed or closes.
-    pub(super) room: Condvar,
+    pub(super) queue_not_full: Condvar,
     /// How far the log is synced.
-    pub(super) note: Note,
+    pub(super) watermark: SyncWatermark,
 }
 
 /// A part of a file that holds entries of one read, and the entries' places in it.
-pub(super) struct Span {
+pub(super) struct ReadSpan {
     pub(super) file: Arc<dyn DiskFile>,
     pub(super) segment: u64,
     pub(super) start: u64,
     pub(super) bytes: u64,
-    pub(super) entries: Vec<(u64, Slot)>,
+    pub(super) entries: Vec<(u64, EntryLocation)>,
 }
 
 /// What a read takes: from files first, then from memory.
 #[derive(Default)]
-pub(super) struct Plan {
-    pub(super) spans: Vec<Span>,
-    pub(super) recent: Vec<LogEntry>,
+pub(super) struct ReadPlan {
+    pub(super) spans: Vec<ReadSpan>,
+    pub(super) cached: Vec<LogEntry>,
     /// The keys of what the spans hold, though they be destroyed meanwhile.
     pub(super) keys: KeyView,
 }
@@ -131,52 +131,52 @@ pub(super) struct Plan {
 impl Shared {
     /// Queues a write that `prepare` makes visible, unless the group or the log takes none.
     /// `prepare` answers `None` where nothing needs to be written.
-    pub(super) fn write(
+    pub(super) fn enqueue(
         &self,
         group: GroupId,
-        done: Done,
+        done: WriteCallback,
         bytes: usize,
-        on_damage: OnDamage,
-        prepare: impl FnOnce(&mut Inner, u64) -> Change,
+        on_corruption: OnCorruption,
+        prepare: impl FnOnce(&mut Inner, u64) -> WriteOp,
     ) {
-        let mut inner = self.wait_for_room();
-        let refusal = inner.refusal().or_else(|| match on_damage {
-            OnDamage::Refuse => inner.damage(group),
-            OnDamage::Take => None,
+        let mut inner = self.wait_for_queue_capacity();
+        let rejection = inner.write_error().or_else(|| match on_corruption {
+            OnCorruption::Reject => inner.corruption(group),
+            OnCorruption::Accept => None,
         });
-        if let Some(error) = refusal {
+        if let Some(error) = rejection {
             drop(inner);
             return done(Err(error));
         }
-        let number = inner.writes + 1;
-        let change = prepare(&mut inner, number);
-        inner.writes = number;
+        let write_id = inner.last_write_id + 1;
+        let op = prepare(&mut inner, write_id);
+        inner.last_write_id = write_id;
         inner.queue_bytes += bytes;
-        inner.queue.push_back(Write { group, change, bytes, number, done });
+        inner.queue.push_back(QueuedWrite { group, op, bytes, write_id, done });
         metrics::log_queue(inner.queue.len(), inner.queue_bytes);
-        let wake = match inner.waiting {
-            Waiting::No => false,
-            Waiting::Idle => true,
-            Waiting::Spacing => inner.queue_bytes >= self.config.batch_bytes_max,
+        let should_wake = match inner.writer_state {
+            WriterState::Busy => false,
+            WriterState::Idle => true,
+            WriterState::Lingering => inner.queue_bytes >= self.config.max_batch_bytes,
         };
-        if wake {
-            inner.waiting = Waiting::No;
+        if should_wake {
+            inner.writer_state = WriterState::Busy;
             drop(inner);
-            self.work.notify_one();
+            self.work_available.notify_one();
         }
     }
 
     /// Queues a probe. It does not wait for room, because a stalled disk never makes any.
-    pub(super) fn probe(&self, done: Done) {
+    pub(super) fn probe(&self, done: WriteCallback) {
         let mut inner = self.inner.lock();
-        if let Some(error) = inner.refusal() {
+        if let Some(error) = inner.write_error() {
             drop(inner);
             return done(Err(error));
         }
-        let (group, change, number) = (LOG_GROUP, Change::Probe, inner.writes);
-        inner.queue.push_back(Write { group, change, bytes: 0, number, done });
+        let (group, op, write_id) = (LOG_GROUP, WriteOp::Probe, inner.last_write_id);
+        inner.queue.push_back(QueuedWrite { group, op, bytes: 0, write_id, done });
         drop(inner);
-        self.work.notify_one();
+        self.work_available.notify_one();
     }
 
     /// What a read of `range` takes, at most about `bytes_max` bytes.
@@ -184,56 +184,56 @@ impl Shared {
         &self,
         group: GroupId,
         range: Range<u64>,
-        bytes_max: usize,
-    ) -> Result<Plan, Error> {
+        max_bytes: usize,
+    ) -> Result<ReadPlan, Error> {
         let inner = self.inner.lock();
         if inner.phase != Phase::Open {
             return Err(Error::Closed);
         }
-        match inner.damage(group) {
+        match inner.corruption(group) {
             None => {
-                let plan = inner.plan(group, range, bytes_max)?;
-                Ok(Plan { keys: self.config.keys.view(), ..plan })
+                let plan = inner.plan(group, range, max_bytes)?;
+                Ok(ReadPlan { keys: self.config.keys.view(), ..plan })
             }
-            Some(damage) => Err(damage),
+            Some(corruption) => Err(corruption),
         }
     }
 
-    fn wait_for_room(&self) -> MutexGuard<'_, Inner> {
+    fn wait_for_queue_capacity(&self) -> MutexGuard<'_, Inner> {
         let mut inner = self.inner.lock();
         while inner.phase == Phase::Open
             && inner.failure.is_none()
-            && (inner.queue_bytes >= self.config.queue_bytes_max
-                || inner.queue.len() >= self.config.queue_writes_max)
+            && (inner.queue_bytes >= self.config.max_queue_bytes
+                || inner.queue.len() >= self.config.max_queue_writes)
             // A callback that writes runs on the writer's own thread, which must not wait for itself.
-            && inner.writer != Some(std::thread::current().id())
+            && inner.writer_thread != Some(std::thread::current().id())
         {
-            self.room.wait(&mut inner);
+            self.queue_not_full.wait(&mut inner);
         }
         inner
     }
 }
 
-impl KeyUser for Shared {
+impl EncryptedStore for Shared {
     /// The writer moves the entries; a later call finds them moved.
-    fn reseal(&self, number: u32) -> Result<Reseal, Error> {
+    fn reencrypt(&self, min_key_id: u32) -> Result<ReencryptProgress, Error> {
         let mut inner = self.inner.lock();
-        if let Some(refusal) = inner.refusal() {
-            return Err(refusal);
+        if let Some(error) = inner.write_error() {
+            return Err(error);
         }
-        if !inner.usage.lives_before(number) {
-            return Ok(Reseal::Done);
+        if !inner.usage.has_entries_with_older_key(min_key_id) {
+            return Ok(ReencryptProgress::Done);
         }
-        inner.reseal_before = number;
+        inner.reencrypt_below = min_key_id;
         drop(inner);
-        self.work.notify_one();
-        Ok(Reseal::UnderWay)
+        self.work_available.notify_one();
+        Ok(ReencryptProgress::InProgress)
     }
 }
 
 impl Inner {
     /// Why no write is taken, if so.
-    pub(super) fn refusal(&self) -> Option<Error> {
+    pub(super) fn write_error(&self) -> Option<Error> {
         match (&self.failure, self.phase) {
             (_, Phase::Closing | Phase::Closed) => Some(Error::Closed),
             (Some(_), Phase::Open) => Some(Error::FailSafe),
@@ -242,37 +242,42 @@ impl Inner {
     }
 
     /// The damage of `group`, if it takes no writes.
-    pub(super) fn damage(&self, group: GroupId) -> Option<Error> {
-        self.visible.get(&group)?.damage.clone().map(Error::from)
+    pub(super) fn corruption(&self, group: GroupId) -> Option<Error> {
+        self.visible.get(&group)?.corruption.clone().map(Error::from)
     }
 
     /// Notes that `segment` has damage.
-    pub(super) fn note_unsound(&mut self, segment: u64) {
-        self.unsound.insert(segment);
-        self.is_spent |= self.segments.last_key_value().is_some_and(|(last, _)| *last == segment);
+    pub(super) fn mark_segment_corrupt(&mut self, segment: u64) {
+        self.corrupt_segments.insert(segment);
+        self.needs_roll |= self.segments.last_key_value().is_some_and(|(last, _)| *last == segment);
     }
 
     /// Gives `group` up after one of its entries, or a record, turned out unreadable in `segment`.
-    pub(super) fn lose(&mut self, group: GroupId, segment: u64, damage: &Damage) {
-        self.note_unsound(segment);
-        tracing::error!(group = group.0, path = %damage.path.display(), offset = damage.offset,
-            reason = damage.reason, "the log of a group is damaged");
+    pub(super) fn mark_group_corrupt(
+        &mut self,
+        group: GroupId,
+        segment: u64,
+        corruption: &Corruption,
+    ) {
+        self.mark_segment_corrupt(segment);
+        tracing::error!(group = group.0, path = %corruption.path.display(), offset = corruption.offset,
+            reason = corruption.reason, "the log of a group is damaged");
         if let Some(visible) = self.visible.get_mut(&group) {
-            visible.damage.get_or_insert(damage.clone());
+            visible.corruption.get_or_insert(corruption.clone());
         }
         if let Some(written) = self.written.get_mut(&group) {
-            written.damaged(damage.clone(), &mut self.usage);
+            written.mark_corrupt(corruption.clone(), &mut self.usage);
         }
     }
 
     /// Whether writes are taken.
-    pub(super) fn health(&self) -> Health {
-        self.failure.clone().map_or(Health::Sound, Health::FailSafe)
+    pub(super) fn health(&self) -> StoreHealth {
+        self.failure.clone().map_or(StoreHealth::Healthy, StoreHealth::FailSafe)
     }
 
     /// What a read of `range` takes, at most about `bytes_max` bytes.
-    fn plan(&self, group: GroupId, range: Range<u64>, bytes_max: usize) -> Result<Plan, Error> {
-        let mut plan = Plan::default();
+    fn plan(&self, group: GroupId, range: Range<u64>, max_bytes: usize) -> Result<ReadPlan, Error> {
+        let mut plan = ReadPlan::default();
         let Some(visible) = self.visible.get(&group) else { return Ok(plan) };
         let end = visible.last.map_or(0, |last| last.index.saturating_add(1)).min(range.end);
         if range.start >= range.end {
@@ -282,78 +287,89 @@ impl Inner {
             return Err(Error::Purged { purged: purged.index });
         }
         let mut bytes = 0;
-        let tail_first = visible.tail_first().unwrap_or(u64::MAX);
+        let first_cached = visible.first_cached_index().unwrap_or(u64::MAX);
         let written = self.written.get(&group);
-        let written_first =
-            written.and_then(|written| written.slots().next()).map(|(first, _)| first);
-        let mut index = range.start.max(written_first.unwrap_or(u64::MAX).min(tail_first));
-        while index < end && index < tail_first {
-            let Some(slot) = written.and_then(|written| written.slot(index)) else {
+        let first_written =
+            written.and_then(|written| written.locations().next()).map(|(first, _)| first);
+        let mut index = range.start.max(first_written.unwrap_or(u64::MAX).min(first_cached));
+        while index < end && index < first_cached {
+            let Some(location) = written.and_then(|written| written.location(index)) else {
                 // Damage took it: what lies behind is not trusted.
                 return Ok(plan);
             };
-            if bytes > 0 && bytes + slot.payload as usize > bytes_max {
+            if bytes > 0 && bytes + location.payload_len as usize > max_bytes {
                 return Ok(plan);
             }
-            bytes += slot.payload.max(1) as usize;
-            self.add(&mut plan.spans, index, slot);
+            bytes += location.payload_len.max(1) as usize;
+            self.add_to_spans(&mut plan.spans, index, location);
             index += 1;
         }
-        for entry in visible.tail_from(index).take_while(|entry| entry.position.index < end) {
-            if bytes > 0 && bytes + entry.payload.len() > bytes_max {
+        for entry in visible.cached_from(index).take_while(|entry| entry.position.index < end) {
+            if bytes > 0 && bytes + entry.payload.len() > max_bytes {
                 break;
             }
             bytes += entry.payload.len().max(1);
-            plan.recent.push(entry.clone());
+            plan.cached.push(entry.clone());
         }
         Ok(plan)
     }
 
     /// Extends the last span by an entry that follows it in its file, else starts a new one.
-    pub(super) fn add(&self, spans: &mut Vec<Span>, index: u64, slot: Slot) {
-        let (start, bytes) = (u64::from(slot.offset), slot.bytes());
+    pub(super) fn add_to_spans(
+        &self,
+        spans: &mut Vec<ReadSpan>,
+        index: u64,
+        location: EntryLocation,
+    ) {
+        let (start, bytes) = (u64::from(location.offset), location.bytes());
         // Between entries of two records there are a few headers, or entries of other groups.
-        let near = |span: &&mut Span| {
-            span.segment == slot.segment
+        let is_near = |span: &&mut ReadSpan| {
+            span.segment == location.segment
                 && start >= span.start
-                && start <= span.start + span.bytes + SPAN_GAP_BYTES_MAX
+                && start <= span.start + span.bytes + MAX_SPAN_GAP_BYTES
         };
-        match spans.last_mut().filter(near) {
+        match spans.last_mut().filter(is_near) {
             Some(span) => {
                 span.bytes = span.bytes.max(start + bytes - span.start);
-                span.entries.push((index, slot));
+                span.entries.push((index, location));
             }
             None => {
-                let segment = self.segments.get(&slot.segment);
+                let segment = self.segments.get(&location.segment);
                 let file = segment.expect("a living segment is never removed").file.clone();
-                let entries = vec![(index, slot)];
-                spans.push(Span { file, segment: slot.segment, start, bytes, entries });
+                let entries = vec![(index, location)];
+                spans.push(ReadSpan { file, segment: location.segment, start, bytes, entries });
             }
         }
     }
 }
 
 /// Reading past this much of other groups' entries is cheaper than another read.
-const SPAN_GAP_BYTES_MAX: u64 = 16 << 10;
+const MAX_SPAN_GAP_BYTES: u64 = 16 << 10;
 
 /// The bytes a change takes in the log, at most, where sealing an entry adds `overhead`.
-pub(super) fn record_bytes(change: &Change, overhead: usize) -> usize {
-    let body = match change {
-        Change::Append(entries) => body::entries_bytes(entries, overhead),
-        Change::Vote(vote) => vote.len(),
-        Change::Truncate(_) | Change::Purge(_) => 16,
-        Change::Drop => 0,
-        Change::Nothing | Change::Probe => return 0,
+pub(super) fn record_bytes(op: &WriteOp, overhead: usize) -> usize {
+    let body_len = match op {
+        WriteOp::Append(entries) => body::encoded_entries_len(entries, overhead),
+        WriteOp::Vote(vote) => vote.len(),
+        WriteOp::Truncate(_) | WriteOp::Purge(_) => 16,
+        WriteOp::Drop => 0,
+        WriteOp::Noop | WriteOp::Probe => return 0,
     };
-    RECORD_HEADER_BYTES + padded(body)
+    RECORD_HEADER_BYTES + align_up(body_len)
 }
 
 impl Inner {
     /// Enters into the books what was written at `at` of `segment`.
-    pub(super) fn apply(&mut self, write: &Write, segment: u64, at: u64, sealer: &Sealer) {
-        match write.change {
-            Change::Nothing | Change::Probe => return,
-            Change::Drop => {
+    pub(super) fn apply(
+        &mut self,
+        write: &QueuedWrite,
+        segment: u64,
+        record_offset: u64,
+        encryptor: &Encryptor,
+    ) {
+        match write.op {
+            WriteOp::Noop | WriteOp::Probe => return,
+            WriteOp::Drop => {
                 if let Some(mut written) = self.written.remove(&write.group) {
                     written.clear(&mut self.usage);
                 }
@@ -362,39 +378,40 @@ impl Inner {
             _ => (),
         }
         let written = self.written.entry(write.group).or_default();
-        match &write.change {
-            Change::Append(entries) => {
-                for (index, slot) in slots(segment, at, entries, sealer) {
-                    written.append(index, slot, &mut self.usage);
+        match &write.op {
+            WriteOp::Append(entries) => {
+                for (index, location) in entry_locations(segment, record_offset, entries, encryptor)
+                {
+                    written.append(index, location, &mut self.usage);
                 }
             }
-            Change::Vote(vote) => written.vote = Some(vote.clone()),
-            Change::Truncate(last) => written.truncate(*last, &mut self.usage),
-            Change::Purge(upto) => written.purge(*upto, &mut self.usage),
-            Change::Drop | Change::Nothing | Change::Probe => (),
+            WriteOp::Vote(vote) => written.vote = Some(vote.clone()),
+            WriteOp::Truncate(last) => written.truncate(*last, &mut self.usage),
+            WriteOp::Purge(up_to) => written.purge(*up_to, &mut self.usage),
+            WriteOp::Drop | WriteOp::Noop | WriteOp::Probe => (),
         }
     }
 }
 
 /// Where the entries of a record at `at` lie.
-pub(super) fn slots(
+pub(super) fn entry_locations(
     segment: u64,
-    at: u64,
+    record_offset: u64,
     entries: &[LogEntry],
-    sealer: &Sealer,
-) -> impl Iterator<Item = (u64, Slot)> {
-    let (key, overhead) = (sealer.key(), sealer.overhead());
-    let mut offset = at + (RECORD_HEADER_BYTES + ENTRIES_HEADER_BYTES) as u64;
+    encryptor: &Encryptor,
+) -> impl Iterator<Item = (u64, EntryLocation)> {
+    let (key_id, overhead) = (encryptor.key(), encryptor.overhead());
+    let mut offset = record_offset + (RECORD_HEADER_BYTES + ENTRIES_HEADER_BYTES) as u64;
     entries.iter().map(move |entry| {
-        let payload = entry.payload.len() + overhead;
-        let slot = Slot {
+        let payload_len = entry.payload.len() + overhead;
+        let location = EntryLocation {
             segment,
             term: entry.position.term,
             offset: u32::try_from(offset).expect("segments are below 4 GiB"),
-            payload: u32::try_from(payload).expect("payloads are below 4 GiB"),
-            key,
+            payload_len: u32::try_from(payload_len).expect("payloads are below 4 GiB"),
+            key_id,
         };
-        offset += (ENTRY_HEADER_BYTES + payload) as u64;
-        (entry.position.index, slot)
+        offset += (ENTRY_HEADER_BYTES + payload_len) as u64;
+        (entry.position.index, location)
     })
 }

@@ -14,7 +14,7 @@ use std::{
 
 use super::{
     disk::{Disk, DiskFile},
-    random::Random,
+    random::TestRng,
 };
 
 const SECTOR_BYTES: usize = 512;
@@ -23,33 +23,33 @@ const SECTOR_BYTES: usize = 512;
 #[derive(Clone)]
 pub(super) struct SimDisk {
     state: Arc<Mutex<State>>,
-    gate: Arc<Gate>,
+    gate: Arc<SyncGate>,
 }
 
 /// Holds syncs up.
 #[derive(Default)]
-struct Gate {
-    held: Mutex<bool>,
-    opened: Condvar,
+struct SyncGate {
+    is_blocked: Mutex<bool>,
+    released: Condvar,
 }
 
 struct State {
     names: BTreeMap<PathBuf, usize>,
     durable_names: BTreeMap<PathBuf, usize>,
-    name_changes: Vec<NameChange>,
+    unsynced_dir_ops: Vec<DirOp>,
     files: Vec<FileState>,
     operations: u64,
     fail_at: Option<u64>,
-    dies_at: Option<u64>,
+    crash_at: Option<u64>,
     locked: bool,
-    swallows_syncs: bool,
-    fails_sync: bool,
-    syncs: u64,
-    random: Random,
+    ignores_syncs: bool,
+    fail_next_sync: bool,
+    sync_count: u64,
+    rng: TestRng,
 }
 
 #[derive(Clone)]
-enum NameChange {
+enum DirOp {
     Add(PathBuf, usize),
     Remove(PathBuf),
     Rename(PathBuf, PathBuf),
@@ -60,20 +60,20 @@ struct FileState {
     current: Vec<u8>,
     durable: Vec<u8>,
     dirty: BTreeSet<usize>,
-    clean_len: bool,
+    is_len_synced: bool,
 }
 
 struct SimFile {
     disk: SimDisk,
     file: usize,
-    lock: bool,
+    holds_lock: bool,
 }
 
 /// What an operation is to do.
-enum Verdict {
-    Sound,
+enum OpOutcome {
+    Succeed,
     Fail,
-    Dead,
+    Crashed,
 }
 
 impl SimDisk {
@@ -82,83 +82,83 @@ impl SimDisk {
         let state = State {
             names: BTreeMap::new(),
             durable_names: BTreeMap::new(),
-            name_changes: Vec::new(),
+            unsynced_dir_ops: Vec::new(),
             files: Vec::new(),
             operations: 0,
             fail_at: None,
-            dies_at: None,
+            crash_at: None,
             locked: false,
-            swallows_syncs: false,
-            fails_sync: false,
-            syncs: 0,
-            random: Random::new(seed),
+            ignores_syncs: false,
+            fail_next_sync: false,
+            sync_count: 0,
+            rng: TestRng::new(seed),
         };
         SimDisk { state: Arc::new(Mutex::new(state)), gate: Arc::default() }
     }
 
     /// A disk that answers syncs of files without doing them.
-    pub(super) fn swallowing(seed: u64) -> SimDisk {
+    pub(super) fn ignoring_syncs(seed: u64) -> SimDisk {
         let disk = SimDisk::new(seed);
-        disk.lock_state().swallows_syncs = true;
+        disk.lock_state().ignores_syncs = true;
         disk
     }
 
     /// The operation so many from now fails once.
-    pub(super) fn fail_in(&self, operations: u64) {
+    pub(super) fn fail_after(&self, operations: u64) {
         let mut state = self.lock_state();
         state.fail_at = Some(state.operations + operations);
     }
 
     /// The next sync of a file fails.
     pub(super) fn fail_next_sync(&self) {
-        self.lock_state().fails_sync = true;
+        self.lock_state().fail_next_sync = true;
     }
 
     /// How many syncs of files there were.
-    pub(super) fn syncs(&self) -> u64 {
-        self.lock_state().syncs
+    pub(super) fn sync_count(&self) -> u64 {
+        self.lock_state().sync_count
     }
 
-    /// Syncs of files do not end until [`SimDisk::release_syncs`].
-    pub(super) fn hold_syncs(&self) {
-        *self.gate.held.lock().expect("no test panics with the gate locked") = true;
+    /// Syncs of files do not end until [`SimDisk::unblock_syncs`].
+    pub(super) fn block_syncs(&self) {
+        *self.gate.is_blocked.lock().expect("no test panics with the gate locked") = true;
     }
 
     /// Lets syncs end.
-    pub(super) fn release_syncs(&self) {
-        *self.gate.held.lock().expect("no test panics with the gate locked") = false;
-        self.gate.opened.notify_all();
+    pub(super) fn unblock_syncs(&self) {
+        *self.gate.is_blocked.lock().expect("no test panics with the gate locked") = false;
+        self.gate.released.notify_all();
     }
 
     /// From the operation so many from now on nothing succeeds: the power is about to go.
-    pub(super) fn die_in(&self, operations: u64) {
+    pub(super) fn crash_after(&self, operations: u64) {
         let mut state = self.lock_state();
-        state.dies_at = Some(state.operations + operations);
+        state.crash_at = Some(state.operations + operations);
     }
 
     /// Whether the failure asked for has happened; it will not any more.
-    pub(super) fn heal(&self) -> bool {
+    pub(super) fn clear_faults(&self) -> bool {
         let mut state = self.lock_state();
         let operations = state.operations;
-        state.dies_at = None;
-        state.fail_at.take().is_some_and(|at| at < operations)
+        state.crash_at = None;
+        state.fail_at.take().is_some_and(|op_index| op_index < operations)
     }
 
     /// The power goes and comes back.
     pub(super) fn power_cut(&self) {
         let mut guard = self.lock_state();
         let state = &mut *guard;
-        let kept = state.random.below(state.name_changes.len() as u64 + 1) as usize;
+        let surviving_ops = state.rng.below(state.unsynced_dir_ops.len() as u64 + 1) as usize;
         let mut names = state.durable_names.clone();
-        state.name_changes.iter().take(kept).for_each(|change| change.apply(&mut names));
+        state.unsynced_dir_ops.iter().take(surviving_ops).for_each(|op| op.apply(&mut names));
         for file in &mut state.files {
-            file.power_cut(&mut state.random);
+            file.power_cut(&mut state.rng);
         }
         state.names = names.clone();
         state.durable_names = names;
-        state.name_changes.clear();
+        state.unsynced_dir_ops.clear();
         state.locked = false;
-        (state.fail_at, state.dies_at) = (None, None);
+        (state.fail_at, state.crash_at) = (None, None);
     }
 
     /// The files there are, with what a read would give.
@@ -169,12 +169,12 @@ impl SimDisk {
     }
 
     /// Changes the bytes of every file behind the log's back.
-    pub(super) fn change(&self, change: impl Fn(&mut Vec<u8>)) {
-        self.lock_state().files.iter_mut().for_each(|file| change(&mut file.current));
+    pub(super) fn mutate_files(&self, mutate: impl Fn(&mut Vec<u8>)) {
+        self.lock_state().files.iter_mut().for_each(|file| mutate(&mut file.current));
     }
 
     /// A disk that holds these files, durably.
-    pub(super) fn with(contents: &BTreeMap<PathBuf, Vec<u8>>, seed: u64) -> SimDisk {
+    pub(super) fn with_files(contents: &BTreeMap<PathBuf, Vec<u8>>, seed: u64) -> SimDisk {
         let disk = SimDisk::new(seed);
         {
             let mut state = disk.lock_state();
@@ -196,41 +196,41 @@ impl SimDisk {
         self.state.lock().expect("no test panics with the disk locked")
     }
 
-    fn operate<T>(&self, run: impl FnOnce(&mut State, Verdict) -> io::Result<T>) -> io::Result<T> {
+    fn run_op<T>(&self, run: impl FnOnce(&mut State, OpOutcome) -> io::Result<T>) -> io::Result<T> {
         let mut state = self.lock_state();
-        let at = state.operations;
+        let op_index = state.operations;
         state.operations += 1;
-        let verdict = match (state.dies_at, state.fail_at) {
-            (Some(dies), _) if at >= dies => Verdict::Dead,
-            (_, Some(fails)) if at == fails => Verdict::Fail,
-            _ => Verdict::Sound,
+        let outcome = match (state.crash_at, state.fail_at) {
+            (Some(crash_at), _) if op_index >= crash_at => OpOutcome::Crashed,
+            (_, Some(fail_at)) if op_index == fail_at => OpOutcome::Fail,
+            _ => OpOutcome::Succeed,
         };
-        run(&mut state, verdict)
+        run(&mut state, outcome)
     }
 
     /// An operation that does nothing when it fails.
-    fn simple<T>(&self, run: impl FnOnce(&mut State) -> io::Result<T>) -> io::Result<T> {
-        self.operate(|state, verdict| match verdict {
-            Verdict::Sound => run(state),
-            Verdict::Fail | Verdict::Dead => Err(failed()),
+    fn run_atomic_op<T>(&self, run: impl FnOnce(&mut State) -> io::Result<T>) -> io::Result<T> {
+        self.run_op(|state, outcome| match outcome {
+            OpOutcome::Succeed => run(state),
+            OpOutcome::Fail | OpOutcome::Crashed => Err(eio()),
         })
     }
 
-    fn file(&self, file: usize, lock: bool) -> Arc<dyn DiskFile> {
-        Arc::new(SimFile { disk: self.clone(), file, lock })
+    fn file(&self, file: usize, holds_lock: bool) -> Arc<dyn DiskFile> {
+        Arc::new(SimFile { disk: self.clone(), file, holds_lock })
     }
 }
 
-impl NameChange {
+impl DirOp {
     fn apply(&self, names: &mut BTreeMap<PathBuf, usize>) {
         match self {
-            NameChange::Add(path, file) => {
+            DirOp::Add(path, file) => {
                 names.insert(path.clone(), *file);
             }
-            NameChange::Remove(path) => {
+            DirOp::Remove(path) => {
                 names.remove(path);
             }
-            NameChange::Rename(from, to) => {
+            DirOp::Rename(from, to) => {
                 if let Some(file) = names.remove(from) {
                     names.insert(to.clone(), file);
                 }
@@ -240,9 +240,9 @@ impl NameChange {
 }
 
 impl State {
-    fn rename(&mut self, change: NameChange) {
-        change.apply(&mut self.names);
-        self.name_changes.push(change);
+    fn apply_dir_op(&mut self, op: DirOp) {
+        op.apply(&mut self.names);
+        self.unsynced_dir_ops.push(op);
     }
 }
 
@@ -250,12 +250,12 @@ impl FileState {
     fn sync(&mut self) {
         set_len(&mut self.durable, self.current.len());
         for sector in std::mem::take(&mut self.dirty) {
-            self.copy(sector);
+            self.persist_sector(sector);
         }
-        self.clean_len = true;
+        self.is_len_synced = true;
     }
 
-    fn copy(&mut self, sector: usize) {
+    fn persist_sector(&mut self, sector: usize) {
         let start = sector * SECTOR_BYTES;
         let end = (start + SECTOR_BYTES).min(self.current.len()).min(self.durable.len());
         if start < end {
@@ -263,17 +263,17 @@ impl FileState {
         }
     }
 
-    fn power_cut(&mut self, random: &mut Random) {
-        if !self.clean_len && random.below(2) == 0 {
+    fn power_cut(&mut self, rng: &mut TestRng) {
+        if !self.is_len_synced && rng.below(2) == 0 {
             set_len(&mut self.durable, self.current.len());
         }
         for sector in std::mem::take(&mut self.dirty) {
-            if random.below(2) == 0 {
-                self.copy(sector);
+            if rng.below(2) == 0 {
+                self.persist_sector(sector);
             }
         }
         self.current = self.durable.clone();
-        self.clean_len = true;
+        self.is_len_synced = true;
     }
 }
 
@@ -283,24 +283,24 @@ fn set_len(bytes: &mut Vec<u8>, len: usize) {
     bytes.extend_from_slice(&vec![0; len - bytes.len()]);
 }
 
-fn failed() -> io::Error {
+fn eio() -> io::Error {
     io::Error::from_raw_os_error(5)
 }
 
 impl Disk for SimDisk {
     fn create_dir(&self, _dir: &Path) -> io::Result<()> {
-        self.simple(|_| Ok(()))
+        self.run_atomic_op(|_| Ok(()))
     }
 
     fn list(&self, _dir: &Path) -> io::Result<Vec<String>> {
-        self.simple(|state| {
+        self.run_atomic_op(|state| {
             let names = state.names.keys().filter_map(|path| path.file_name());
             Ok(names.map(|name| name.to_string_lossy().into_owned()).collect())
         })
     }
 
     fn create(&self, path: &Path, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
-        let file = self.simple(|state| {
+        let file = self.run_atomic_op(|state| {
             if state.names.contains_key(path) {
                 return Err(io::ErrorKind::AlreadyExists.into());
             }
@@ -308,19 +308,19 @@ impl Disk for SimDisk {
             state
                 .files
                 .push(FileState { current: vec![0; bytes as usize], ..FileState::default() });
-            state.rename(NameChange::Add(path.to_owned(), file));
+            state.apply_dir_op(DirOp::Add(path.to_owned(), file));
             Ok(file)
         })?;
         Ok(self.file(file, false))
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        let file = self.simple(|state| state.names.get(path).copied().ok_or_else(failed))?;
+        let file = self.run_atomic_op(|state| state.names.get(path).copied().ok_or_else(eio))?;
         Ok(self.file(file, false))
     }
 
     fn lock(&self, _path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        self.simple(|state| match std::mem::replace(&mut state.locked, true) {
+        self.run_atomic_op(|state| match std::mem::replace(&mut state.locked, true) {
             true => Err(io::ErrorKind::WouldBlock.into()),
             false => Ok(()),
         })?;
@@ -328,23 +328,23 @@ impl Disk for SimDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.simple(|state| {
-            state.rename(NameChange::Rename(from.to_owned(), to.to_owned()));
+        self.run_atomic_op(|state| {
+            state.apply_dir_op(DirOp::Rename(from.to_owned(), to.to_owned()));
             Ok(())
         })
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.simple(|state| {
-            state.rename(NameChange::Remove(path.to_owned()));
+        self.run_atomic_op(|state| {
+            state.apply_dir_op(DirOp::Remove(path.to_owned()));
             Ok(())
         })
     }
 
     fn sync_dir(&self, _dir: &Path) -> io::Result<()> {
-        self.simple(|state| {
+        self.run_atomic_op(|state| {
             state.durable_names = state.names.clone();
-            state.name_changes.clear();
+            state.unsynced_dir_ops.clear();
             Ok(())
         })
     }
@@ -352,7 +352,7 @@ impl Disk for SimDisk {
 
 impl DiskFile for SimFile {
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
-        self.disk.simple(|state| {
+        self.disk.run_atomic_op(|state| {
             let current = &state.files[self.file].current;
             let start = offset as usize;
             let part = current.get(start..start + bytes.len());
@@ -362,49 +362,50 @@ impl DiskFile for SimFile {
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.disk.operate(|state, verdict| {
-            let written = match verdict {
-                Verdict::Sound => bytes.len(),
-                Verdict::Fail => state.random.below(bytes.len() as u64) as usize,
-                Verdict::Dead => 0,
+        self.disk.run_op(|state, outcome| {
+            let written = match outcome {
+                OpOutcome::Succeed => bytes.len(),
+                OpOutcome::Fail => state.rng.below(bytes.len() as u64) as usize,
+                OpOutcome::Crashed => 0,
             };
             let (start, file) = (offset as usize, &mut state.files[self.file]);
             let end = start + written;
             if file.current.len() < end {
                 set_len(&mut file.current, end);
-                file.clean_len = false;
+                file.is_len_synced = false;
             }
             file.current[start..end].copy_from_slice(&bytes[..written]);
             if written > 0 {
                 file.dirty.extend(start / SECTOR_BYTES..=(end - 1) / SECTOR_BYTES);
             }
-            if matches!(verdict, Verdict::Sound) { Ok(()) } else { Err(failed()) }
+            if matches!(outcome, OpOutcome::Succeed) { Ok(()) } else { Err(eio()) }
         })
     }
 
     fn sync_data(&self) -> io::Result<()> {
         {
-            let held = self.disk.gate.held.lock().expect("no test panics with the gate locked");
-            let opened = self.disk.gate.opened.wait_while(held, |held| *held);
-            drop(opened.expect("no test panics with the gate locked"));
+            let is_blocked =
+                self.disk.gate.is_blocked.lock().expect("no test panics with the gate locked");
+            let released = self.disk.gate.released.wait_while(is_blocked, |is_blocked| *is_blocked);
+            drop(released.expect("no test panics with the gate locked"));
         }
-        self.disk.operate(|state, verdict| {
-            state.syncs += 1;
-            let swallowed = state.swallows_syncs;
-            let fails = std::mem::take(&mut state.fails_sync);
-            let verdict = if fails { Verdict::Fail } else { verdict };
+        self.disk.run_op(|state, outcome| {
+            state.sync_count += 1;
+            let is_ignored = state.ignores_syncs;
+            let should_fail = std::mem::take(&mut state.fail_next_sync);
+            let outcome = if should_fail { OpOutcome::Fail } else { outcome };
             let file = &mut state.files[self.file];
-            match verdict {
-                Verdict::Sound if swallowed => Ok(()),
-                Verdict::Sound => {
+            match outcome {
+                OpOutcome::Succeed if is_ignored => Ok(()),
+                OpOutcome::Succeed => {
                     file.sync();
                     Ok(())
                 }
-                Verdict::Fail => {
+                OpOutcome::Fail => {
                     file.dirty.clear();
-                    Err(failed())
+                    Err(eio())
                 }
-                Verdict::Dead => Err(failed()),
+                OpOutcome::Crashed => Err(eio()),
             }
         })
     }
@@ -414,22 +415,22 @@ impl DiskFile for SimFile {
     }
 
     fn set_len(&self, bytes: u64) -> io::Result<()> {
-        self.disk.simple(|state| {
+        self.disk.run_atomic_op(|state| {
             let file = &mut state.files[self.file];
             set_len(&mut file.current, bytes as usize);
-            file.clean_len = false;
+            file.is_len_synced = false;
             Ok(())
         })
     }
 
     fn len(&self) -> io::Result<u64> {
-        self.disk.simple(|state| Ok(state.files[self.file].current.len() as u64))
+        self.disk.run_atomic_op(|state| Ok(state.files[self.file].current.len() as u64))
     }
 }
 
 impl Drop for SimFile {
     fn drop(&mut self) {
-        if self.lock {
+        if self.holds_lock {
             self.disk.lock_state().locked = false;
         }
     }

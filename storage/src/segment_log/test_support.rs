@@ -13,11 +13,14 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{OpenReport, SegmentLog, SegmentLogConfig, disk::Disk, sim_disk::SimDisk};
-use crate::{Done, Error, GroupId, Keyring, LogEntry, LogGroup, LogStore, MemoryKeyDisk, Position};
+use super::{RecoveryReport, SegmentLog, SegmentLogConfig, disk::Disk, sim_disk::SimDisk};
+use crate::{
+    Error, GroupId, GroupLogState, Keyring, LogEntry, LogPosition, LogStore, MemoryKeyDisk,
+    WriteCallback,
+};
 
 /// Far longer than any step takes: a test that waits so long has failed.
-pub(super) const DEADLINE: Duration = Duration::from_secs(60);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Unpark(Thread);
 
@@ -34,13 +37,13 @@ pub(super) fn block_on<F: Future>(future: F) -> F::Output {
     loop {
         match future.as_mut().poll(&mut Context::from_waker(&waker)) {
             Poll::Ready(output) => return output,
-            Poll::Pending => std::thread::park_timeout(DEADLINE),
+            Poll::Pending => std::thread::park_timeout(TIMEOUT),
         }
     }
 }
 
 /// A callback and where its result arrives.
-pub(super) fn done() -> (Done, mpsc::Receiver<Result<(), Error>>) {
+pub(super) fn callback_channel() -> (WriteCallback, mpsc::Receiver<Result<(), Error>>) {
     let (sender, receiver) = mpsc::channel();
     let done = Box::new(move |result| {
         // A test that no longer waits is no error.
@@ -50,13 +53,13 @@ pub(super) fn done() -> (Done, mpsc::Receiver<Result<(), Error>>) {
 }
 
 /// Runs one write and waits for its answer.
-pub(super) fn answer(
+pub(super) fn write_and_wait(
     log: &dyn LogStore,
-    write: impl FnOnce(&dyn LogStore, Done),
+    write: impl FnOnce(&dyn LogStore, WriteCallback),
 ) -> Result<(), Error> {
-    let (done, result) = done();
+    let (done, result) = callback_channel();
     write(log, done);
-    result.recv_timeout(DEADLINE).expect("an answer")
+    result.recv_timeout(TIMEOUT).expect("an answer")
 }
 
 /// An entry whose payload tells group, term and index, and is `bytes` long at least.
@@ -66,7 +69,7 @@ pub(super) fn entry(group: GroupId, term: u64, index: u64, bytes: usize) -> LogE
     while payload.len() < bytes {
         payload.extend_from_slice(&fill);
     }
-    LogEntry { position: Position { term, index }, payload: Bytes::from(payload) }
+    LogEntry { position: LogPosition { term, index }, payload: Bytes::from(payload) }
 }
 
 thread_local! {
@@ -76,8 +79,8 @@ thread_local! {
 
 /// The keys on `disk`; each open draws `fill` as its key.
 pub(super) fn keys(disk: &MemoryKeyDisk, fill: u8) -> Keyring {
-    let ring = Keyring::open_memory(disk, Box::new(move |bytes| bytes.fill(fill)), 0);
-    ring.expect("a disk in memory takes writes")
+    let keyring = Keyring::open_memory(disk, Box::new(move |bytes| bytes.fill(fill)), 0);
+    keyring.expect("a disk in memory takes writes")
 }
 
 /// The settings tests use: sealed, and small, so that little data rolls segments and leaves memory.
@@ -85,43 +88,43 @@ pub(super) fn config(dir: &Path) -> SegmentLogConfig {
     let mut config = SegmentLogConfig::new(dir, 0x5eed);
     config.keys = KEYS.with(Keyring::clone);
     config.segment_bytes = 16 << 10;
-    config.tail_bytes_max = 1 << 10;
+    config.max_group_cache_bytes = 1 << 10;
     config
 }
 
 /// Opens the log of `/log` on a simulated disk.
 pub(super) fn open(
     disk: &(impl Disk + Clone + 'static),
-) -> Result<(SegmentLog, OpenReport), Error> {
-    SegmentLog::open_on(Arc::new(disk.clone()), config(Path::new("/log")))
+) -> Result<(SegmentLog, RecoveryReport), Error> {
+    SegmentLog::open_with_disk(Arc::new(disk.clone()), config(Path::new("/log")))
 }
 
 /// Opens the log of `/log` on a simulated disk; what it writes is legible.
-pub(super) fn open_unsealed(disk: &SimDisk) -> SegmentLog {
+pub(super) fn open_unencrypted(disk: &SimDisk) -> SegmentLog {
     let mut config = config(Path::new("/log"));
-    config.keys = Keyring::unsealed();
-    SegmentLog::open_on(Arc::new(disk.clone()), config).expect("it opens").0
+    config.keys = Keyring::unencrypted();
+    SegmentLog::open_with_disk(Arc::new(disk.clone()), config).expect("it opens").0
 }
 
 /// Lets the log write all its outlines.
-pub(super) fn outline(log: &dyn LogStore) {
-    while log.outline(4 << 10).expect("the disk is sound") > 0 {}
+pub(super) fn build_all_indexes(log: &dyn LogStore) {
+    while log.build_indexes(4 << 10).expect("the disk is sound") > 0 {}
 }
 
 /// A group with all its entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Seen {
-    pub(super) group: LogGroup,
+pub(super) struct GroupContents {
+    pub(super) state: GroupLogState,
     pub(super) entries: Vec<LogEntry>,
 }
 
 /// What the log answers of `group`.
-pub(super) fn see(log: &dyn LogStore, group: GroupId) -> Result<Seen, Error> {
-    let known = log.group(group);
-    let first = known.purged.map_or(0, |purged| purged.index.saturating_add(1));
+pub(super) fn read_group(log: &dyn LogStore, group: GroupId) -> Result<GroupContents, Error> {
+    let state = log.group(group);
+    let first = state.purged.map_or(0, |purged| purged.index.saturating_add(1));
     let mut entries: Vec<LogEntry> = Vec::new();
     let mut next = first;
-    if known.purged.is_none() && block_on(log.read(group, 0..1, 1))?.is_empty() {
+    if state.purged.is_none() && block_on(log.read(group, 0..1, 1))?.is_empty() {
         // Logs that begin at index 1.
         next = 1;
     }
@@ -129,14 +132,14 @@ pub(super) fn see(log: &dyn LogStore, group: GroupId) -> Result<Seen, Error> {
         let read = block_on(log.read(group, next..u64::MAX, 4 << 10))?;
         match read.last() {
             Some(last) => next = last.position.index.saturating_add(1),
-            None => return Ok(Seen { group: known, entries }),
+            None => return Ok(GroupContents { state: state, entries }),
         }
         entries.extend(read);
     }
 }
 
 /// What the log answers of all groups.
-pub(super) fn see_all(log: &dyn LogStore) -> BTreeMap<GroupId, Seen> {
+pub(super) fn read_all_groups(log: &dyn LogStore) -> BTreeMap<GroupId, GroupContents> {
     let groups = log.groups().into_iter();
-    groups.map(|group| (group, see(log, group).expect("a readable group"))).collect()
+    groups.map(|group| (group, read_group(log, group).expect("a readable group"))).collect()
 }

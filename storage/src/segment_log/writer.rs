@@ -10,61 +10,63 @@ use std::{
 use super::{
     body,
     clock::now,
-    compact::{Compaction, Move, Which},
+    compact::{Compaction, EntryFilter, Relocation},
     disk::Disk,
-    format::{Kind, LOG_GROUP, RECORD_HEADER_BYTES, RecordHeader},
-    note::Synced,
-    open::roll,
+    format::{LOG_GROUP, RECORD_HEADER_BYTES, RecordHeader, RecordKind},
+    note::SyncedOffset,
+    open::roll_segment,
     replay::segment_path,
-    segment::{Active, Segment},
-    shared::{Change, Inner, Phase, Shared, Waiting, Write, record_bytes, slots},
+    segment::{ActiveSegment, Segment},
+    shared::{
+        Inner, Phase, QueuedWrite, Shared, WriteOp, WriterState, entry_locations, record_bytes,
+    },
 };
 use crate::{
     Error, GroupId, LogEntry,
     error::io_error,
     metrics,
-    seal::{KEY_NONE, Sealer},
+    seal::{Encryptor, NO_KEY},
 };
 
 /// From this many writes in a sync on the log is under load, and the next sync is spaced: fewer
 /// than that are a few closed loops, which waiting would only slow.
-const SPACED_WRITES_MIN: usize = 32;
+const MIN_WRITES_TO_LINGER: usize = 32;
 /// A head record's body.
-const HEAD_BYTES: usize = 8;
+const HEAD_BODY_BYTES: usize = 8;
 /// A probe causes no sync of its own if another sync began this recently. Probes therefore cost a
 /// busy log nothing, and an idle log at most one sync per second.
-const PROBE_SPACING: Duration = Duration::from_secs(1);
+const MIN_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The writer's own state.
 pub(super) struct Writer {
     shared: Arc<Shared>,
     disk: Arc<dyn Disk>,
-    active: Active,
+    active: ActiveSegment,
     /// The number of each group's last record.
-    numbers: BTreeMap<GroupId, u64>,
+    record_numbers: BTreeMap<GroupId, u64>,
     buffer: Vec<u8>,
     compaction: Option<Compaction>,
     /// How many writes the last sync made durable, and when it began.
-    last: Option<(usize, Instant)>,
+    last_sync: Option<(usize, Instant)>,
     /// The last record is a mark.
-    marked: bool,
+    ends_with_sync_mark: bool,
     /// What was last noted.
-    noted: Synced,
+    last_watermark: SyncedOffset,
     /// When a probe last caused a sync.
     probed_at: Option<Instant>,
 }
 
-enum Next {
-    Writes(Vec<Write>),
-    Tidy,
+enum WriterAction {
+    Writes(Vec<QueuedWrite>),
+    Maintenance,
     Close,
 }
 
 /// What goes into a batch beside the callers' writes.
 #[derive(Default)]
-struct Tidy {
-    moves: Vec<Move>,
-    dead: Vec<u64>,
+struct Maintenance {
+    relocations: Vec<Relocation>,
+    dead_segments: Vec<u64>,
 }
 
 /// Turns the log fail-safe if the writer panics: nobody would ever run the callbacks.
@@ -73,26 +75,27 @@ struct FailOnPanic(Arc<Shared>);
 impl Drop for FailOnPanic {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            fail(&self.0, &Error::FailSafe, Vec::new());
+            enter_fail_safe(&self.0, &Error::FailSafe, Vec::new());
         }
     }
 }
 
 impl Writer {
     /// The writer of an open log.
-    pub(super) fn new(shared: Arc<Shared>, disk: Arc<dyn Disk>, active: Active) -> Writer {
-        let numbers = shared.inner.lock().written.iter().map(|(id, g)| (*id, g.number)).collect();
-        let noted = active.noted();
+    pub(super) fn new(shared: Arc<Shared>, disk: Arc<dyn Disk>, active: ActiveSegment) -> Writer {
+        let record_numbers =
+            shared.inner.lock().written.iter().map(|(id, g)| (*id, g.record_number)).collect();
+        let last_watermark = active.synced_offset();
         Writer {
             shared,
             disk,
             active,
-            numbers,
+            record_numbers,
             buffer: Vec::new(),
             compaction: None,
-            last: None,
-            marked: false,
-            noted,
+            last_sync: None,
+            ends_with_sync_mark: false,
+            last_watermark,
             probed_at: None,
         }
     }
@@ -101,16 +104,16 @@ impl Writer {
     pub(super) fn run(mut self) {
         let shared = self.shared.clone();
         let _guard = FailOnPanic(shared.clone());
-        shared.inner.lock().writer = Some(std::thread::current().id());
+        shared.inner.lock().writer_thread = Some(std::thread::current().id());
         loop {
-            let (writes, closing) = match self.next() {
-                Next::Writes(writes) => (writes, false),
-                Next::Tidy => (Vec::new(), false),
-                Next::Close => (Vec::new(), true),
+            let (writes, closing) = match self.next_action() {
+                WriterAction::Writes(writes) => (writes, false),
+                WriterAction::Maintenance => (Vec::new(), false),
+                WriterAction::Close => (Vec::new(), true),
             };
             let result = if closing { self.close() } else { self.step(writes) };
             if let Err((error, writes)) = result {
-                fail(&shared, &error, writes);
+                enter_fail_safe(&shared, &error, writes);
                 return;
             }
             if closing {
@@ -120,34 +123,34 @@ impl Writer {
         }
     }
 
-    fn next(&mut self) -> Next {
+    fn next_action(&mut self) -> WriterAction {
         let shared = self.shared.clone();
         let mut inner = shared.inner.lock();
         while inner.queue.is_empty() {
             if inner.phase != Phase::Open {
-                return Next::Close;
+                return WriterAction::Close;
             }
-            if self.untidy(&inner) {
-                return Next::Tidy;
+            if self.needs_maintenance(&inner) {
+                return WriterAction::Maintenance;
             }
-            inner.waiting = Waiting::Idle;
-            shared.work.wait(&mut inner);
-            inner.waiting = Waiting::No;
+            inner.writer_state = WriterState::Idle;
+            shared.work_available.wait(&mut inner);
+            inner.writer_state = WriterState::Busy;
         }
         if let Some(due) = self.due() {
             while inner.phase == Phase::Open
-                && inner.queue_bytes < shared.config.batch_bytes_max
+                && inner.queue_bytes < shared.config.max_batch_bytes
                 && now() < due
             {
-                inner.waiting = Waiting::Spacing;
-                shared.work.wait_until(&mut inner, due);
-                inner.waiting = Waiting::No;
+                inner.writer_state = WriterState::Lingering;
+                shared.work_available.wait_until(&mut inner, due);
+                inner.writer_state = WriterState::Busy;
             }
         }
         let mut writes = Vec::new();
         let mut bytes = 0;
         while let Some(write) = inner.queue.front() {
-            if !writes.is_empty() && bytes + write.bytes > shared.config.batch_bytes_max {
+            if !writes.is_empty() && bytes + write.bytes > shared.config.max_batch_bytes {
                 break;
             }
             bytes += write.bytes;
@@ -156,100 +159,111 @@ impl Writer {
         inner.queue_bytes -= bytes;
         metrics::log_queue(inner.queue.len(), inner.queue_bytes);
         drop(inner);
-        shared.room.notify_all();
-        Next::Writes(writes)
+        shared.queue_not_full.notify_all();
+        WriterAction::Writes(writes)
     }
 
     /// When the next sync is due, if the log is under load.
     fn due(&self) -> Option<Instant> {
-        let (writes, began) = self.last?;
-        (writes >= SPACED_WRITES_MIN).then(|| began + self.shared.config.sync_spacing)
+        let (writes, started_at) = self.last_sync?;
+        (writes >= MIN_WRITES_TO_LINGER).then(|| started_at + self.shared.config.min_sync_interval)
     }
 
-    fn untidy(&self, inner: &Inner) -> bool {
+    fn needs_maintenance(&self, inner: &Inner) -> bool {
         let active = self.active.sequence;
         self.compaction.is_some()
-            || inner.is_spent
-            || !inner.dead(active).is_empty()
-            || inner.mostly_dead(active, &self.shared.config).is_some()
-            || inner.outdated().is_some()
+            || inner.needs_roll
+            || !inner.dead_segments(active).is_empty()
+            || inner.next_segment_to_compact(active, &self.shared.config).is_some()
+            || inner.next_segment_to_reencrypt().is_some()
     }
 
-    fn step(&mut self, writes: Vec<Write>) -> Result<(), (Error, Vec<Write>)> {
+    fn step(&mut self, writes: Vec<QueuedWrite>) -> Result<(), (Error, Vec<QueuedWrite>)> {
         // Held until what it has sealed is in the books.
-        let sealer = self.shared.config.keys.sealer();
-        let tidied = self.tidy().and_then(|tidy| {
-            let places = self.write(&tidy, &writes, &sealer)?;
-            if writes.iter().any(|write| matches!(write.change, Change::Probe)) {
+        let encryptor = self.shared.config.keys.encryptor();
+        let result = self.maintenance().and_then(|maintenance| {
+            let offsets = self.write(&maintenance, &writes, &encryptor)?;
+            if writes.iter().any(|write| matches!(write.op, WriteOp::Probe)) {
                 self.probe()?;
             }
-            Ok((tidy, places))
+            Ok((maintenance, offsets))
         });
-        let (tidy, (moved, placed)) = match tidied {
-            Ok(tidied) => tidied,
+        let (maintenance, (relocation_offsets, write_offsets)) = match result {
+            Ok(result) => result,
             Err(error) => return Err((error, writes)),
         };
-        let idle = self.apply(&tidy, &moved, &writes, &placed, &sealer);
-        drop(sealer);
+        let idle =
+            self.apply(&maintenance, &relocation_offsets, &writes, &write_offsets, &encryptor);
+        drop(encryptor);
         for write in writes {
             (write.done)(Ok(()));
         }
-        self.note().map_err(|error| (error, Vec::new()))?;
-        self.remove(&tidy.dead).map_err(|error| (error, Vec::new()))?;
-        if idle { self.mark().map_err(|error| (error, Vec::new())) } else { Ok(()) }
+        self.update_watermark().map_err(|error| (error, Vec::new()))?;
+        self.remove_segments(&maintenance.dead_segments).map_err(|error| (error, Vec::new()))?;
+        if idle { self.write_sync_mark().map_err(|error| (error, Vec::new())) } else { Ok(()) }
     }
 
     /// Rewrites and syncs the sync watermark, unless a recent sync shows that the disk works.
     fn probe(&mut self) -> Result<(), Error> {
-        let latest = self.probed_at.max(self.last.map(|(_, began)| began));
-        if latest.is_some_and(|began| now() < began + PROBE_SPACING) {
+        let latest = self.probed_at.max(self.last_sync.map(|(_, started_at)| started_at));
+        if latest.is_some_and(|started_at| now() < started_at + MIN_PROBE_INTERVAL) {
             return Ok(());
         }
         self.probed_at = Some(now());
-        self.shared.note.write(self.noted)?;
-        self.shared.note.sync()
+        self.shared.watermark.write(self.last_watermark)?;
+        self.shared.watermark.sync()
     }
 
-    fn tidy(&mut self) -> Result<Tidy, Error> {
-        if std::mem::take(&mut self.shared.inner.lock().is_spent) {
+    fn maintenance(&mut self) -> Result<Maintenance, Error> {
+        if std::mem::take(&mut self.shared.inner.lock().needs_roll) {
             self.roll()?;
         }
-        let mut tidy = Tidy::default();
+        let mut maintenance = Maintenance::default();
         {
             let inner = self.shared.inner.lock();
-            tidy.dead = inner.dead(self.active.sequence);
-            if self.compaction.is_none() && tidy.dead.is_empty() {
-                let dying = inner.mostly_dead(self.active.sequence, &self.shared.config);
-                let outdated = || {
-                    let keys = Which::SealedBefore(inner.reseal_before);
-                    inner.outdated().map(|segment| (segment, keys))
+            maintenance.dead_segments = inner.dead_segments(self.active.sequence);
+            if self.compaction.is_none() && maintenance.dead_segments.is_empty() {
+                let to_compact =
+                    inner.next_segment_to_compact(self.active.sequence, &self.shared.config);
+                let to_reencrypt = || {
+                    let filter = EntryFilter::KeyOlderThan(inner.reencrypt_below);
+                    inner.next_segment_to_reencrypt().map(|segment| (segment, filter))
                 };
-                let next = dying.map(|segment| (segment, Which::All)).or_else(outdated);
+                let next =
+                    to_compact.map(|segment| (segment, EntryFilter::All)).or_else(to_reencrypt);
                 self.compaction =
-                    next.map(|(segment, keys)| Compaction::new(&inner, segment, keys));
+                    next.map(|(segment, filter)| Compaction::new(&inner, segment, filter));
             }
         }
         if let Some(compaction) = &mut self.compaction {
-            tidy.moves = compaction.step(&self.shared)?;
+            maintenance.relocations = compaction.step(&self.shared)?;
             if compaction.is_done() {
                 self.compaction = None;
             }
         }
-        Ok(tidy)
+        Ok(maintenance)
     }
 
     /// Writes a batch and makes it durable; tells where each record starts.
     fn write(
         &mut self,
-        tidy: &Tidy,
-        writes: &[Write],
-        sealer: &Sealer,
+        maintenance: &Maintenance,
+        writes: &[QueuedWrite],
+        encryptor: &Encryptor,
     ) -> Result<(Vec<u64>, Vec<u64>), Error> {
-        let overhead = sealer.overhead();
-        let moved = tidy.moves.iter().map(|moved| moved.record_bytes(overhead)).sum::<usize>();
-        let head = if tidy.dead.is_empty() { 0 } else { RECORD_HEADER_BYTES + HEAD_BYTES };
-        let bytes = writes.iter().map(|write| record_bytes(&write.change, overhead));
-        let bytes = moved + head + bytes.sum::<usize>();
+        let overhead = encryptor.overhead();
+        let relocated = maintenance
+            .relocations
+            .iter()
+            .map(|relocated| relocated.record_bytes(overhead))
+            .sum::<usize>();
+        let head = if maintenance.dead_segments.is_empty() {
+            0
+        } else {
+            RECORD_HEADER_BYTES + HEAD_BODY_BYTES
+        };
+        let bytes = writes.iter().map(|write| record_bytes(&write.op, overhead));
+        let bytes = relocated + head + bytes.sum::<usize>();
         if bytes == 0 {
             return Ok((Vec::new(), vec![0; writes.len()]));
         }
@@ -259,105 +273,121 @@ impl Writer {
         self.buffer.clear();
         self.buffer.reserve(bytes);
         // Moves come first: they were read from the log as it is before these writes.
-        let moved = tidy.moves.iter().map(|moved| self.put_move(moved, sealer)).collect();
-        if let Some(last) = tidy.dead.last() {
+        let relocated = maintenance
+            .relocations
+            .iter()
+            .map(|relocated| self.push_relocation(relocated, encryptor))
+            .collect();
+        if let Some(last) = maintenance.dead_segments.last() {
             let first = last + 1;
-            self.put(Kind::Head, LOG_GROUP, |out| out.extend_from_slice(&first.to_le_bytes()));
+            self.push_record(RecordKind::Head, LOG_GROUP, |out| {
+                out.extend_from_slice(&first.to_le_bytes())
+            });
         }
-        let placed = writes.iter().map(|write| self.put_change(write, sealer)).collect();
-        let began = now();
+        let write_offsets = writes.iter().map(|write| self.push_write(write, encryptor)).collect();
+        let started_at = now();
         self.flush()?;
-        metrics::log_synced(writes.len(), bytes, now().saturating_duration_since(began));
-        self.last = Some((writes.len(), began));
-        if self.buffer.capacity() > 2 * self.shared.config.batch_bytes_max {
+        metrics::log_synced(writes.len(), bytes, now().saturating_duration_since(started_at));
+        self.last_sync = Some((writes.len(), started_at));
+        if self.buffer.capacity() > 2 * self.shared.config.max_batch_bytes {
             self.buffer = Vec::new();
         }
-        Ok((moved, placed))
+        Ok((relocated, write_offsets))
     }
 
-    fn put(&mut self, kind: Kind, group: GroupId, body: impl FnOnce(&mut Vec<u8>)) -> u64 {
-        self.put_sealed(kind, group, KEY_NONE, body)
-    }
-
-    fn put_sealed(
+    fn push_record(
         &mut self,
-        kind: Kind,
+        kind: RecordKind,
         group: GroupId,
-        key: u32,
         body: impl FnOnce(&mut Vec<u8>),
     ) -> u64 {
-        let at = self.active.end + self.buffer.len() as u64;
-        let number = match (kind, group) {
+        self.push_record_with_key(kind, group, NO_KEY, body)
+    }
+
+    fn push_record_with_key(
+        &mut self,
+        kind: RecordKind,
+        group: GroupId,
+        key_id: u32,
+        body: impl FnOnce(&mut Vec<u8>),
+    ) -> u64 {
+        let offset = self.active.end + self.buffer.len() as u64;
+        let record_number = match (kind, group) {
             (_, LOG_GROUP) => 0,
-            (Kind::Drop, _) => self.numbers.remove(&group).unwrap_or(0) + 1,
+            (RecordKind::Drop, _) => self.record_numbers.remove(&group).unwrap_or(0) + 1,
             _ => {
-                let number = self.numbers.entry(group).or_default();
+                let number = self.record_numbers.entry(group).or_default();
                 *number += 1;
                 *number
             }
         };
-        let synced = u32::try_from(self.active.synced).expect("segments are below 4 GiB");
-        let header = RecordHeader { kind, group, number, key, synced };
-        self.active.chain.record(&mut self.buffer, header, body);
-        at
+        let synced_offset = u32::try_from(self.active.synced).expect("segments are below 4 GiB");
+        let header = RecordHeader { kind, group, record_number, key_id, synced_offset };
+        self.active.chain.append_record(&mut self.buffer, header, body);
+        offset
     }
 
-    fn put_entries(
+    fn push_entries(
         &mut self,
-        kind: Kind,
+        kind: RecordKind,
         group: GroupId,
         entries: &[LogEntry],
-        sealer: &Sealer,
+        encryptor: &Encryptor,
     ) -> u64 {
-        let key = sealer.key();
-        self.put_sealed(kind, group, key, |out| body::put_entries(out, group, entries, sealer))
+        let key_id = encryptor.key();
+        self.push_record_with_key(kind, group, key_id, |out| {
+            body::encode_entries(out, group, entries, encryptor)
+        })
     }
 
-    fn put_move(&mut self, moved: &Move, sealer: &Sealer) -> u64 {
-        self.put_entries(Kind::Moved, moved.group, &moved.entries, sealer)
+    fn push_relocation(&mut self, relocation: &Relocation, encryptor: &Encryptor) -> u64 {
+        self.push_entries(RecordKind::Relocated, relocation.group, &relocation.entries, encryptor)
     }
 
-    fn put_change(&mut self, write: &Write, sealer: &Sealer) -> u64 {
+    fn push_write(&mut self, write: &QueuedWrite, encryptor: &Encryptor) -> u64 {
         let group = write.group;
-        match &write.change {
-            Change::Append(entries) => self.put_entries(Kind::Entries, group, entries, sealer),
-            Change::Vote(vote) => self.put(Kind::Vote, group, |out| out.extend_from_slice(vote)),
-            Change::Truncate(last) => {
-                self.put(Kind::Truncate, group, |out| body::put_truncate(out, *last))
+        match &write.op {
+            WriteOp::Append(entries) => {
+                self.push_entries(RecordKind::Entries, group, entries, encryptor)
             }
-            Change::Purge(upto) => {
-                self.put(Kind::Purge, group, |out| body::put_position(out, *upto))
+            WriteOp::Vote(vote) => {
+                self.push_record(RecordKind::Vote, group, |out| out.extend_from_slice(vote))
             }
-            Change::Drop => self.put(Kind::Drop, group, |_| ()),
-            Change::Nothing | Change::Probe => 0,
+            WriteOp::Truncate(last) => self
+                .push_record(RecordKind::Truncate, group, |out| body::encode_truncate(out, *last)),
+            WriteOp::Purge(up_to) => {
+                self.push_record(RecordKind::Purge, group, |out| body::encode_position(out, *up_to))
+            }
+            WriteOp::Drop => self.push_record(RecordKind::Drop, group, |_| ()),
+            WriteOp::Noop | WriteOp::Probe => 0,
         }
     }
 
     fn flush(&mut self) -> Result<(), Error> {
         let active = &mut self.active;
         let path = || segment_path(&self.shared.config.dir, active.sequence);
-        if crate::mutant::Mutant::AckBeforeSync.is_on() {
+        if crate::mutant::InjectedBug::AckBeforeSync.is_enabled() {
             // What is written below is synced with the next batch, after it was answered.
             active.file.sync_data().map_err(|source| io_error("fdatasync", &path(), source))?;
         }
-        let written = active.file.write_at(&self.buffer, active.end);
-        written.map_err(|source| io_error("write", &path(), source))?;
-        if !crate::mutant::Mutant::AckBeforeSync.is_on() {
+        let result = active.file.write_at(&self.buffer, active.end);
+        result.map_err(|source| io_error("write", &path(), source))?;
+        if !crate::mutant::InjectedBug::AckBeforeSync.is_enabled() {
             active.file.sync_data().map_err(|source| io_error("fdatasync", &path(), source))?;
         }
         active.end += self.buffer.len() as u64;
         active.synced = active.end;
-        self.marked = false;
+        self.ends_with_sync_mark = false;
         Ok(())
     }
 
     fn apply(
         &self,
-        tidy: &Tidy,
-        moved: &[u64],
-        writes: &[Write],
-        placed: &[u64],
-        sealer: &Sealer,
+        maintenance: &Maintenance,
+        relocated: &[u64],
+        writes: &[QueuedWrite],
+        write_offsets: &[u64],
+        encryptor: &Encryptor,
     ) -> bool {
         let mut guard = self.shared.inner.lock();
         let inner = &mut *guard;
@@ -365,37 +395,39 @@ impl Writer {
         if let Some(active) = inner.segments.get_mut(&segment) {
             active.bytes = self.active.end;
         }
-        for (moved, at) in tidy.moves.iter().zip(moved) {
-            if let Some(written) = inner.written.get_mut(&moved.group) {
-                for (index, slot) in slots(segment, *at, &moved.entries, sealer) {
-                    written.moved(index, slot, &mut inner.usage);
-                    metrics::log_moved(slot.bytes());
+        for (relocated, offset) in maintenance.relocations.iter().zip(relocated) {
+            if let Some(written) = inner.written.get_mut(&relocated.group) {
+                for (index, location) in
+                    entry_locations(segment, *offset, &relocated.entries, encryptor)
+                {
+                    written.relocate(index, location, &mut inner.usage);
+                    metrics::log_bytes_relocated(location.bytes());
                 }
             }
         }
-        let tail = self.shared.config.tail_share(inner.visible.len());
-        for (write, at) in writes.iter().zip(placed) {
-            inner.apply(write, segment, *at, sealer);
+        let cache_bytes = self.shared.config.group_cache_bytes(inner.visible.len());
+        for (write, offset) in writes.iter().zip(write_offsets) {
+            inner.apply(write, segment, *offset, encryptor);
             if let Some(visible) = inner.visible.get_mut(&write.group) {
-                visible.shed(tail, write.number);
+                visible.evict(cache_bytes, write.write_id);
             }
         }
-        for (group, number) in &self.numbers {
+        for (group, number) in &self.record_numbers {
             if let Some(written) = inner.written.get_mut(group) {
-                written.number = *number;
+                written.record_number = *number;
             }
         }
-        metrics::log_segments(inner.segments.len(), inner.usage.total());
+        metrics::log_segments(inner.segments.len(), inner.usage.total_live_bytes());
         inner.queue.is_empty()
     }
 
     /// Removes segments that the head record no longer counts.
-    fn remove(&mut self, dead: &[u64]) -> Result<(), Error> {
-        for segment in dead {
+    fn remove_segments(&mut self, dead_segments: &[u64]) -> Result<(), Error> {
+        for segment in dead_segments {
             {
                 let mut inner = self.shared.inner.lock();
                 inner.segments.remove(segment);
-                inner.usage.forget(*segment);
+                inner.usage.remove_segment(*segment);
             }
             let path = segment_path(&self.shared.config.dir, *segment);
             self.disk.remove(&path).map_err(|source| io_error("remove", &path, source))?;
@@ -404,33 +436,33 @@ impl Writer {
     }
 
     /// Notes how far the log is synced: whoever was answered has not waited for it.
-    fn note(&mut self) -> Result<(), Error> {
-        if crate::mutant::Mutant::AckBeforeSync.is_on() {
+    fn update_watermark(&mut self) -> Result<(), Error> {
+        if crate::mutant::InjectedBug::AckBeforeSync.is_enabled() {
             // It would tell what is missing: such a fault is found by what it loses.
             return Ok(());
         }
-        let synced = self.active.noted();
-        if std::mem::replace(&mut self.noted, synced) == synced {
+        let synced = self.active.synced_offset();
+        if std::mem::replace(&mut self.last_watermark, synced) == synced {
             return Ok(());
         }
-        self.shared.note.write(synced)
+        self.shared.watermark.write(synced)
     }
 
     /// Notes the same in the log itself, where it tells even without its note, once the log is idle.
-    fn mark(&mut self) -> Result<(), Error> {
-        if self.marked
+    fn write_sync_mark(&mut self) -> Result<(), Error> {
+        if self.ends_with_sync_mark
             || self.active.end + RECORD_HEADER_BYTES as u64 > self.shared.config.segment_bytes
         {
             return Ok(());
         }
         self.buffer.clear();
-        self.put(Kind::Mark, LOG_GROUP, |_| ());
+        self.push_record(RecordKind::SyncMark, LOG_GROUP, |_| ());
         let active = &mut self.active;
         let path = || segment_path(&self.shared.config.dir, active.sequence);
-        let written = active.file.write_at(&self.buffer, active.end);
-        written.map_err(|source| io_error("write", &path(), source))?;
+        let result = active.file.write_at(&self.buffer, active.end);
+        result.map_err(|source| io_error("write", &path(), source))?;
         active.end += self.buffer.len() as u64;
-        self.marked = true;
+        self.ends_with_sync_mark = true;
         Ok(())
     }
 
@@ -440,12 +472,13 @@ impl Writer {
         if active.end > active.synced {
             active.file.sync_data().map_err(|source| io_error("fdatasync", &path, source))?;
         }
-        let (first, rows) = {
+        let (first, summaries) = {
             let inner = self.shared.inner.lock();
-            let rows: Vec<_> = inner.written.iter().map(|(id, group)| group.row(*id)).collect();
-            (inner.segments.keys().next().copied().unwrap_or(active.sequence), rows)
+            let summaries: Vec<_> =
+                inner.written.iter().map(|(id, group)| group.summary(*id)).collect();
+            (inner.segments.keys().next().copied().unwrap_or(active.sequence), summaries)
         };
-        let next = roll(&*self.disk, &self.shared.config, active, first, &rows)?;
+        let next = roll_segment(&*self.disk, &self.shared.config, active, first, &summaries)?;
         // What was set aside and not used.
         active.file.set_len(active.end).map_err(|source| io_error("truncate", &path, source))?;
         let segment = Segment { file: next.file.clone(), bytes: next.end };
@@ -457,23 +490,23 @@ impl Writer {
         inner.segments.insert(next.sequence, segment);
         drop(inner);
         self.active = next;
-        self.marked = false;
+        self.ends_with_sync_mark = false;
         Ok(())
     }
 
-    fn close(&mut self) -> Result<(), (Error, Vec<Write>)> {
-        self.mark().map_err(|error| (error, Vec::new()))?;
+    fn close(&mut self) -> Result<(), (Error, Vec<QueuedWrite>)> {
+        self.write_sync_mark().map_err(|error| (error, Vec::new()))?;
         let path = segment_path(&self.shared.config.dir, self.active.sequence);
-        let synced = self.active.file.sync_data();
-        synced.map_err(|source| (io_error("fdatasync", &path, source), Vec::new()))?;
+        let sync_result = self.active.file.sync_data();
+        sync_result.map_err(|source| (io_error("fdatasync", &path, source), Vec::new()))?;
         self.active.synced = self.active.end;
-        let noted = self.note().and_then(|()| self.shared.note.sync());
-        noted.map_err(|error| (error, Vec::new()))
+        let result = self.update_watermark().and_then(|()| self.shared.watermark.sync());
+        result.map_err(|error| (error, Vec::new()))
     }
 }
 
 /// The end of all writing: what was being written fails with `error`, the rest as fail-safe.
-fn fail(shared: &Shared, error: &Error, writes: Vec<Write>) {
+fn enter_fail_safe(shared: &Shared, error: &Error, writes: Vec<QueuedWrite>) {
     tracing::error!(%error, "the log turns fail-safe: restart the node once the disk is sound");
     metrics::log_fail_safe();
     let queued = {
@@ -482,7 +515,7 @@ fn fail(shared: &Shared, error: &Error, writes: Vec<Write>) {
         inner.queue_bytes = 0;
         std::mem::take(&mut inner.queue)
     };
-    shared.room.notify_all();
+    shared.queue_not_full.notify_all();
     for write in writes {
         (write.done)(Err(error.clone()));
     }

@@ -8,107 +8,112 @@ use std::{io::ErrorKind, path::PathBuf, sync::Arc};
 use bytes::Bytes;
 
 use super::{
-    checksum::{BLOCK_BYTES, CRC_BYTES, PAYLOAD_BYTES, block_crc, is_sound},
-    cover::{Cover, CoverError, HEADER_BYTES},
-    medium::{Part, ReadAt},
+    checksum::{BLOCK_BYTES, CRC_BYTES, PAYLOAD_BYTES, block_crc, has_valid_crc},
+    cover::{EncryptionHeader, HEADER_BYTES, HeaderError},
+    medium::{PendingFile, ReadAt},
 };
 use crate::{
     Error, Keyring,
     error::io_error,
     metrics,
-    seal::{KEY_NONE, KeyView, SEAL_BYTES, Sealer},
+    seal::{ENCRYPTION_OVERHEAD_BYTES, Encryptor, KeyView, NO_KEY},
 };
 
-const NO_KEY: &str = "block cannot be opened: its storage key is missing";
+const KEY_MISSING: &str = "block cannot be opened: its storage key is missing";
 
 /// Cuts a stream of bytes into blocks.
 pub(super) struct BlockWriter {
-    part: Box<dyn Part>,
+    file: Box<dyn PendingFile>,
     path: PathBuf,
     block: Vec<u8>,
-    sealed: Vec<u8>,
-    number: u64,
+    encrypted: Vec<u8>,
+    block_index: u64,
     bytes: u64,
-    sealer: Sealer,
-    cover: Option<Cover>,
+    encryptor: Encryptor,
+    encryption: Option<EncryptionHeader>,
 }
 
 /// A part that is written to its end.
-pub(super) struct Written {
-    pub(super) part: Box<dyn Part>,
+pub(super) struct FinishedFile {
+    pub(super) file: Box<dyn PendingFile>,
     /// The length of its blocks.
     pub(super) bytes: u64,
     /// Held until the file is in the books.
-    pub(super) sealer: Sealer,
+    pub(super) encryptor: Encryptor,
 }
 
 impl BlockWriter {
     pub(super) fn new(
-        mut part: Box<dyn Part>,
+        mut file: Box<dyn PendingFile>,
         path: PathBuf,
-        sealer: Sealer,
+        encryptor: Encryptor,
     ) -> Result<Self, Error> {
-        let cover = Cover::new(&sealer);
-        if let Some(cover) = &cover {
-            let written = part.write_all(&cover.encode());
-            written.map_err(|error| io_error("write", &path, error))?;
+        let encryption = EncryptionHeader::new(&encryptor);
+        if let Some(encryption) = &encryption {
+            let result = file.write_all(&encryption.encode());
+            result.map_err(|error| io_error("write", &path, error))?;
         }
-        let (block, sealed) = (Vec::with_capacity(BLOCK_BYTES), Vec::new());
-        Ok(Self { part, path, block, sealed, number: 0, bytes: 0, sealer, cover })
+        let (block, encrypted) = (Vec::with_capacity(BLOCK_BYTES), Vec::new());
+        Ok(Self { file, path, block, encrypted, block_index: 0, bytes: 0, encryptor, encryption })
     }
 
     pub(super) fn write(&mut self, mut bytes: &[u8]) -> Result<(), Error> {
         while !bytes.is_empty() {
             if self.block.len() == PAYLOAD_BYTES {
-                self.seal()?;
+                self.flush_block()?;
             }
-            let (now, later) = bytes.split_at(bytes.len().min(PAYLOAD_BYTES - self.block.len()));
-            self.block.extend_from_slice(now);
-            bytes = later;
+            let (chunk, rest) = bytes.split_at(bytes.len().min(PAYLOAD_BYTES - self.block.len()));
+            self.block.extend_from_slice(chunk);
+            bytes = rest;
         }
         Ok(())
     }
 
     /// Until [`BlockWriter::resume`] nobody relies on what is written being finished.
     pub(super) fn pause(&mut self) {
-        self.sealer.pause();
+        self.encryptor.pause();
     }
 
     /// Whether what was written may be finished: its key is not on its way out.
     pub(super) fn resume(&mut self, keys: &Keyring) -> bool {
-        keys.resume(&mut self.sealer)
+        keys.resume(&mut self.encryptor)
     }
 
     /// Tells that block `number` was not what its checksum says.
-    pub(super) fn damage(&self, number: u64) -> Error {
-        metrics::state_damaged();
-        let offset = number * BLOCK_BYTES as u64;
-        Error::Damage { path: self.path.clone(), offset, reason: "received block checksum" }
+    pub(super) fn corruption_error(&self, block_index: u64) -> Error {
+        metrics::state_corruption_found();
+        let offset = block_index * BLOCK_BYTES as u64;
+        Error::Corruption { path: self.path.clone(), offset, reason: "received block checksum" }
     }
 
     /// Writes the last block.
-    pub(super) fn finish(mut self) -> Result<Written, Error> {
-        self.seal()?;
-        Ok(Written { part: self.part, bytes: self.bytes, sealer: self.sealer })
+    pub(super) fn finish(mut self) -> Result<FinishedFile, Error> {
+        self.flush_block()?;
+        Ok(FinishedFile { file: self.file, bytes: self.bytes, encryptor: self.encryptor })
     }
 
-    fn seal(&mut self) -> Result<(), Error> {
+    fn flush_block(&mut self) -> Result<(), Error> {
         self.bytes += (self.block.len() + CRC_BYTES) as u64;
-        let stored = match &self.cover {
-            Some(cover) => {
-                self.sealed.clear();
-                cover.seal(&self.sealer, self.number, &self.block, &mut self.sealed);
-                &self.sealed
+        let stored = match &self.encryption {
+            Some(encryption) => {
+                self.encrypted.clear();
+                encryption.encrypt_block(
+                    &self.encryptor,
+                    self.block_index,
+                    &self.block,
+                    &mut self.encrypted,
+                );
+                &self.encrypted
             }
             None => {
-                let crc = block_crc(self.number, &self.block);
+                let crc = block_crc(self.block_index, &self.block);
                 self.block.extend_from_slice(&crc.to_be_bytes());
                 &self.block
             }
         };
-        let written = self.part.write_all(stored);
-        written.map_err(|error| io_error("write", &self.path, error))?;
-        self.number += 1;
+        let result = self.file.write_all(stored);
+        result.map_err(|error| io_error("write", &self.path, error))?;
+        self.block_index += 1;
         self.block.clear();
         Ok(())
     }
@@ -119,7 +124,7 @@ impl BlockWriter {
 pub(super) struct BlockReader {
     source: Arc<dyn ReadAt>,
     path: PathBuf,
-    cover: Option<Cover>,
+    encryption: Option<EncryptionHeader>,
     /// The one key it is sealed with.
     keys: KeyView,
 }
@@ -131,116 +136,120 @@ impl BlockReader {
         path: PathBuf,
         keys: &Keyring,
     ) -> Result<Self, Error> {
-        let mut reader = Self { source, path, cover: None, keys: KeyView::default() };
+        let mut reader = Self { source, path, encryption: None, keys: KeyView::default() };
         let mut header = [0; HEADER_BYTES];
         if reader.source.bytes() >= HEADER_BYTES as u64 {
-            let read = reader.source.read_exact_at(&mut header, 0);
-            read.map_err(|error| io_error("read", &reader.path, error))?;
+            let result = reader.source.read_exact_at(&mut header, 0);
+            result.map_err(|error| io_error("read", &reader.path, error))?;
         }
-        reader.cover = match Cover::decode(&header) {
-            Ok(cover) => cover,
-            Err(CoverError::Damaged) => return Err(reader.damage(0, "header checksum")),
-            Err(CoverError::Version(version)) => return Err(reader.unknown_version(version)),
+        reader.encryption = match EncryptionHeader::decode(&header) {
+            Ok(encryption) => encryption,
+            Err(HeaderError::Corrupt) => return Err(reader.corruption_error(0, "header checksum")),
+            Err(HeaderError::UnknownVersion(version)) => {
+                return Err(reader.unknown_version_error(version));
+            }
         };
-        let keys_there = keys.view();
-        reader.keys = keys_there.only(reader.key());
-        if !keys_there.holds(reader.key()) {
+        let available_keys = keys.view();
+        reader.keys = available_keys.restrict_to(reader.key_id());
+        if !available_keys.contains(reader.key_id()) {
             return Err(match keys.is_new() {
                 true => Error::KeysMissing { path: reader.path },
-                false => reader.damage(0, NO_KEY),
+                false => reader.corruption_error(0, KEY_MISSING),
             });
         }
         Ok(reader)
     }
 
     /// The storage key the file is sealed with.
-    pub(super) fn key(&self) -> u32 {
-        self.cover.map_or(KEY_NONE, |cover| cover.key)
+    pub(super) fn key_id(&self) -> u32 {
+        self.encryption.map_or(NO_KEY, |encryption| encryption.key_id)
     }
 
     /// The length of the blocks.
     pub(super) fn bytes(&self) -> u64 {
-        match self.cover {
-            Some(_) => Cover::content_bytes(self.source.bytes()),
+        match self.encryption {
+            Some(_) => EncryptionHeader::content_bytes(self.source.bytes()),
             None => self.source.bytes(),
         }
     }
 
     /// Where a block begins in the file.
-    pub(super) fn place(&self, number: u64) -> u64 {
-        match self.cover {
-            Some(_) => Cover::place(number),
-            None => number * BLOCK_BYTES as u64,
+    pub(super) fn block_offset(&self, block_index: u64) -> u64 {
+        match self.encryption {
+            Some(_) => EncryptionHeader::block_offset(block_index),
+            None => block_index * BLOCK_BYTES as u64,
         }
     }
 
     /// Lets the next read come from the disk.
-    pub(super) fn forget_cached(&self, offset: u64, bytes: u64) {
-        self.source.forget_cached(offset, bytes);
+    pub(super) fn evict_cache(&self, offset: u64, bytes: u64) {
+        self.source.evict_cache(offset, bytes);
     }
 
-    pub(super) fn damage(&self, offset: u64, reason: &'static str) -> Error {
-        metrics::state_damaged();
-        Error::Damage { path: self.path.clone(), offset, reason }
+    pub(super) fn corruption_error(&self, offset: u64, reason: &'static str) -> Error {
+        metrics::state_corruption_found();
+        Error::Corruption { path: self.path.clone(), offset, reason }
     }
 
-    pub(super) fn unknown_version(&self, version: u32) -> Error {
-        Error::Version { path: self.path.clone(), version }
+    pub(super) fn unknown_version_error(&self, version: u32) -> Error {
+        Error::UnsupportedVersion { path: self.path.clone(), version }
     }
 
     /// The payload of a block; `None` past the last.
-    pub(super) fn payload(&self, number: u64) -> Result<Option<Bytes>, Error> {
-        let block = self.block(number)?;
+    pub(super) fn read_payload(&self, block_index: u64) -> Result<Option<Bytes>, Error> {
+        let block = self.read_block(block_index)?;
         Ok(block.map(|block| block.slice(..block.len() - CRC_BYTES)))
     }
 
     /// Raw bytes of the file, as a peer receives them: at most `len` from `offset`.
-    pub(super) fn chunk(&self, offset: u64, len: usize) -> Result<Bytes, Error> {
+    pub(super) fn read_chunk(&self, offset: u64, len: usize) -> Result<Bytes, Error> {
         let end = self.bytes().min(offset.saturating_add(len as u64));
         let mut out = Vec::with_capacity(end.saturating_sub(offset) as usize);
-        let mut at = offset;
-        while at < end {
-            let number = at / BLOCK_BYTES as u64;
-            let start = number * BLOCK_BYTES as u64;
-            let block = self.block(number)?.unwrap_or_default();
-            let upto = (end - start).min(block.len() as u64);
-            out.extend_from_slice(&block[(at - start) as usize..upto as usize]);
-            at = start + upto;
+        let mut pos = offset;
+        while pos < end {
+            let block_index = pos / BLOCK_BYTES as u64;
+            let start = block_index * BLOCK_BYTES as u64;
+            let block = self.read_block(block_index)?.unwrap_or_default();
+            let copy_end = (end - start).min(block.len() as u64);
+            out.extend_from_slice(&block[(pos - start) as usize..copy_end as usize]);
+            pos = start + copy_end;
         }
         Ok(Bytes::from(out))
     }
 
     /// A whole block, verified.
-    fn block(&self, number: u64) -> Result<Option<Bytes>, Error> {
-        let start = self.place(number);
-        let sealing = self.cover.map_or(0, |_| SEAL_BYTES);
-        let whole = (BLOCK_BYTES + sealing) as u64;
-        let len = self.source.bytes().saturating_sub(start).min(whole) as usize;
+    fn read_block(&self, block_index: u64) -> Result<Option<Bytes>, Error> {
+        let start = self.block_offset(block_index);
+        let overhead = self.encryption.map_or(0, |_| ENCRYPTION_OVERHEAD_BYTES);
+        let full_block_bytes = (BLOCK_BYTES + overhead) as u64;
+        let len = self.source.bytes().saturating_sub(start).min(full_block_bytes) as usize;
         if len == 0 {
             return Ok(None);
         }
-        if len <= CRC_BYTES + sealing {
-            return Err(self.damage(start, "block without payload"));
+        if len <= CRC_BYTES + overhead {
+            return Err(self.corruption_error(start, "block without payload"));
         }
         let mut block = vec![0; len];
         match self.source.read_exact_at(&mut block, start) {
             Ok(()) => {}
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
-                return Err(self.damage(start, "file cut short"));
+                return Err(self.corruption_error(start, "file cut short"));
             }
             Err(error) => return Err(io_error("read", &self.path, error)),
         }
-        let is_sound = match &self.cover {
-            Some(cover) => cover.is_sound(number, &block),
-            None => is_sound(number, &block),
+        let is_valid = match &self.encryption {
+            Some(encryption) => encryption.has_valid_crc(block_index, &block),
+            None => has_valid_crc(block_index, &block),
         };
-        if !is_sound {
-            return Err(self.damage(start, "block checksum"));
+        if !is_valid {
+            return Err(self.corruption_error(start, "block checksum"));
         }
-        match &self.cover {
-            Some(cover) => {
-                let opened = cover.open(&self.keys, number, block);
-                opened.ok_or_else(|| self.damage(start, "block is not what was sealed")).map(Some)
+        match &self.encryption {
+            Some(encryption) => {
+                let decrypted = encryption.decrypt_block(&self.keys, block_index, block);
+                decrypted
+                    .ok_or_else(|| self.corruption_error(start, "block is not what was sealed"))
+                    .map(Some)
             }
             None => Ok(Some(Bytes::from(block))),
         }

@@ -14,55 +14,55 @@ use parking_lot::Mutex;
 use rustix::fs::{Advice, fadvise};
 
 use super::{
-    engine::Engine,
-    medium::{Listed, Medium, Part, ReadAt},
-    receiver::Receiver,
+    engine::SnapshotEngine,
+    medium::{ListedFile, PendingFile, ReadAt, SnapshotBackend},
+    receiver::BlockReceiver,
     store::{SnapshotInfo, SnapshotReceiver, SnapshotStore},
 };
 use crate::{
-    Error, Frozen, GroupId, GroupState, Health, Keyring, ScrubStep,
-    background::give_way,
+    Error, GroupId, GroupState, Keyring, PendingCheckpoint, ScrubStep, StoreHealth,
+    background::run_low_priority,
     error::{io_error, sync_dir},
 };
 
 /// Snapshot files in a directory.
 pub struct FileSnapshots {
-    engine: Arc<Engine>,
+    engine: Arc<SnapshotEngine>,
     /// The first write or sync that failed.
-    failed: Mutex<Option<Error>>,
+    first_error: Mutex<Option<Error>>,
 }
 
 impl FileSnapshots {
     /// Opens a directory, creating it where there is none. What an earlier run left unfinished is
     /// removed; what is complete is made durable before it is relied on.
     pub fn open(dir: &Path) -> Result<Self, Error> {
-        Self::open_sealed(dir, Keyring::unsealed())
+        Self::open_encrypted(dir, Keyring::unencrypted())
     }
 
     /// Like [`FileSnapshots::open`]; what is written is sealed with `keys`.
-    pub fn open_sealed(dir: &Path, keys: Keyring) -> Result<Self, Error> {
+    pub fn open_encrypted(dir: &Path, keys: Keyring) -> Result<Self, Error> {
         fs::create_dir_all(dir).map_err(|error| io_error("create", dir, error))?;
-        let medium = FileMedium { dir: dir.to_path_buf() };
-        let engine = Engine::open(Box::new(medium), keys)?;
-        Ok(Self { engine, failed: Mutex::new(None) })
+        let backend = FileBackend { dir: dir.to_path_buf() };
+        let engine = SnapshotEngine::open(Box::new(backend), keys)?;
+        Ok(Self { engine, first_error: Mutex::new(None) })
     }
 
     /// Reads every row of a snapshot, in ascending order; all is verified on the way. Blocks.
     ///
     /// # Errors
-    /// [`Error::Damage`] where it is not what was written; rows before that were given to `take`.
-    pub fn each_row(
+    /// [`Error::Corruption`] where it is not what was written; rows before that were given to `take`.
+    pub fn for_each_row(
         &self,
         info: &SnapshotInfo,
-        mut take: impl FnMut(&[u8], &[u8]),
+        mut visit: impl FnMut(&[u8], &[u8]),
     ) -> Result<(), Error> {
-        self.engine.each_row(info, &mut take)
+        self.engine.for_each_row(info, &mut visit)
     }
 
-    fn note(&self, error: &Error) {
+    fn record_io_error(&self, error: &Error) {
         if matches!(error, Error::Io { .. }) {
             tracing::error!(%error, "a snapshot could not be written: this disk is not trusted");
-            self.failed.lock().get_or_insert(error.clone());
+            self.first_error.lock().get_or_insert(error.clone());
         }
     }
 }
@@ -72,10 +72,10 @@ impl SnapshotStore for FileSnapshots {
         self.engine.current(group)
     }
 
-    fn write(&self, state: &GroupState, frozen: Frozen) -> Result<SnapshotInfo, Error> {
+    fn write(&self, state: &GroupState, frozen: PendingCheckpoint) -> Result<SnapshotInfo, Error> {
         // It reads, opens and seals all of a group's rows: seconds of a processor that clients wait for.
-        let written = give_way("snapshot", || self.engine.write(state, frozen));
-        written.inspect_err(|error| self.note(error))
+        let result = run_low_priority("snapshot", || self.engine.write(state, frozen));
+        result.inspect_err(|error| self.record_io_error(error))
     }
 
     fn read_chunk(&self, info: &SnapshotInfo, offset: u64, len: usize) -> Result<Bytes, Error> {
@@ -88,7 +88,8 @@ impl SnapshotStore for FileSnapshots {
         applied: Bytes,
         bytes: u64,
     ) -> Result<Box<dyn SnapshotReceiver>, Error> {
-        Receiver::begin(&self.engine, group, applied, bytes).inspect_err(|error| self.note(error))
+        BlockReceiver::start(&self.engine, group, applied, bytes)
+            .inspect_err(|error| self.record_io_error(error))
     }
 
     fn install(&self, state: &GroupState, info: &SnapshotInfo) -> Result<(), Error> {
@@ -107,20 +108,21 @@ impl SnapshotStore for FileSnapshots {
         self.engine.remove(group);
     }
 
-    fn health(&self) -> Health {
-        self.failed.lock().clone().map_or(Health::Sound, Health::FailSafe)
+    fn health(&self) -> StoreHealth {
+        self.first_error.lock().clone().map_or(StoreHealth::Healthy, StoreHealth::FailSafe)
     }
 }
 
-struct FileMedium {
+struct FileBackend {
     dir: PathBuf,
 }
 
-impl Medium for FileMedium {
-    fn list(&self) -> Result<Vec<Listed>, Error> {
-        let listed = fs::read_dir(&self.dir).map_err(|error| io_error("list", &self.dir, error))?;
+impl SnapshotBackend for FileBackend {
+    fn list(&self) -> Result<Vec<ListedFile>, Error> {
+        let entries =
+            fs::read_dir(&self.dir).map_err(|error| io_error("list", &self.dir, error))?;
         let mut files = Vec::new();
-        for entry in listed {
+        for entry in entries {
             let entry = entry.map_err(|error| io_error("list", &self.dir, error))?;
             let path = entry.path();
             let Ok(name) = entry.file_name().into_string() else {
@@ -131,19 +133,19 @@ impl Medium for FileMedium {
             } else if name.ends_with(".snapshot") {
                 let file = open(&path).map_err(|error| io_error("open", &path, error))?;
                 file.sync().map_err(|error| io_error("fsync", &path, error))?;
-                files.push(Listed { name, file: Arc::new(file) });
+                files.push(ListedFile { name, file: Arc::new(file) });
             }
         }
         sync_dir(&self.dir)?;
         Ok(files)
     }
 
-    fn create(&self, number: u64) -> Result<Box<dyn Part>, Error> {
-        let path = self.dir.join(format!("{number}.part"));
+    fn create(&self, temp_id: u64) -> Result<Box<dyn PendingFile>, Error> {
+        let path = self.dir.join(format!("{temp_id}.part"));
         let mut options = OpenOptions::new();
         let file = options.read(true).write(true).create(true).truncate(true).open(&path);
         let file = file.map_err(|error| io_error("create", &path, error))?;
-        Ok(Box::new(FilePart { dir: self.dir.clone(), path, file, is_published: false }))
+        Ok(Box::new(TempFile { dir: self.dir.clone(), path, file, is_published: false }))
     }
 
     fn remove(&self, name: &str) {
@@ -153,7 +155,7 @@ impl Medium for FileMedium {
         }
     }
 
-    fn set_aside(&self, name: &str) {
+    fn quarantine(&self, name: &str) {
         let path = self.dir.join(name);
         if let Err(error) = fs::rename(&path, path.with_extension("damaged")) {
             tracing::warn!(%error, ?path, "damaged snapshot stays under its name");
@@ -165,14 +167,14 @@ impl Medium for FileMedium {
     }
 }
 
-struct FilePart {
+struct TempFile {
     dir: PathBuf,
     path: PathBuf,
     file: File,
     is_published: bool,
 }
 
-impl Part for FilePart {
+impl PendingFile for TempFile {
     fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.file.write_all(bytes)
     }
@@ -193,7 +195,7 @@ impl Part for FilePart {
     }
 }
 
-impl Drop for FilePart {
+impl Drop for TempFile {
     fn drop(&mut self) {
         if self.is_published {
             return;
@@ -225,7 +227,7 @@ impl ReadAt for OpenFile {
         self.file.read_exact_at(out, offset)
     }
 
-    fn forget_cached(&self, offset: u64, bytes: u64) {
+    fn evict_cache(&self, offset: u64, bytes: u64) {
         // Advice: where it is not taken the read comes from memory.
         let _ = fadvise(&self.file, offset, NonZeroU64::new(bytes), Advice::DontNeed);
     }

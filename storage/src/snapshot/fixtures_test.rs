@@ -1,21 +1,21 @@
 //! The bytes of snapshot files that releases wrote. Those of the log and of key files are kept in
 //! `docs/reference/`, which their tests read.
 
-#[path = "../../../fixtures/kept.rs"]
-mod kept;
+#[path = "../../../fixtures/compat.rs"]
+mod compat;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use self::kept::Format;
+use self::compat::Format;
 use super::{MemorySnapshotDisk, MemorySnapshots, SnapshotStore};
 use crate::{
     GroupId, GroupState, Keyring, MemoryKeyDisk, MemoryStateDisk, MemoryStore, RowsRead, RowsWrite,
 };
 
 const GROUP: GroupId = GroupId(2);
-const NAME: &str = "2-1.snapshot";
+const FILE_NAME: &str = "2-1.snapshot";
 const ROWS: [(&[u8], &[u8]); 3] = [(b"a", b"first"), (b"b", b""), (b"c\xff", b"third")];
 
 /// The same keys each time.
@@ -38,14 +38,14 @@ fn file(keys: Keyring) -> Vec<u8> {
     let frozen = write.freeze().unwrap();
     drop(write);
     let disk = MemorySnapshotDisk::new();
-    MemorySnapshots::open_sealed(&disk, keys).unwrap().write(&state, frozen).unwrap();
-    disk.files()[NAME].to_vec()
+    MemorySnapshots::open_encrypted(&disk, keys).unwrap().write(&state, frozen).unwrap();
+    disk.files()[FILE_NAME].to_vec()
 }
 
-fn reads(file: &[u8], keys: Keyring) -> bool {
+fn is_readable(file: &[u8], keys: Keyring) -> bool {
     let disk = MemorySnapshotDisk::new();
-    disk.overwrite(NAME, Bytes::copy_from_slice(file));
-    let snapshots = MemorySnapshots::open_sealed(&disk, keys).unwrap();
+    disk.overwrite(FILE_NAME, Bytes::copy_from_slice(file));
+    let snapshots = MemorySnapshots::open_encrypted(&disk, keys).unwrap();
     let Some(info) = snapshots.current(GROUP) else { return false };
     let state = state();
     snapshots.install(&state, &info).unwrap();
@@ -54,17 +54,17 @@ fn reads(file: &[u8], keys: Keyring) -> bool {
 }
 
 #[test]
-fn snapshots_of_kept_releases_are_read_and_those_of_this_one_are_written() {
-    kept::check(&[
+fn snapshot_format_matches_release_fixtures() {
+    compat::check(&[
         Format {
             name: "snapshot",
-            written: vec![file(Keyring::unsealed())],
-            reads: Box::new(|_, bytes| reads(bytes, Keyring::unsealed())),
+            encoded: vec![file(Keyring::unencrypted())],
+            can_read: Box::new(|_, bytes| is_readable(bytes, Keyring::unencrypted())),
         },
         Format {
             name: "snapshot-sealed",
-            written: vec![file(keys())],
-            reads: Box::new(|_, bytes| reads(bytes, keys())),
+            encoded: vec![file(keys())],
+            can_read: Box::new(|_, bytes| is_readable(bytes, keys())),
         },
     ]);
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::{
     block::BlockReader,
-    engine::{check_ends, parse_name},
+    engine::{check_first_and_last_block, parse_file_name},
     file::open,
     medium::ReadAt,
 };
@@ -18,7 +18,7 @@ use crate::{Error, GroupId, Keyring, error::io_error};
 
 /// A snapshot file as it was found.
 #[derive(Debug)]
-pub struct SnapshotFinding {
+pub struct SnapshotReport {
     /// The file.
     pub path: PathBuf,
     /// The group its name tells.
@@ -40,23 +40,24 @@ pub fn inspect_snapshots(
     dir: &Path,
     keys: &Keyring,
     progress: &mut dyn FnMut(u64),
-) -> Result<Vec<SnapshotFinding>, Error> {
-    let mut found = Vec::new();
+) -> Result<Vec<SnapshotReport>, Error> {
+    let mut reports = Vec::new();
     for entry in fs::read_dir(dir).map_err(|error| io_error("list", dir, error))? {
         let entry = entry.map_err(|error| io_error("list", dir, error))?;
         let name = entry.file_name();
-        let Some((group, id)) = name.to_str().and_then(parse_name) else { continue };
+        let Some((group, id)) = name.to_str().and_then(parse_file_name) else { continue };
         let path = entry.path();
         let file = open(&path).map_err(|error| io_error("open", &path, error))?;
         let bytes = file.bytes();
         let reader = BlockReader::open(Arc::new(file), path.clone(), keys);
-        let result = reader.and_then(|reader| check_ends(&reader, group)).and_then(|rows| {
-            let applied = rows.applied().clone();
-            rows.verify().map(|()| applied)
-        });
+        let result =
+            reader.and_then(|reader| check_first_and_last_block(&reader, group)).and_then(|rows| {
+                let applied = rows.applied().clone();
+                rows.verify().map(|()| applied)
+            });
         progress(bytes);
-        found.push(SnapshotFinding { path, group, id, bytes, result });
+        reports.push(SnapshotReport { path, group, id, bytes, result });
     }
-    found.sort_by_key(|finding| (finding.group, finding.id));
-    Ok(found)
+    reports.sort_by_key(|report| (report.group, report.id));
+    Ok(reports)
 }

@@ -12,13 +12,13 @@ pub(super) trait ReadAt: Send + Sync {
 
     /// Lets the next read of a part come from the disk rather than from memory, where that can be
     /// had.
-    fn forget_cached(&self, offset: u64, bytes: u64) {
+    fn evict_cache(&self, offset: u64, bytes: u64) {
         let _ = (offset, bytes);
     }
 }
 
 /// Bytes being written; dropped unpublished, they vanish.
-pub(super) trait Part: Send {
+pub(super) trait PendingFile: Send {
     fn write_all(&mut self, bytes: &[u8]) -> io::Result<()>;
 
     /// What was written so far, for reading.
@@ -32,24 +32,24 @@ pub(super) trait Part: Send {
 }
 
 /// A complete file.
-pub(super) struct Listed {
+pub(super) struct ListedFile {
     pub(super) name: String,
     pub(super) file: Arc<dyn ReadAt>,
 }
 
 /// A directory of snapshots.
-pub(super) trait Medium: Send + Sync {
+pub(super) trait SnapshotBackend: Send + Sync {
     /// The complete files.
-    fn list(&self) -> Result<Vec<Listed>, Error>;
+    fn list(&self) -> Result<Vec<ListedFile>, Error>;
 
     /// Starts a file; `number` tells parts apart that are written at the same time.
-    fn create(&self, number: u64) -> Result<Box<dyn Part>, Error>;
+    fn create(&self, temp_id: u64) -> Result<Box<dyn PendingFile>, Error>;
 
     /// Removes a complete file. A failure is logged: it is removed at the next start.
     fn remove(&self, name: &str);
 
-    /// Sets a damaged file aside, out of [`Medium::list`].
-    fn set_aside(&self, name: &str);
+    /// Sets a damaged file aside, out of [`SnapshotBackend::list`].
+    fn quarantine(&self, name: &str);
 
     /// The path of a name, for errors.
     fn path(&self, name: &str) -> PathBuf;

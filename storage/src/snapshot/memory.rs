@@ -15,12 +15,12 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::{
-    engine::Engine,
-    medium::{Listed, Medium, Part, ReadAt},
-    receiver::Receiver,
+    engine::SnapshotEngine,
+    medium::{ListedFile, PendingFile, ReadAt, SnapshotBackend},
+    receiver::BlockReceiver,
     store::{SnapshotInfo, SnapshotReceiver, SnapshotStore},
 };
-use crate::{Error, Frozen, GroupId, GroupState, Keyring, ScrubStep};
+use crate::{Error, GroupId, GroupState, Keyring, PendingCheckpoint, ScrubStep};
 
 /// The disk of a [`MemorySnapshots`]: survives it, can be inspected, damaged and opened again.
 #[derive(Clone, Debug, Default)]
@@ -52,21 +52,21 @@ impl MemorySnapshotDisk {
 
 /// Snapshots in memory: the twin of `FileSnapshots`.
 pub struct MemorySnapshots {
-    engine: Arc<Engine>,
+    engine: Arc<SnapshotEngine>,
     is_crashed: Arc<AtomicBool>,
 }
 
 impl MemorySnapshots {
     /// The snapshots on `disk`.
     pub fn open(disk: &MemorySnapshotDisk) -> Result<Self, Error> {
-        Self::open_sealed(disk, Keyring::unsealed())
+        Self::open_encrypted(disk, Keyring::unencrypted())
     }
 
     /// Like [`MemorySnapshots::open`]; what is written is sealed with `keys`.
-    pub fn open_sealed(disk: &MemorySnapshotDisk, keys: Keyring) -> Result<Self, Error> {
+    pub fn open_encrypted(disk: &MemorySnapshotDisk, keys: Keyring) -> Result<Self, Error> {
         let is_crashed = Arc::new(AtomicBool::new(false));
-        let medium = MemoryMedium { disk: disk.clone(), is_crashed: is_crashed.clone() };
-        Ok(Self { engine: Engine::open(Box::new(medium), keys)?, is_crashed })
+        let backend = MemoryBackend { disk: disk.clone(), is_crashed: is_crashed.clone() };
+        Ok(Self { engine: SnapshotEngine::open(Box::new(backend), keys)?, is_crashed })
     }
 
     /// Crashes: later writes answer [`Error::Closed`], the disk keeps the complete files.
@@ -80,7 +80,7 @@ impl SnapshotStore for MemorySnapshots {
         self.engine.current(group)
     }
 
-    fn write(&self, state: &GroupState, frozen: Frozen) -> Result<SnapshotInfo, Error> {
+    fn write(&self, state: &GroupState, frozen: PendingCheckpoint) -> Result<SnapshotInfo, Error> {
         self.engine.write(state, frozen)
     }
 
@@ -94,7 +94,7 @@ impl SnapshotStore for MemorySnapshots {
         applied: Bytes,
         bytes: u64,
     ) -> Result<Box<dyn SnapshotReceiver>, Error> {
-        Receiver::begin(&self.engine, group, applied, bytes)
+        BlockReceiver::start(&self.engine, group, applied, bytes)
     }
 
     fn install(&self, state: &GroupState, info: &SnapshotInfo) -> Result<(), Error> {
@@ -114,32 +114,32 @@ impl SnapshotStore for MemorySnapshots {
     }
 }
 
-struct MemoryMedium {
+struct MemoryBackend {
     disk: MemorySnapshotDisk,
     is_crashed: Arc<AtomicBool>,
 }
 
-impl Medium for MemoryMedium {
-    fn list(&self) -> Result<Vec<Listed>, Error> {
+impl SnapshotBackend for MemoryBackend {
+    fn list(&self) -> Result<Vec<ListedFile>, Error> {
         let files = self.disk.files.lock();
-        let listed = |(name, content): (&String, &Bytes)| Listed {
+        let to_entry = |(name, content): (&String, &Bytes)| ListedFile {
             name: name.clone(),
             file: Arc::new(content.clone()),
         };
-        Ok(files.iter().map(listed).collect())
+        Ok(files.iter().map(to_entry).collect())
     }
 
-    fn create(&self, _number: u64) -> Result<Box<dyn Part>, Error> {
+    fn create(&self, _temp_id: u64) -> Result<Box<dyn PendingFile>, Error> {
         let content = Vec::new();
         let disk = self.disk.clone();
-        Ok(Box::new(MemoryPart { disk, is_crashed: self.is_crashed.clone(), content }))
+        Ok(Box::new(MemoryPendingFile { disk, is_crashed: self.is_crashed.clone(), content }))
     }
 
     fn remove(&self, name: &str) {
         self.disk.files.lock().remove(name);
     }
 
-    fn set_aside(&self, name: &str) {
+    fn quarantine(&self, name: &str) {
         let mut files = self.disk.files.lock();
         if let Some(content) = files.remove(name) {
             files.insert(name.replace(".snapshot", ".damaged"), content);
@@ -151,13 +151,13 @@ impl Medium for MemoryMedium {
     }
 }
 
-struct MemoryPart {
+struct MemoryPendingFile {
     disk: MemorySnapshotDisk,
     is_crashed: Arc<AtomicBool>,
     content: Vec<u8>,
 }
 
-impl Part for MemoryPart {
+impl PendingFile for MemoryPendingFile {
     fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.content.extend_from_slice(bytes);
         Ok(())
@@ -187,10 +187,10 @@ impl ReadAt for Bytes {
 
     fn read_exact_at(&self, out: &mut [u8], offset: u64) -> io::Result<()> {
         let start = offset as usize;
-        let Some(found) = self.get(start..start + out.len()) else {
+        let Some(slice) = self.get(start..start + out.len()) else {
             return Err(io::ErrorKind::UnexpectedEof.into());
         };
-        out.copy_from_slice(found);
+        out.copy_from_slice(slice);
         Ok(())
     }
 }

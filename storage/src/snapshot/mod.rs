@@ -22,6 +22,6 @@ mod sealed_test;
 mod snapshot_test;
 
 pub use file::FileSnapshots;
-pub use inspect::{SnapshotFinding, inspect_snapshots};
+pub use inspect::{SnapshotReport, inspect_snapshots};
 pub use memory::{MemorySnapshotDisk, MemorySnapshots};
-pub use store::{CHUNK_BYTES_MAX, SnapshotInfo, SnapshotReceiver, SnapshotStore};
+pub use store::{MAX_SNAPSHOT_CHUNK_BYTES, SnapshotInfo, SnapshotReceiver, SnapshotStore};

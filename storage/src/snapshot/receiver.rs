@@ -6,16 +6,16 @@ use bytes::Bytes;
 
 use super::{
     block::BlockWriter,
-    checksum::{BLOCK_BYTES, CRC_BYTES, is_sound},
-    engine::{Engine, Wanted, check_header},
-    rows::APPLIED_BYTES_MAX,
+    checksum::{BLOCK_BYTES, CRC_BYTES, has_valid_crc},
+    engine::{Pinning, SnapshotEngine, open_checked},
+    rows::MAX_APPLIED_BYTES,
     store::{SnapshotInfo, SnapshotReceiver},
 };
 use crate::{Error, GroupId};
 
 /// What arrived of a snapshot.
-pub(super) struct Receiver {
-    engine: Arc<Engine>,
+pub(super) struct BlockReceiver {
+    engine: Arc<SnapshotEngine>,
     group: GroupId,
     applied: Bytes,
     bytes: u64,
@@ -23,94 +23,103 @@ pub(super) struct Receiver {
     writer: BlockWriter,
     /// The block that is arriving.
     block: Vec<u8>,
-    number: u64,
+    block_index: u64,
     /// A block was damaged on its way: the rest is not written.
-    is_damaged: bool,
+    is_corrupt: bool,
 }
 
-impl Receiver {
+impl BlockReceiver {
     /// Begins to receive the snapshot of `group` as of `applied`, which is `bytes` long.
     ///
     /// # Errors
     /// When no file can be made for it, or `applied` is no position.
-    pub(super) fn begin(
-        engine: &Arc<Engine>,
+    pub(super) fn start(
+        engine: &Arc<SnapshotEngine>,
         group: GroupId,
         applied: Bytes,
         bytes: u64,
     ) -> Result<Box<dyn SnapshotReceiver>, Error> {
-        if applied.len() > APPLIED_BYTES_MAX {
-            return Err(Error::TooLarge { bytes: applied.len(), bytes_max: APPLIED_BYTES_MAX });
+        if applied.len() > MAX_APPLIED_BYTES {
+            return Err(Error::TooLarge { bytes: applied.len(), max_bytes: MAX_APPLIED_BYTES });
         }
         let engine = Arc::clone(engine);
-        let mut writer = engine.create()?;
+        let mut writer = engine.create_writer()?;
         // A peer may stop in the middle: that must not keep keys alive.
         writer.pause();
         let block = Vec::with_capacity(BLOCK_BYTES);
-        let (offset, number, is_damaged) = (0, 0, false);
-        let receiver =
-            Receiver { engine, group, applied, bytes, offset, writer, block, number, is_damaged };
+        let (offset, block_index, is_corrupt) = (0, 0, false);
+        let receiver = BlockReceiver {
+            engine,
+            group,
+            applied,
+            bytes,
+            offset,
+            writer,
+            block,
+            block_index,
+            is_corrupt,
+        };
         Ok(Box::new(receiver))
     }
 
-    fn take(&mut self, mut bytes: &[u8]) -> Result<(), Error> {
+    fn write_bytes(&mut self, mut bytes: &[u8]) -> Result<(), Error> {
         while !bytes.is_empty() {
-            let room = BLOCK_BYTES - self.block.len();
-            let (now, later) = bytes.split_at(bytes.len().min(room));
-            self.block.extend_from_slice(now);
-            bytes = later;
+            let remaining = BLOCK_BYTES - self.block.len();
+            let (chunk, rest) = bytes.split_at(bytes.len().min(remaining));
+            self.block.extend_from_slice(chunk);
+            bytes = rest;
             if self.block.len() == BLOCK_BYTES {
-                self.end_block()?;
+                self.finish_block()?;
             }
         }
         Ok(())
     }
 
-    fn end_block(&mut self) -> Result<(), Error> {
-        self.is_damaged |= !is_sound(self.number, &self.block);
-        if !self.is_damaged {
+    fn finish_block(&mut self) -> Result<(), Error> {
+        self.is_corrupt |= !has_valid_crc(self.block_index, &self.block);
+        if !self.is_corrupt {
             self.writer.write(&self.block[..self.block.len() - CRC_BYTES])?;
         }
-        self.number += 1;
+        self.block_index += 1;
         self.block.clear();
         Ok(())
     }
 }
 
-impl SnapshotReceiver for Receiver {
+impl SnapshotReceiver for BlockReceiver {
     fn offset(&self) -> u64 {
         self.offset
     }
 
     fn append(&mut self, offset: u64, chunk: Bytes) -> Result<(), Error> {
         if offset != self.offset {
-            return Err(Error::OutOfOrder { expected: self.offset, offered: offset });
+            return Err(Error::OutOfOrder { expected: self.offset, actual: offset });
         }
         let end = offset + chunk.len() as u64;
         if end > self.bytes {
-            return Err(Error::TooLarge { bytes: end as usize, bytes_max: self.bytes as usize });
+            return Err(Error::TooLarge { bytes: end as usize, max_bytes: self.bytes as usize });
         }
-        self.take(&chunk)?;
+        self.write_bytes(&chunk)?;
         self.offset = end;
         Ok(())
     }
 
     fn finish(mut self: Box<Self>) -> Result<SnapshotInfo, Error> {
         if self.offset != self.bytes {
-            return Err(Error::OutOfOrder { expected: self.bytes, offered: self.offset });
+            return Err(Error::OutOfOrder { expected: self.bytes, actual: self.offset });
         }
         if !self.block.is_empty() {
-            self.end_block()?;
+            self.finish_block()?;
         }
-        if self.is_damaged {
-            return Err(self.writer.damage(self.number.saturating_sub(1)));
+        if self.is_corrupt {
+            return Err(self.writer.corruption_error(self.block_index.saturating_sub(1)));
         }
         if !self.writer.resume(self.engine.keys()) {
-            return Err(Error::SnapshotGone);
+            return Err(Error::SnapshotSuperseded);
         }
-        let written = self.writer.finish()?;
-        let reader = self.engine.reader(&written)?;
-        check_header(&reader, self.group, &self.applied)?.verify()?;
-        self.engine.publish(written, self.group, self.applied, Wanted::ByInstall)
+        let finished = self.writer.finish()?;
+        let reader = self.engine.open_reader(&finished)?;
+        open_checked(&reader, self.group, &self.applied)?.verify()?;
+        self.engine.publish(finished, self.group, self.applied, Pinning::UntilInstalled)
     }
 }

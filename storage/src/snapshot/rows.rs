@@ -5,7 +5,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::block::{BlockReader, BlockWriter};
 use crate::{
     Error, GroupId,
-    state::{KEY_BYTES_MAX, RowSource, VALUE_BYTES_MAX},
+    state::{MAX_KEY_BYTES, MAX_VALUE_BYTES, RowSource},
 };
 
 /// The first bytes of every snapshot.
@@ -16,7 +16,7 @@ const VERSION: u32 = 1;
 
 /// The longest applied position: a log id and a membership with addresses; with the header it
 /// fits the first block.
-pub(super) const APPLIED_BYTES_MAX: usize = 32 * 1024;
+pub(super) const MAX_APPLIED_BYTES: usize = 32 * 1024;
 
 const TAG_ROW: u8 = 1;
 const TAG_END: u8 = 0;
@@ -24,7 +24,7 @@ const TAG_END: u8 = 0;
 /// Writes a snapshot's content.
 pub(super) struct RowWriter {
     blocks: BlockWriter,
-    rows: u64,
+    row_count: u64,
 }
 
 impl RowWriter {
@@ -33,8 +33,8 @@ impl RowWriter {
         group: GroupId,
         applied: &[u8],
     ) -> Result<Self, Error> {
-        if applied.len() > APPLIED_BYTES_MAX {
-            return Err(Error::TooLarge { bytes: applied.len(), bytes_max: APPLIED_BYTES_MAX });
+        if applied.len() > MAX_APPLIED_BYTES {
+            return Err(Error::TooLarge { bytes: applied.len(), max_bytes: MAX_APPLIED_BYTES });
         }
         let mut header = BytesMut::new();
         header.put_slice(&MAGIC);
@@ -43,22 +43,22 @@ impl RowWriter {
         header.put_u32(applied.len() as u32);
         header.put_slice(applied);
         blocks.write(&header)?;
-        Ok(Self { blocks, rows: 0 })
+        Ok(Self { blocks, row_count: 0 })
     }
 
-    pub(super) fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
+    pub(super) fn write_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
         self.blocks.write(&[TAG_ROW])?;
         self.blocks.write(&(key.len() as u16).to_be_bytes())?;
         self.blocks.write(&(value.len() as u32).to_be_bytes())?;
         self.blocks.write(key)?;
         self.blocks.write(value)?;
-        self.rows += 1;
+        self.row_count += 1;
         Ok(())
     }
 
     pub(super) fn finish(mut self) -> Result<BlockWriter, Error> {
         self.blocks.write(&[TAG_END])?;
-        self.blocks.write(&self.rows.to_be_bytes())?;
+        self.blocks.write(&self.row_count.to_be_bytes())?;
         Ok(self.blocks)
     }
 }
@@ -71,8 +71,8 @@ pub(super) struct RowReader {
     group: GroupId,
     applied: Bytes,
     last_key: Option<Bytes>,
-    rows: u64,
-    is_ended: bool,
+    row_count: u64,
+    is_finished: bool,
 }
 
 impl RowReader {
@@ -85,22 +85,22 @@ impl RowReader {
             group: GroupId(0),
             applied: Bytes::new(),
             last_key: None,
-            rows: 0,
-            is_ended: false,
+            row_count: 0,
+            is_finished: false,
         };
-        if reader.take(MAGIC.len())? != MAGIC[..] {
-            return Err(reader.damage("not a snapshot"));
+        if reader.read_bytes(MAGIC.len())? != MAGIC[..] {
+            return Err(reader.corruption_error("not a snapshot"));
         }
-        let version = reader.take_u32()?;
+        let version = reader.read_u32()?;
         if version != VERSION {
-            return Err(reader.blocks.unknown_version(version));
+            return Err(reader.blocks.unknown_version_error(version));
         }
-        reader.group = GroupId(reader.take_u32()?);
-        let applied_bytes = reader.take_u32()? as usize;
-        if applied_bytes > APPLIED_BYTES_MAX {
-            return Err(reader.damage("applied position too long"));
+        reader.group = GroupId(reader.read_u32()?);
+        let applied_bytes = reader.read_u32()? as usize;
+        if applied_bytes > MAX_APPLIED_BYTES {
+            return Err(reader.corruption_error("applied position too long"));
         }
-        reader.applied = reader.take(applied_bytes)?;
+        reader.applied = reader.read_bytes(applied_bytes)?;
         Ok(reader)
     }
 
@@ -118,75 +118,75 @@ impl RowReader {
         Ok(())
     }
 
-    fn row(&mut self) -> Result<(Bytes, Bytes), Error> {
-        let key_bytes = usize::from(u16::from_be_bytes(self.take_array()?));
-        let value_bytes = self.take_u32()? as usize;
-        if key_bytes > KEY_BYTES_MAX || value_bytes > VALUE_BYTES_MAX {
-            return Err(self.damage("row too large"));
+    fn read_row(&mut self) -> Result<(Bytes, Bytes), Error> {
+        let key_bytes = usize::from(u16::from_be_bytes(self.read_array()?));
+        let value_bytes = self.read_u32()? as usize;
+        if key_bytes > MAX_KEY_BYTES || value_bytes > MAX_VALUE_BYTES {
+            return Err(self.corruption_error("row too large"));
         }
-        let key = self.take(key_bytes)?;
-        let value = self.take(value_bytes)?;
+        let key = self.read_bytes(key_bytes)?;
+        let value = self.read_bytes(value_bytes)?;
         if self.last_key.as_ref().is_some_and(|last| *last >= key) {
-            return Err(self.damage("rows out of order"));
+            return Err(self.corruption_error("rows out of order"));
         }
         self.last_key = Some(key.clone());
-        self.rows += 1;
+        self.row_count += 1;
         Ok((key, value))
     }
 
-    fn end(&mut self) -> Result<(), Error> {
-        if u64::from_be_bytes(self.take_array()?) != self.rows {
-            return Err(self.damage("rows missing"));
+    fn read_trailer(&mut self) -> Result<(), Error> {
+        if u64::from_be_bytes(self.read_array()?) != self.row_count {
+            return Err(self.corruption_error("rows missing"));
         }
-        if !self.block.is_empty() || self.blocks.payload(self.next_block)?.is_some() {
-            return Err(self.damage("bytes after the end"));
+        if !self.block.is_empty() || self.blocks.read_payload(self.next_block)?.is_some() {
+            return Err(self.corruption_error("bytes after the end"));
         }
-        self.is_ended = true;
+        self.is_finished = true;
         Ok(())
     }
 
-    fn take_u32(&mut self) -> Result<u32, Error> {
-        Ok(u32::from_be_bytes(self.take_array()?))
+    fn read_u32(&mut self) -> Result<u32, Error> {
+        Ok(u32::from_be_bytes(self.read_array()?))
     }
 
-    fn take_array<const N: usize>(&mut self) -> Result<[u8; N], Error> {
+    fn read_array<const N: usize>(&mut self) -> Result<[u8; N], Error> {
         let mut out = [0; N];
-        out.copy_from_slice(&self.take(N)?);
+        out.copy_from_slice(&self.read_bytes(N)?);
         Ok(out)
     }
 
     /// The next `len` bytes, copied out so that a row does not keep its block in memory.
-    fn take(&mut self, len: usize) -> Result<Bytes, Error> {
+    fn read_bytes(&mut self, len: usize) -> Result<Bytes, Error> {
         let mut out = Vec::with_capacity(len);
         while out.len() < len {
             if self.block.is_empty() {
-                let Some(block) = self.blocks.payload(self.next_block)? else {
-                    return Err(self.damage("file ends early"));
+                let Some(block) = self.blocks.read_payload(self.next_block)? else {
+                    return Err(self.corruption_error("file ends early"));
                 };
                 self.next_block += 1;
                 self.block = block;
             }
-            let now = self.block.split_to(self.block.len().min(len - out.len()));
-            out.extend_from_slice(&now);
+            let chunk = self.block.split_to(self.block.len().min(len - out.len()));
+            out.extend_from_slice(&chunk);
         }
         Ok(Bytes::from(out))
     }
 
-    fn damage(&self, reason: &'static str) -> Error {
+    fn corruption_error(&self, reason: &'static str) -> Error {
         let block = self.next_block.saturating_sub(1);
-        self.blocks.damage(self.blocks.place(block), reason)
+        self.blocks.corruption_error(self.blocks.block_offset(block), reason)
     }
 }
 
 impl RowSource for RowReader {
     fn next_row(&mut self) -> Result<Option<(Bytes, Bytes)>, Error> {
-        if self.is_ended {
+        if self.is_finished {
             return Ok(None);
         }
-        match self.take_array::<1>()? {
-            [TAG_ROW] => Ok(Some(self.row()?)),
-            [TAG_END] => self.end().map(|()| None),
-            _ => Err(self.damage("unknown tag")),
+        match self.read_array::<1>()? {
+            [TAG_ROW] => Ok(Some(self.read_row()?)),
+            [TAG_END] => self.read_trailer().map(|()| None),
+            _ => Err(self.corruption_error("unknown tag")),
         }
     }
 }

@@ -17,7 +17,7 @@ fn state(disk: &MemoryStateDisk) -> GroupState {
     GroupState::open(Arc::new(MemoryStore::open(disk)), GROUP).unwrap()
 }
 
-fn fill(state: &GroupState, rows: std::ops::Range<u32>, applied: &str) {
+fn put_rows(state: &GroupState, rows: std::ops::Range<u32>, applied: &str) {
     let mut write = state.write();
     for row in rows {
         let value = vec![row as u8; (row as usize * 97) % 5000];
@@ -31,175 +31,179 @@ fn write(snapshots: &dyn SnapshotStore, state: &GroupState) -> SnapshotInfo {
     snapshots.write(state, frozen).unwrap()
 }
 
-fn all(state: &GroupState) -> Vec<(Bytes, Bytes)> {
+fn all_rows(state: &GroupState) -> Vec<(Bytes, Bytes)> {
     state.read().scan(b"", &[0xff], usize::MAX).unwrap()
 }
 
-fn stream(from: &dyn SnapshotStore, info: &SnapshotInfo, to: &dyn SnapshotStore) -> SnapshotInfo {
+fn transfer_snapshot(
+    from: &dyn SnapshotStore,
+    info: &SnapshotInfo,
+    to: &dyn SnapshotStore,
+) -> SnapshotInfo {
     let mut receiver = to.receive(info.group, info.applied.clone(), info.bytes).unwrap();
     while receiver.offset() < info.bytes {
         let offset = receiver.offset();
         receiver.append(offset, from.read_chunk(info, offset, 100_001).unwrap()).unwrap();
-        let again = receiver.append(offset, bytes("x"));
-        assert!(matches!(again, Err(Error::OutOfOrder { .. })));
+        let duplicate = receiver.append(offset, bytes("x"));
+        assert!(matches!(duplicate, Err(Error::OutOfOrder { .. })));
     }
     assert_eq!(from.read_chunk(info, info.bytes, 9).unwrap(), Bytes::new());
     receiver.finish().unwrap()
 }
 
-fn snapshot_streamed_and_installed_replaces_all_rows(
-    from: &dyn SnapshotStore,
-    to: &dyn SnapshotStore,
-) {
+fn assert_installed_snapshot_replaces_all_rows(from: &dyn SnapshotStore, to: &dyn SnapshotStore) {
     let source = state(&MemoryStateDisk::new());
-    fill(&source, 0..700, "at 7");
+    put_rows(&source, 0..700, "at 7");
     let info = write(from, &source);
     assert_eq!(from.current(GROUP), Some(info.clone()));
 
     let target_disk = MemoryStateDisk::new();
     let target = state(&target_disk);
-    fill(&target, 500..900, "at 3");
+    put_rows(&target, 500..900, "at 3");
     let frozen = target.write().freeze().unwrap();
     target.commit(frozen).unwrap();
-    fill(&target, 900..910, "at 4");
-    let received = stream(from, &info, to);
+    put_rows(&target, 900..910, "at 4");
+    let received = transfer_snapshot(from, &info, to);
     to.install(&target, &received).unwrap();
-    assert_eq!(all(&target), all(&source));
+    assert_eq!(all_rows(&target), all_rows(&source));
     assert_eq!(target.applied(), Some(bytes("at 7")));
     assert_eq!(target.durable_applied(), Some(bytes("at 7")));
 
     let reopened = state(&target_disk);
-    assert_eq!(all(&reopened), all(&source));
+    assert_eq!(all_rows(&reopened), all_rows(&source));
     let frozen = reopened.write().freeze().unwrap();
     reopened.commit(frozen).unwrap();
     assert_eq!(target_disk.rows().len(), 700 + 1, "the old generation is swept");
 }
 
 #[test]
-fn memory_snapshot_streamed_and_installed_replaces_all_rows() {
+fn installing_streamed_memory_snapshot_replaces_all_rows() {
     let open = || MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap();
-    snapshot_streamed_and_installed_replaces_all_rows(&open(), &open());
+    assert_installed_snapshot_replaces_all_rows(&open(), &open());
 }
 
 #[test]
-fn file_snapshot_streamed_and_installed_replaces_all_rows() {
+fn installing_streamed_file_snapshot_replaces_all_rows() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let [from, to] = dirs.each_ref().map(|dir| FileSnapshots::open(dir.path()).unwrap());
-    snapshot_streamed_and_installed_replaces_all_rows(&from, &to);
+    assert_installed_snapshot_replaces_all_rows(&from, &to);
 }
 
 /// Both media, each behind what tests need of it.
-struct Medium {
+struct TestBackend {
     snapshots: Box<dyn SnapshotStore>,
     _dir: Option<tempfile::TempDir>,
 }
 
-fn media() -> [Medium; 2] {
+fn backends() -> [TestBackend; 2] {
     let dir = tempfile::tempdir().unwrap();
     let files = FileSnapshots::open(dir.path()).unwrap();
     let memory = MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap();
     [
-        Medium { snapshots: Box::new(files), _dir: Some(dir) },
-        Medium { snapshots: Box::new(memory), _dir: None },
+        TestBackend { snapshots: Box::new(files), _dir: Some(dir) },
+        TestBackend { snapshots: Box::new(memory), _dir: None },
     ]
 }
 
 #[test]
-fn nothing_is_frozen_while_a_snapshot_is_written() {
+fn freeze_is_blocked_while_snapshot_is_written() {
     let source = state(&MemoryStateDisk::new());
-    fill(&source, 0..10, "at 1");
+    put_rows(&source, 0..10, "at 1");
     let frozen = source.write().freeze().unwrap();
-    let hold = source.commit_and_hold(frozen).unwrap();
-    fill(&source, 10..20, "at 2");
+    let pinned = source.commit_and_pin(frozen).unwrap();
+    put_rows(&source, 10..20, "at 2");
     assert!(source.write().freeze().is_none());
-    assert_eq!(hold.rows_after(None, 99).unwrap().len(), 10);
-    assert_eq!(hold.applied(), Some(&bytes("at 1")));
-    drop(hold);
+    assert_eq!(pinned.rows_after(None, 99).unwrap().len(), 10);
+    assert_eq!(pinned.applied(), Some(&bytes("at 1")));
+    drop(pinned);
     assert!(source.write().freeze().is_some());
 }
 
 #[test]
-fn snapshot_holds_the_frozen_rows_alone() {
-    for Medium { snapshots, .. } in media() {
+fn snapshot_excludes_rows_written_after_freeze() {
+    for TestBackend { snapshots, .. } in backends() {
         let source = state(&MemoryStateDisk::new());
-        fill(&source, 0..10, "at 1");
+        put_rows(&source, 0..10, "at 1");
         let frozen = source.write().freeze().unwrap();
-        fill(&source, 10..20, "at 2");
+        put_rows(&source, 10..20, "at 2");
         let info = snapshots.write(&source, frozen).unwrap();
         assert_eq!(info.applied, bytes("at 1"));
         let target = state(&MemoryStateDisk::new());
         snapshots.install(&target, &info).unwrap();
-        assert_eq!(all(&target).len(), 10);
-        assert_eq!(all(&source).len(), 20);
+        assert_eq!(all_rows(&target).len(), 10);
+        assert_eq!(all_rows(&source).len(), 20);
     }
 }
 
 #[test]
-fn snapshot_of_no_rows_is_written_and_installed() {
-    for Medium { snapshots, .. } in media() {
+fn empty_snapshot_is_written_and_installed() {
+    for TestBackend { snapshots, .. } in backends() {
         let source = state(&MemoryStateDisk::new());
         source.write().set_applied(bytes("at 1"));
         let info = write(&*snapshots, &source);
         let target = state(&MemoryStateDisk::new());
-        fill(&target, 0..3, "at 0");
+        put_rows(&target, 0..3, "at 0");
         snapshots.install(&target, &info).unwrap();
-        assert_eq!(all(&target), []);
+        assert_eq!(all_rows(&target), []);
         assert_eq!(target.applied(), Some(bytes("at 1")));
     }
 }
 
 #[test]
-fn snapshot_in_the_middle_of_a_read_outlives_its_successor() {
-    for Medium { snapshots, .. } in media() {
+fn replaced_snapshot_stays_readable_until_fully_read() {
+    for TestBackend { snapshots, .. } in backends() {
         let source = state(&MemoryStateDisk::new());
-        fill(&source, 0..100, "at 1");
+        put_rows(&source, 0..100, "at 1");
         let first = write(&*snapshots, &source);
         let head = snapshots.read_chunk(&first, 0, 100).unwrap();
         assert_eq!(head.len(), 100);
-        fill(&source, 100..200, "at 2");
+        put_rows(&source, 100..200, "at 2");
         let second = write(&*snapshots, &source);
         assert_eq!(snapshots.current(GROUP), Some(second.clone()));
         snapshots.read_chunk(&first, 100, usize::MAX).unwrap();
-        let gone = snapshots.read_chunk(&first, 0, 100);
-        assert!(matches!(gone, Err(Error::SnapshotGone)), "{gone:?}");
-        fill(&source, 200..300, "at 3");
+        let result = snapshots.read_chunk(&first, 0, 100);
+        assert!(matches!(result, Err(Error::SnapshotSuperseded)), "{result:?}");
+        put_rows(&source, 200..300, "at 3");
         write(&*snapshots, &source);
-        let gone = snapshots.read_chunk(&second, 0, 100);
-        assert!(matches!(gone, Err(Error::SnapshotGone)), "never read, not kept: {gone:?}");
+        let result = snapshots.read_chunk(&second, 0, 100);
+        assert!(
+            matches!(result, Err(Error::SnapshotSuperseded)),
+            "never read, not kept: {result:?}"
+        );
     }
 }
 
 #[test]
-fn received_snapshot_can_be_installed_after_a_newer_one_was_written() {
-    for Medium { snapshots, .. } in media() {
+fn received_snapshot_installs_after_newer_snapshot_is_written() {
+    for TestBackend { snapshots, .. } in backends() {
         let source = state(&MemoryStateDisk::new());
-        fill(&source, 0..50, "at 9");
+        put_rows(&source, 0..50, "at 9");
         let peer = MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap();
         let info = write(&peer, &source);
         let target = state(&MemoryStateDisk::new());
-        fill(&target, 0..5, "at 3");
-        let received = stream(&peer, &info, &*snapshots);
+        put_rows(&target, 0..5, "at 3");
+        let received = transfer_snapshot(&peer, &info, &*snapshots);
         write(&*snapshots, &target);
         snapshots.install(&target, &received).unwrap();
-        assert_eq!(all(&target), all(&source));
+        assert_eq!(all_rows(&target), all_rows(&source));
     }
 }
 
 #[test]
-fn layer_frozen_before_an_install_is_not_committed_over_it() {
-    for Medium { snapshots, .. } in media() {
+fn memtable_frozen_before_install_is_discarded_on_commit() {
+    for TestBackend { snapshots, .. } in backends() {
         let source = state(&MemoryStateDisk::new());
-        fill(&source, 0..50, "at 9");
+        put_rows(&source, 0..50, "at 9");
         let info = write(&*snapshots, &source);
         let disk = MemoryStateDisk::new();
         let target = state(&disk);
-        fill(&target, 60..70, "at 3");
+        put_rows(&target, 60..70, "at 3");
         let frozen = target.write().freeze().unwrap();
         snapshots.install(&target, &info).unwrap();
         target.commit(frozen).unwrap();
-        assert_eq!(all(&target), all(&source));
+        assert_eq!(all_rows(&target), all_rows(&source));
         let reopened = state(&disk);
-        assert_eq!(all(&reopened), all(&source));
+        assert_eq!(all_rows(&reopened), all_rows(&source));
         assert_eq!(reopened.applied(), Some(bytes("at 9")));
     }
 }
@@ -207,7 +211,7 @@ fn layer_frozen_before_an_install_is_not_committed_over_it() {
 /// A crash at each commit of an install leaves the rows before or after it, never a mixture, and
 /// the install can be repeated.
 #[test]
-fn crash_in_the_middle_of_an_install_leaves_old_or_new_rows() {
+fn crash_during_install_leaves_old_or_new_rows() {
     let snapshots = MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap();
     let source = state(&MemoryStateDisk::new());
     let mut write_rows = source.write();
@@ -218,14 +222,14 @@ fn crash_in_the_middle_of_an_install_leaves_old_or_new_rows() {
     drop(write_rows);
     let info = write(&snapshots, &source);
     let mut seen = [0; 2];
-    for outcome in [crate::Outcome::Kept, crate::Outcome::Lost] {
+    for outcome in [crate::CrashOutcome::Persisted, crate::CrashOutcome::Lost] {
         for commits in 0.. {
             let disk = MemoryStateDisk::new();
             let old = state(&disk);
-            fill(&old, 0..40, "at 3");
+            put_rows(&old, 0..40, "at 3");
             let frozen = old.write().freeze().unwrap();
             old.commit(frozen).unwrap();
-            let old_rows = all(&old);
+            let old_rows = all_rows(&old);
 
             let store = Arc::new(MemoryStore::open(&disk));
             let target = GroupState::open(store.clone(), GROUP).unwrap();
@@ -233,15 +237,15 @@ fn crash_in_the_middle_of_an_install_leaves_old_or_new_rows() {
             let is_done = snapshots.install(&target, &info).is_ok();
             let reopened = state(&disk);
             if reopened.applied() == Some(bytes("at 9")) {
-                assert_eq!(all(&reopened), all(&source));
+                assert_eq!(all_rows(&reopened), all_rows(&source));
                 seen[1] += 1;
             } else {
                 assert_eq!(reopened.applied(), Some(bytes("at 3")));
-                assert_eq!(all(&reopened), old_rows);
+                assert_eq!(all_rows(&reopened), old_rows);
                 seen[0] += 1;
             }
             snapshots.install(&reopened, &info).unwrap();
-            assert_eq!(all(&reopened), all(&source));
+            assert_eq!(all_rows(&reopened), all_rows(&source));
             if is_done {
                 break;
             }
@@ -251,30 +255,30 @@ fn crash_in_the_middle_of_an_install_leaves_old_or_new_rows() {
 }
 
 #[test]
-fn failed_install_leaves_rows_and_checkpoints_as_they_were() {
+fn failed_install_preserves_rows_and_allows_checkpoints() {
     let snapshots = MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap();
     let source = state(&MemoryStateDisk::new());
-    fill(&source, 0..50, "at 9");
+    put_rows(&source, 0..50, "at 9");
     let info = write(&snapshots, &source);
     let store = Arc::new(MemoryStore::open(&MemoryStateDisk::new()));
     let target = GroupState::open(store.clone(), GROUP).unwrap();
-    fill(&target, 60..70, "at 3");
+    put_rows(&target, 60..70, "at 3");
     store.fail_after(0, Error::Closed);
     snapshots.install(&target, &info).unwrap_err();
     assert_eq!(target.applied(), Some(bytes("at 3")));
-    assert_eq!(all(&target).len(), 10);
+    assert_eq!(all_rows(&target).len(), 10);
     assert!(target.write().freeze().is_some());
 }
 
 #[test]
-fn crash_while_a_snapshot_is_written_or_received_leaves_the_one_before() {
+fn crash_during_snapshot_write_preserves_previous_snapshot() {
     let disk = MemorySnapshotDisk::new();
     let snapshots = MemorySnapshots::open(&disk).unwrap();
     let source = state(&MemoryStateDisk::new());
-    fill(&source, 0..50, "at 1");
+    put_rows(&source, 0..50, "at 1");
     let first = write(&snapshots, &source);
     snapshots.crash();
-    fill(&source, 50..60, "at 2");
+    put_rows(&source, 50..60, "at 2");
     let frozen = source.write().freeze().unwrap();
     assert!(matches!(snapshots.write(&source, frozen), Err(Error::Closed)));
     let reopened = MemorySnapshots::open(&disk).unwrap();
@@ -282,7 +286,7 @@ fn crash_while_a_snapshot_is_written_or_received_leaves_the_one_before() {
 }
 
 #[test]
-fn files_of_an_earlier_run_are_found_and_its_remains_removed() {
+fn open_finds_latest_snapshot_and_removes_stale_files() {
     let dir = tempfile::tempdir().unwrap();
     let names = || {
         let entries = std::fs::read_dir(dir.path()).unwrap();
@@ -293,10 +297,10 @@ fn files_of_an_earlier_run_are_found_and_its_remains_removed() {
     };
     let snapshots = FileSnapshots::open(dir.path()).unwrap();
     let source = state(&MemoryStateDisk::new());
-    fill(&source, 0..50, "at 1");
+    put_rows(&source, 0..50, "at 1");
     write(&snapshots, &source);
     let old = std::fs::read(dir.path().join("2-1.snapshot")).unwrap();
-    fill(&source, 50..60, "at 2");
+    put_rows(&source, 50..60, "at 2");
     let second = write(&snapshots, &source);
     assert_eq!(names(), ["2-2.snapshot"]);
     let unfinished = snapshots.receive(GROUP, bytes("at 5"), 10).unwrap();
@@ -313,34 +317,34 @@ fn files_of_an_earlier_run_are_found_and_its_remains_removed() {
     assert_eq!(snapshots.current(GroupId(9)), None);
     let target = state(&MemoryStateDisk::new());
     snapshots.install(&target, &second).unwrap();
-    assert_eq!(all(&target).len(), 60);
+    assert_eq!(all_rows(&target).len(), 60);
 }
 
 /// Whatever is done to the file, nothing of it is installed or handed to a peer as sound.
 #[test]
-fn damaged_or_cut_snapshot_is_refused() {
+fn corrupt_or_truncated_snapshot_is_rejected() {
     let disk = MemorySnapshotDisk::new();
     let snapshots = MemorySnapshots::open(&disk).unwrap();
     let source = state(&MemoryStateDisk::new());
-    fill(&source, 0..120, "at 1");
+    put_rows(&source, 0..120, "at 1");
     let info = write(&snapshots, &source);
     drop(snapshots);
     let name = "2-1.snapshot";
-    let whole = disk.files()[name].to_vec();
-    let len = whole.len();
+    let intact = disk.files()[name].to_vec();
+    let len = intact.len();
     assert!(len > 3 * 65_536, "several blocks");
     let flips = (0..len).step_by(1_777).chain([0, 8, 12, 16, 65_535, 65_536, len - 1]);
     let mut cases: Vec<Vec<u8>> = flips
-        .map(|at| {
-            let mut flipped = whole.clone();
-            flipped[at] ^= 1;
+        .map(|offset| {
+            let mut flipped = intact.clone();
+            flipped[offset] ^= 1;
             flipped
         })
         .collect();
-    cases.extend([0, 1, 4, 5, 65_536, 2 * 65_536, len - 1].map(|at| whole[..at].to_vec()));
-    let swapped = [&whole[..65_536], &whole[131_072..196_608], &whole[65_536..131_072]].concat();
-    cases.push([&swapped[..], &whole[196_608..]].concat());
-    cases.push([&whole[..], &[0; 100]].concat());
+    cases.extend([0, 1, 4, 5, 65_536, 2 * 65_536, len - 1].map(|offset| intact[..offset].to_vec()));
+    let swapped = [&intact[..65_536], &intact[131_072..196_608], &intact[65_536..131_072]].concat();
+    cases.push([&swapped[..], &intact[196_608..]].concat());
+    cases.push([&intact[..], &[0; 100]].concat());
     for content in cases {
         disk.wipe();
         disk.overwrite(name, content.clone().into());
@@ -350,53 +354,53 @@ fn damaged_or_cut_snapshot_is_refused() {
             continue;
         };
         let target = state(&MemoryStateDisk::new());
-        fill(&target, 0..3, "at 0");
-        let refused = reopened.install(&target, &found);
-        assert!(matches!(refused, Err(Error::Damage { .. })), "{refused:?}");
-        assert_eq!(all(&target).len(), 3);
+        put_rows(&target, 0..3, "at 0");
+        let result = reopened.install(&target, &found);
+        assert!(matches!(result, Err(Error::Corruption { .. })), "{result:?}");
+        assert_eq!(all_rows(&target).len(), 3);
         assert_eq!(target.applied(), Some(bytes("at 0")));
 
         let peer = MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap();
         let bytes = content.len() as u64;
         let mut receiver = peer.receive(GROUP, info.applied.clone(), bytes).unwrap();
         receiver.append(0, content.into()).unwrap();
-        assert!(matches!(receiver.finish(), Err(Error::Damage { .. })));
+        assert!(matches!(receiver.finish(), Err(Error::Corruption { .. })));
         assert_eq!(peer.current(GROUP), None);
     }
 }
 
 #[test]
-fn damaged_block_is_not_handed_to_a_peer() {
+fn read_chunk_fails_on_corrupt_block() {
     let disk = MemorySnapshotDisk::new();
     let snapshots = MemorySnapshots::open(&disk).unwrap();
     let source = state(&MemoryStateDisk::new());
-    fill(&source, 0..120, "at 1");
+    put_rows(&source, 0..120, "at 1");
     write(&snapshots, &source);
     let mut content = disk.files()["2-1.snapshot"].to_vec();
     content[70_000] ^= 1;
     disk.overwrite("2-1.snapshot", content.into());
     let snapshots = MemorySnapshots::open(&disk).unwrap();
     let info = snapshots.current(GROUP).unwrap();
-    assert!(matches!(snapshots.verify(&info), Err(Error::Damage { offset: 65_536, .. })));
+    assert!(matches!(snapshots.verify(&info), Err(Error::Corruption { offset: 65_536, .. })));
     assert_eq!(snapshots.read_chunk(&info, 0, 65_536).unwrap().len(), 65_536);
-    let refused = snapshots.read_chunk(&info, 60_000, 6_000);
-    assert!(matches!(refused, Err(Error::Damage { offset: 65_536, .. })), "{refused:?}");
+    let result = snapshots.read_chunk(&info, 60_000, 6_000);
+    assert!(matches!(result, Err(Error::Corruption { offset: 65_536, .. })), "{result:?}");
     assert_eq!(snapshots.read_chunk(&info, 131_072, 10).unwrap().len(), 10);
 }
 
 #[test]
-fn snapshot_that_is_not_what_was_announced_is_refused() {
+fn received_snapshot_with_mismatched_metadata_is_rejected() {
     let peer = MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap();
     let source = state(&MemoryStateDisk::new());
-    fill(&source, 0..20, "at 1");
+    put_rows(&source, 0..20, "at 1");
     let info = write(&peer, &source);
     let content = peer.read_chunk(&info, 0, usize::MAX).unwrap();
-    for Medium { snapshots, .. } in media() {
-        let receive = |group, applied, bytes| snapshots.receive(group, bytes_of(applied), bytes);
+    for TestBackend { snapshots, .. } in backends() {
+        let receive = |group, applied, bytes| snapshots.receive(group, to_bytes(applied), bytes);
         for (group, applied) in [(GroupId(3), "at 1"), (GROUP, "at 2")] {
             let mut receiver = receive(group, applied, info.bytes).unwrap();
             receiver.append(0, content.clone()).unwrap();
-            assert!(matches!(receiver.finish(), Err(Error::Damage { .. })));
+            assert!(matches!(receiver.finish(), Err(Error::Corruption { .. })));
         }
         let mut short = receive(GROUP, "at 1", info.bytes + 1).unwrap();
         short.append(0, content.clone()).unwrap();
@@ -409,27 +413,27 @@ fn snapshot_that_is_not_what_was_announced_is_refused() {
     }
 }
 
-fn bytes_of(text: &str) -> Bytes {
+fn to_bytes(text: &str) -> Bytes {
     bytes(text)
 }
 
 #[test]
-fn removed_snapshot_is_gone_from_the_disk_too() {
+fn remove_deletes_snapshot_file() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = FileSnapshots::open(dir.path()).unwrap();
     let source = state(&MemoryStateDisk::new());
-    fill(&source, 0..20, "at 1");
+    put_rows(&source, 0..20, "at 1");
     let info = write(&snapshots, &source);
     snapshots.verify(&info).unwrap();
     snapshots.remove(GROUP);
     assert_eq!(snapshots.current(GROUP), None);
-    assert!(matches!(snapshots.verify(&info), Err(Error::SnapshotGone)));
+    assert!(matches!(snapshots.verify(&info), Err(Error::SnapshotSuperseded)));
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
 /// The layout, byte by byte, as docs/reference/snapshot-format.md shows it.
 #[test]
-fn layout_stays() {
+fn format_matches_documentation() {
     let disk = MemorySnapshotDisk::new();
     let snapshots = MemorySnapshots::open(&disk).unwrap();
     let source = state(&MemoryStateDisk::new());

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 
-use crate::{Error, Frozen, GroupId, GroupState, Health, ScrubStep};
+use crate::{Error, GroupId, GroupState, PendingCheckpoint, ScrubStep, StoreHealth};
 
 /// The most bytes one [`SnapshotStore::read_chunk`] answers: a few frames of the bulk connection.
-pub const CHUNK_BYTES_MAX: usize = 4 * 1024 * 1024;
+pub const MAX_SNAPSHOT_CHUNK_BYTES: usize = 4 * 1024 * 1024;
 
 /// One complete snapshot on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,12 +28,12 @@ pub trait SnapshotStore: Send + Sync + 'static {
     /// Commits `frozen`, then writes the group's rows as of exactly that position into a new file,
     /// which becomes the current one once it is durable; the one before is removed. Meanwhile
     /// nothing of this group can be frozen. A failure leaves the current one as it was.
-    fn write(&self, state: &GroupState, frozen: Frozen) -> Result<SnapshotInfo, Error>;
+    fn write(&self, state: &GroupState, frozen: PendingCheckpoint) -> Result<SnapshotInfo, Error>;
 
-    /// Reads up to `len` bytes at `offset`, at most [`CHUNK_BYTES_MAX`]; none at the end. Blocks
+    /// Reads up to `len` bytes at `offset`, at most [`MAX_SNAPSHOT_CHUNK_BYTES`]; none at the end. Blocks
     /// are verified. A snapshot that somebody is in the middle of reading stays readable when it
     /// is replaced, until it is read to its end, or is not read while it is replaced several times
-    /// more, or the one that replaced it is read as well; else an [`Error::SnapshotGone`].
+    /// more, or the one that replaced it is read as well; else an [`Error::SnapshotSuperseded`].
     fn read_chunk(&self, info: &SnapshotInfo, offset: u64, len: usize) -> Result<Bytes, Error>;
 
     /// Starts to receive a peer's snapshot of `bytes` bytes.
@@ -52,7 +52,7 @@ pub trait SnapshotStore: Send + Sync + 'static {
     /// Verifies every byte of a snapshot.
     fn verify(&self, info: &SnapshotInfo) -> Result<(), Error>;
 
-    /// Verifies the blocks from `offset` on, about `len` bytes and at most [`CHUNK_BYTES_MAX`], as
+    /// Verifies the blocks from `offset` on, about `len` bytes and at most [`MAX_SNAPSHOT_CHUNK_BYTES`], as
     /// they are on the disk; the next step goes on behind what it read.
     fn scrub(&self, info: &SnapshotInfo, offset: u64, len: usize) -> Result<ScrubStep, Error>;
 
@@ -60,8 +60,8 @@ pub trait SnapshotStore: Send + Sync + 'static {
     fn remove(&self, group: GroupId);
 
     /// Whether the disk still takes snapshots: not after a write or sync of one failed.
-    fn health(&self) -> Health {
-        Health::Sound
+    fn health(&self) -> StoreHealth {
+        StoreHealth::Healthy
     }
 }
 
@@ -75,7 +75,7 @@ pub trait SnapshotReceiver: Send {
     fn append(&mut self, offset: u64, chunk: Bytes) -> Result<(), Error>;
 
     /// Verifies what arrived and makes it durable and the group's current snapshot. Answers
-    /// [`Error::SnapshotGone`] where the storage key it was sealed with went meanwhile: receive it
+    /// [`Error::SnapshotSuperseded`] where the storage key it was sealed with went meanwhile: receive it
     /// again.
     fn finish(self: Box<Self>) -> Result<SnapshotInfo, Error>;
 }

@@ -5,28 +5,28 @@ use std::{path::Path, sync::Arc};
 use bytes::Bytes;
 
 use super::*;
-use crate::{Error, Health};
+use crate::{Error, StoreHealth};
 
 /// A store that can be closed and opened again.
-pub(crate) trait Disk {
+pub(crate) trait TestDisk {
     fn open(&self) -> Arc<dyn StateStore>;
 }
 
-impl Disk for MemoryStateDisk {
+impl TestDisk for MemoryStateDisk {
     fn open(&self) -> Arc<dyn StateStore> {
         Arc::new(MemoryStore::open(self))
     }
 }
 
-impl Disk for tempfile::TempDir {
+impl TestDisk for tempfile::TempDir {
     fn open(&self) -> Arc<dyn StateStore> {
         Arc::new(open_sled(&self.path().join("state")))
     }
 }
 
 pub(crate) fn open_sled(dir: &Path) -> SledStore {
-    let (store, opened) = SledStore::open(dir, SledConfig::default()).unwrap();
-    assert_eq!(opened, StateOpen::Opened);
+    let (store, outcome) = SledStore::open(dir, SledConfig::default()).unwrap();
+    assert_eq!(outcome, StateOpenOutcome::Opened);
     store
 }
 
@@ -42,7 +42,7 @@ fn row(key: &str, value: &str) -> (Bytes, Bytes) {
     (bytes(key), bytes(value))
 }
 
-fn committed_rows_are_read_in_order(disk: &dyn Disk) {
+fn committed_rows_are_read_in_order(disk: &dyn TestDisk) {
     let store = disk.open();
     store.commit(vec![put("k2", "b"), put("k1", "a"), put("k3", "c"), put("l", "d")]).unwrap();
     assert_eq!(store.get(b"k1").unwrap(), Some(bytes("a")));
@@ -53,7 +53,7 @@ fn committed_rows_are_read_in_order(disk: &dyn Disk) {
     assert_eq!(store.scan(b"k", b"z", 0).unwrap(), []);
 }
 
-fn last_change_of_a_key_in_a_batch_wins(disk: &dyn Disk) {
+fn last_write_to_key_in_batch_wins(disk: &dyn TestDisk) {
     let store = disk.open();
     store.commit(vec![put("k", "a"), (bytes("k"), None), put("k", "b")]).unwrap();
     assert_eq!(store.get(b"k").unwrap(), Some(bytes("b")));
@@ -61,7 +61,7 @@ fn last_change_of_a_key_in_a_batch_wins(disk: &dyn Disk) {
     assert_eq!(store.get(b"k").unwrap(), None);
 }
 
-fn committed_rows_outlive_the_store(disk: &dyn Disk) {
+fn committed_rows_survive_reopen(disk: &dyn TestDisk) {
     let store = disk.open();
     store.commit(vec![put("k1", "a"), put("k2", "")]).unwrap();
     store.commit(vec![(bytes("k1"), None), put("k3", "c")]).unwrap();
@@ -70,26 +70,26 @@ fn committed_rows_outlive_the_store(disk: &dyn Disk) {
     assert_eq!(store.scan(b"k", b"l", 9).unwrap(), [row("k2", ""), row("k3", "c")]);
 }
 
-fn bounds_are_enforced(disk: &dyn Disk) {
+fn size_limits_are_enforced(disk: &dyn TestDisk) {
     let store = disk.open();
-    let value = Bytes::from(vec![7; VALUE_BYTES_MAX]);
+    let value = Bytes::from(vec![7; MAX_VALUE_BYTES]);
     store.commit(vec![(bytes("k"), Some(value.clone()))]).unwrap();
     assert_eq!(store.get(b"k").unwrap(), Some(value));
     let too_large = [
-        (bytes("k"), Some(Bytes::from(vec![7; VALUE_BYTES_MAX + 1]))),
-        (Bytes::from(vec![7; KEY_BYTES_MAX + 1]), None),
+        (bytes("k"), Some(Bytes::from(vec![7; MAX_VALUE_BYTES + 1]))),
+        (Bytes::from(vec![7; MAX_KEY_BYTES + 1]), None),
     ];
     for change in too_large {
-        let refused = store.commit(vec![put("other", "x"), change]);
-        assert!(matches!(refused, Err(Error::TooLarge { .. })), "{refused:?}");
+        let result = store.commit(vec![put("other", "x"), change]);
+        assert!(matches!(result, Err(Error::TooLarge { .. })), "{result:?}");
     }
-    let value = Bytes::from(vec![7; VALUE_BYTES_MAX]);
-    let rows = BATCH_BYTES_MAX / VALUE_BYTES_MAX;
+    let value = Bytes::from(vec![7; MAX_VALUE_BYTES]);
+    let rows = MAX_BATCH_BYTES / MAX_VALUE_BYTES;
     let batch = (0..=rows).map(|row| (bytes(&format!("{row}")), Some(value.clone()))).collect();
     assert!(matches!(store.commit(batch), Err(Error::TooLarge { .. })));
     assert_eq!(store.get(b"other").unwrap(), None);
-    assert!(matches!(store.health(), Health::Sound));
-    assert!(store.disk_bytes() >= VALUE_BYTES_MAX as u64);
+    assert!(matches!(store.health(), StoreHealth::Healthy));
+    assert!(store.disk_bytes() >= MAX_VALUE_BYTES as u64);
 }
 
 macro_rules! contract {
@@ -111,7 +111,7 @@ macro_rules! contract {
 
 contract!(
     committed_rows_are_read_in_order,
-    last_change_of_a_key_in_a_batch_wins,
-    committed_rows_outlive_the_store,
-    bounds_are_enforced,
+    last_write_to_key_in_batch_wins,
+    committed_rows_survive_reopen,
+    size_limits_are_enforced,
 );

@@ -10,14 +10,14 @@ use smallvec::SmallVec;
 
 /// What the rows' hashes are keyed with: no secret, only another function than any other use of
 /// BLAKE3.
-const KEY: &[u8; 32] = b"heliograph storage rows digest 1";
+const HASH_KEY: &[u8; 32] = b"heliograph storage rows digest 1";
 /// A row that is hashed in one go: a hasher is two kilobytes of tables to be set up, and most rows are small.
-const WHOLE_BYTES_MAX: usize = 512;
+const MAX_ONE_SHOT_HASH_BYTES: usize = 512;
 
 /// The digest of a set of rows, and how many there are.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Digest {
-    rows: u64,
+    row_count: u64,
     sum: u128,
 }
 
@@ -27,18 +27,18 @@ impl Digest {
 
     /// Takes a row in.
     pub(crate) fn add(&mut self, key: &[u8], value: &[u8]) {
-        self.rows = self.rows.wrapping_add(1);
+        self.row_count = self.row_count.wrapping_add(1);
         self.sum = self.sum.wrapping_add(hash(key, value));
     }
 
     /// Takes a row out that was taken in.
     pub(crate) fn remove(&mut self, key: &[u8], value: &[u8]) {
-        self.rows = self.rows.wrapping_sub(1);
+        self.row_count = self.row_count.wrapping_sub(1);
         self.sum = self.sum.wrapping_sub(hash(key, value));
     }
 
     /// Replaces what stood at `key`.
-    pub(crate) fn change(&mut self, key: &[u8], old: Option<&Bytes>, new: Option<&Bytes>) {
+    pub(crate) fn update(&mut self, key: &[u8], old: Option<&Bytes>, new: Option<&Bytes>) {
         if let Some(old) = old {
             self.remove(key, old);
         }
@@ -54,26 +54,26 @@ impl Digest {
 
     /// Appends the digest: the rows (u64) and the sum (u128), big-endian.
     pub(crate) fn encode(&self, out: &mut BytesMut) {
-        out.put_u64(self.rows);
+        out.put_u64(self.row_count);
         out.put_u128(self.sum);
     }
 
     /// Reads a digest.
     pub(crate) fn decode(bytes: &[u8; Self::BYTES]) -> Self {
         let mut bytes = &bytes[..];
-        Self { rows: bytes.get_u64(), sum: bytes.get_u128() }
+        Self { row_count: bytes.get_u64(), sum: bytes.get_u128() }
     }
 }
 
 fn hash(key: &[u8], value: &[u8]) -> u128 {
     // The key's length comes first, so that no two rows are the same bytes.
     let length = (key.len() as u32).to_be_bytes();
-    let mut row = SmallVec::<[u8; WHOLE_BYTES_MAX]>::new();
-    let hash = if length.len() + key.len() + value.len() <= WHOLE_BYTES_MAX {
+    let mut row = SmallVec::<[u8; MAX_ONE_SHOT_HASH_BYTES]>::new();
+    let hash = if length.len() + key.len() + value.len() <= MAX_ONE_SHOT_HASH_BYTES {
         [&length, key, value].into_iter().for_each(|part| row.extend_from_slice(part));
-        blake3::keyed_hash(KEY, &row)
+        blake3::keyed_hash(HASH_KEY, &row)
     } else {
-        blake3::Hasher::new_keyed(KEY).update(&length).update(key).update(value).finalize()
+        blake3::Hasher::new_keyed(HASH_KEY).update(&length).update(key).update(value).finalize()
     };
     u128::from_be_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"))
 }
@@ -82,7 +82,7 @@ fn hash(key: &[u8], value: &[u8]) -> u128 {
 mod tests {
     use super::*;
 
-    fn of(rows: &[(&str, &str)]) -> Digest {
+    fn digest_of(rows: &[(&str, &str)]) -> Digest {
         let mut digest = Digest::default();
         for (key, value) in rows {
             digest.add(key.as_bytes(), value.as_bytes());
@@ -91,42 +91,42 @@ mod tests {
     }
 
     #[test]
-    fn order_does_not_count_and_everything_else_does() {
-        let rows = of(&[("a", "1"), ("b", "2")]);
-        assert_eq!(rows, of(&[("b", "2"), ("a", "1")]));
+    fn digest_depends_on_content_but_not_order() {
+        let rows = digest_of(&[("a", "1"), ("b", "2")]);
+        assert_eq!(rows, digest_of(&[("b", "2"), ("a", "1")]));
         for other in [
-            of(&[("a", "1")]),
-            of(&[("a", "1"), ("b", "1")]),
-            of(&[("a", "2"), ("b", "1")]),
-            of(&[("a1", ""), ("b", "2")]),
-            of(&[("a", "1"), ("b", "2"), ("", "")]),
-            of(&[]),
+            digest_of(&[("a", "1")]),
+            digest_of(&[("a", "1"), ("b", "1")]),
+            digest_of(&[("a", "2"), ("b", "1")]),
+            digest_of(&[("a1", ""), ("b", "2")]),
+            digest_of(&[("a", "1"), ("b", "2"), ("", "")]),
+            digest_of(&[]),
         ] {
             assert_ne!(rows, other);
         }
     }
 
     #[test]
-    fn changes_leave_the_digest_of_what_is_there() {
+    fn incremental_updates_match_recomputed_digest() {
         let (old, new) = (Bytes::from_static(b"1"), Bytes::from_static(b"3"));
-        let mut digest = of(&[("a", "1"), ("b", "2")]);
-        digest.change(b"a", Some(&old), Some(&new));
-        digest.change(b"b", Some(&Bytes::from_static(b"2")), None);
-        digest.change(b"c", None, Some(&new));
-        assert_eq!(digest, of(&[("c", "3"), ("a", "3")]));
+        let mut digest = digest_of(&[("a", "1"), ("b", "2")]);
+        digest.update(b"a", Some(&old), Some(&new));
+        digest.update(b"b", Some(&Bytes::from_static(b"2")), None);
+        digest.update(b"c", None, Some(&new));
+        assert_eq!(digest, digest_of(&[("c", "3"), ("a", "3")]));
     }
 
     #[test]
-    fn encoding_round_trips_and_keeps_its_bytes() {
-        let digest = of(&[("a", "1"), ("b", "2")]);
+    fn encoding_round_trips_and_is_stable() {
+        let digest = digest_of(&[("a", "1"), ("b", "2")]);
         let mut out = BytesMut::new();
         digest.encode(&mut out);
         assert_eq!(out[..8], 2_u64.to_be_bytes());
         assert_eq!(Digest::decode(out[..].try_into().unwrap()), digest);
-        for value in [&b"1"[..], &[7; WHOLE_BYTES_MAX]] {
-            let (mut hasher, mut written) = (blake3::Hasher::new_keyed(KEY), [0; 16]);
-            hasher.update(b"\0\0\0\x01a").update(value).finalize_xof().fill(&mut written);
-            assert_eq!(hash(b"a", value).to_be_bytes(), written, "as release 0.2.0 has it");
+        for value in [&b"1"[..], &[7; MAX_ONE_SHOT_HASH_BYTES]] {
+            let (mut hasher, mut expected) = (blake3::Hasher::new_keyed(HASH_KEY), [0; 16]);
+            hasher.update(b"\0\0\0\x01a").update(value).finalize_xof().fill(&mut expected);
+            assert_eq!(hash(b"a", value).to_be_bytes(), expected, "as release 0.2.0 has it");
         }
         let sum = hash(b"a", b"1").wrapping_add(hash(b"b", b"2"));
         assert_eq!(out[8..], sum.to_be_bytes());

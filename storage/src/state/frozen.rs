@@ -7,44 +7,44 @@ use std::sync::{
 
 use bytes::Bytes;
 
-use super::layer::Layer;
+use super::layer::Memtable;
 
 /// A layer that takes no more changes, with the applied position it belongs to.
 #[derive(Debug)]
-pub(super) struct FrozenLayer {
-    pub(super) layer: Layer,
+pub(super) struct FrozenMemtable {
+    pub(super) memtable: Memtable,
     pub(super) applied: Option<Bytes>,
-    /// Whether a [`Frozen`] for this layer is out.
-    pub(super) claimed: AtomicBool,
+    /// Whether a [`PendingCheckpoint`] for this layer is out.
+    pub(super) is_claimed: AtomicBool,
 }
 
-/// The right to commit a frozen layer, from `GroupWrite::freeze`. Dropped without a commit, the
+/// The right to commit a frozen layer, from `GroupWriteGuard::freeze`. Dropped without a commit, the
 /// layer stays readable and the next freeze hands it out again.
 #[derive(Debug)]
-pub struct Frozen {
-    pub(super) layer: Arc<FrozenLayer>,
+pub struct PendingCheckpoint {
+    pub(super) inner: Arc<FrozenMemtable>,
 }
 
-impl Frozen {
+impl PendingCheckpoint {
     /// Claims the layer, unless it is claimed.
-    pub(super) fn claim(layer: &Arc<FrozenLayer>) -> Option<Self> {
-        let was_claimed = layer.claimed.swap(true, Ordering::AcqRel);
-        (!was_claimed).then(|| Self { layer: layer.clone() })
+    pub(super) fn try_claim(memtable: &Arc<FrozenMemtable>) -> Option<Self> {
+        let was_claimed = memtable.is_claimed.swap(true, Ordering::AcqRel);
+        (!was_claimed).then(|| Self { inner: memtable.clone() })
     }
 
     /// The applied position the layer belongs to.
     pub fn applied(&self) -> Option<Bytes> {
-        self.layer.applied.clone()
+        self.inner.applied.clone()
     }
 
     /// How many rows it changes.
-    pub fn rows(&self) -> usize {
-        self.layer.layer.changes().len()
+    pub fn row_count(&self) -> usize {
+        self.inner.memtable.changes().len()
     }
 }
 
-impl Drop for Frozen {
+impl Drop for PendingCheckpoint {
     fn drop(&mut self) {
-        self.layer.claimed.store(false, Ordering::Release);
+        self.inner.is_claimed.store(false, Ordering::Release);
     }
 }

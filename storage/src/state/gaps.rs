@@ -8,38 +8,39 @@ use std::{collections::BTreeMap, ops::Bound};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::keys::KeyRange;
+use super::keys::StoreKeyRange;
 
 /// Gaps of one group: two for each of some hundred entities in demand, and about 100 KiB.
-const GAPS_MAX: usize = 384;
+const MAX_ENTRIES: usize = 384;
 
 /// See the module. They hold until the frozen layer is dropped: what a commit puts into them meanwhile, that layer has too.
 #[derive(Default)]
-pub(super) struct Gaps(Mutex<BTreeMap<Bytes, Bytes>>);
+pub(super) struct NegativeCache(Mutex<BTreeMap<Bytes, Bytes>>);
 
-impl Gaps {
+impl NegativeCache {
     /// Whether the store is known to have no row at `key`.
-    pub(super) fn contain(&self, key: &[u8]) -> bool {
-        self.is_within(key, |end| key < end)
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
+        self.matches_gap(key, |end| key < end)
     }
 
     /// The same of all `from <= key < to`.
-    pub(super) fn cover(&self, from: &[u8], to: &[u8]) -> bool {
-        self.is_within(from, |end| to <= end)
+    pub(super) fn contains_range(&self, from: &[u8], to: &[u8]) -> bool {
+        self.matches_gap(from, |end| to <= end)
     }
 
     /// Notes what the store has said.
-    pub(super) fn note(&self, gap: KeyRange) {
+    pub(super) fn insert(&self, gap: StoreKeyRange) {
         let mut gaps = self.0.lock();
-        if gaps.len() == GAPS_MAX {
+        if gaps.len() == MAX_ENTRIES {
             gaps.clear();
         }
         gaps.insert(gap.from, gap.to);
     }
 
-    fn is_within(&self, from: &[u8], reaches: impl FnOnce(&[u8]) -> bool) -> bool {
+    fn matches_gap(&self, from: &[u8], accepts_end: impl FnOnce(&[u8]) -> bool) -> bool {
         let gaps = self.0.lock();
-        let last = gaps.range::<[u8], _>((Bound::Unbounded, Bound::Included(from))).next_back();
-        last.is_some_and(|(_, end)| reaches(end))
+        let preceding =
+            gaps.range::<[u8], _>((Bound::Unbounded, Bound::Included(from))).next_back();
+        preceding.is_some_and(|(_, end)| accepts_end(end))
     }
 }

@@ -14,31 +14,31 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::{
     digest::Digest,
-    frozen::Frozen,
-    gaps::Gaps,
-    group_rows::{GroupRead, GroupWrite},
-    keys::{Generation, GroupRow, KeyRange, PREFIX_BYTES, successor},
-    layer::Layer,
-    layers::Layers,
+    frozen::PendingCheckpoint,
+    gaps::NegativeCache,
+    group_rows::{GroupReadGuard, GroupWriteGuard},
+    keys::{Generation, GroupMetaRow, PREFIX_BYTES, StoreKeyRange, successor},
+    layer::Memtable,
+    layers::MemtableSet,
     scrub::RowScrub,
     store::StateStore,
-    verify::digest_damage,
+    verify::digest_mismatch_error,
 };
 use crate::{Error, GroupId, ScrubStep, metrics};
 
 /// Rows of a replaced generation that one checkpoint deletes beside its own changes: little enough
 /// not to be noticed, and a million are gone after some thousand checkpoints.
-const SWEEP_ROWS: usize = 512;
+const SWEEP_BATCH_ROWS: usize = 512;
 
 /// The batch in which a snapshot's rows are loaded: large enough that a sync per batch costs
 /// little, small enough to hold in memory for every group at once.
 const INSTALL_BATCH_BYTES: usize = 4 * 1024 * 1024;
 
 /// Rows looked up at once for the digest: 256 of 64 KiB are 16 MiB.
-const ACCOUNT_ROWS: usize = 256;
+const DIGEST_BATCH_ROWS: usize = 256;
 
 /// Rows deleted a batch when an install clears the generation it is about to fill.
-const CLEAR_ROWS: usize = 4096;
+const CLEAR_BATCH_ROWS: usize = 4096;
 
 /// The rows of one Raft group. Cloning shares them.
 #[derive(Clone)]
@@ -49,18 +49,18 @@ pub struct GroupState {
 pub(super) struct Inner {
     pub(super) group: GroupId,
     pub(super) store: Arc<dyn StateStore>,
-    pub(super) layers: RwLock<Layers>,
+    pub(super) memtables: RwLock<MemtableSet>,
     /// Held through each commit, snapshot and install, which so follow one another.
-    pub(super) committed: Mutex<Committed>,
+    pub(super) committed: Mutex<CommittedState>,
     /// How many of the group's records the log was last said to hold durably.
     log_records: AtomicU64,
 }
 
 /// What is known of the rows in the store.
 #[derive(Debug, Default)]
-pub(super) struct Committed {
+pub(super) struct CommittedState {
     /// The ranges of replaced generations that are still to be deleted.
-    stale: Vec<KeyRange>,
+    stale_ranges: Vec<StoreKeyRange>,
     /// Of the rows of the generation that counts.
     pub(super) digest: Digest,
     /// The scrub under way.
@@ -73,29 +73,30 @@ impl GroupState {
     /// # Panics
     /// If the group's number does not fit 20 bits.
     pub fn open(store: Arc<dyn StateStore>, group: GroupId) -> Result<Self, Error> {
-        let row = match store.get(&GroupRow::key(group))? {
-            Some(row) => GroupRow::decode(group, &row)?,
-            None => GroupRow::empty(Generation::first(group)),
+        let row = match store.get(&GroupMetaRow::key(group))? {
+            Some(row) => GroupMetaRow::decode(group, &row)?,
+            None => GroupMetaRow::empty(Generation::first(group)),
         };
-        let mut stale = Vec::new();
-        for range in row.generation.others() {
+        let mut stale_ranges = Vec::new();
+        for range in row.generation.other_ranges() {
             if !store.keys(&range.from, &range.to, 1)?.is_empty() {
-                stale.push(range);
+                stale_ranges.push(range);
             }
         }
-        let layers = Layers {
-            active: Layer::default(),
+        let memtables = MemtableSet {
+            active: Memtable::default(),
             frozen: None,
-            gaps: Gaps::default(),
+            negative_cache: NegativeCache::default(),
             generation: row.generation,
             applied: row.applied.clone(),
             durable_applied: row.applied,
-            held: false,
+            is_pinned: false,
         };
-        let layers = RwLock::new(layers);
-        let committed = Mutex::new(Committed { stale, digest: row.digest, scrub: None });
+        let memtables = RwLock::new(memtables);
+        let committed =
+            Mutex::new(CommittedState { stale_ranges, digest: row.digest, scrub: None });
         let log_records = AtomicU64::new(row.log_records);
-        Ok(Self { inner: Arc::new(Inner { group, store, layers, committed, log_records }) })
+        Ok(Self { inner: Arc::new(Inner { group, store, memtables, committed, log_records }) })
     }
 
     /// The group these rows belong to.
@@ -105,12 +106,12 @@ impl GroupState {
 
     /// The newest applied position, the overlay included.
     pub fn applied(&self) -> Option<Bytes> {
-        self.inner.layers.read().applied.clone()
+        self.inner.memtables.read().applied.clone()
     }
 
     /// The applied position that the last checkpoint noted: where replay starts after a crash.
     pub fn durable_applied(&self) -> Option<Bytes> {
-        self.inner.layers.read().durable_applied.clone()
+        self.inner.memtables.read().durable_applied.clone()
     }
 
     /// Returns the applied position of the last checkpoint and a digest of the rows at that
@@ -121,13 +122,13 @@ impl GroupState {
     }
 
     /// Reads the rows; writes and checkpoints wait while the guard lives.
-    pub fn read(&self) -> GroupRead<'_> {
-        GroupRead::new(&*self.inner.store, self.inner.layers.read())
+    pub fn read(&self) -> GroupReadGuard<'_> {
+        GroupReadGuard::new(&*self.inner.store, self.inner.memtables.read())
     }
 
     /// Writes the rows; reads wait while the guard lives.
-    pub fn write(&self) -> GroupWrite<'_> {
-        GroupWrite::new(&*self.inner.store, self.inner.layers.write())
+    pub fn write(&self) -> GroupWriteGuard<'_> {
+        GroupWriteGuard::new(&*self.inner.store, self.inner.memtables.write())
     }
 
     /// Writes the net change of a frozen layer and its applied position in one batch, then drops
@@ -135,23 +136,23 @@ impl GroupState {
     /// dropped without a write.
     ///
     /// After an error the store is fail-safe and the layer stays readable.
-    pub fn commit(&self, frozen: Frozen) -> Result<(), Error> {
+    pub fn commit(&self, frozen: PendingCheckpoint) -> Result<(), Error> {
         let mut committed = self.inner.committed.lock();
         self.commit_locked(&frozen, &mut committed)
     }
 
-    /// Notes how many records of this group the log holds durably (`LogStore::durable_records`). The next
+    /// Notes how many records of this group the log holds durably (`LogStore::durable_record_count`). The next
     /// commit saves it; a log that holds less at a later start has lost something.
-    pub fn note_log_records(&self, records: u64) {
+    pub fn set_log_records(&self, records: u64) {
         self.inner.log_records.store(records, Ordering::Relaxed);
     }
 
     /// The memory that changes not yet in the store take. The owner checkpoints when it exceeds
     /// its bound.
-    pub fn overlay_bytes(&self) -> usize {
-        let layers = self.inner.layers.read();
-        let frozen = layers.frozen.as_ref().map_or(0, |frozen| frozen.layer.bytes());
-        layers.active.bytes() + frozen
+    pub fn memtable_bytes(&self) -> usize {
+        let memtables = self.inner.memtables.read();
+        let frozen = memtables.frozen.as_ref().map_or(0, |frozen| frozen.memtable.bytes());
+        memtables.active.bytes() + frozen
     }
 
     /// Deletes some rows of generations that a snapshot has replaced; `true` where none are left.
@@ -159,14 +160,14 @@ impl GroupState {
     pub fn sweep(&self) -> Result<bool, Error> {
         let mut committed = self.inner.committed.lock();
         let mut batch = Vec::new();
-        let swept = self.sweep_into(&mut batch, &committed.stale)?;
+        let is_range_swept = self.add_sweep_deletes(&mut batch, &committed.stale_ranges)?;
         if !batch.is_empty() {
             self.inner.store.commit(batch)?;
         }
-        if swept {
-            committed.stale.pop();
+        if is_range_swept {
+            committed.stale_ranges.pop();
         }
-        Ok(committed.stale.is_empty())
+        Ok(committed.stale_ranges.is_empty())
     }
 
     /// Deletes the group's rows, damaged ones too, and its applied position, for a replica that
@@ -174,9 +175,9 @@ impl GroupState {
     /// open and erase go on.
     pub fn erase(&self) -> Result<(), Error> {
         let mut committed = self.inner.committed.lock();
-        self.inner.layers.write().held = true;
+        self.inner.memtables.write().is_pinned = true;
         let result = self.erase_locked(&mut committed);
-        self.inner.layers.write().held = false;
+        self.inner.memtables.write().is_pinned = false;
         result
     }
 
@@ -185,87 +186,91 @@ impl GroupState {
     /// meanwhile. Begins anew after its end, after an error, and where a snapshot was installed.
     ///
     /// # Errors
-    /// [`Error::Damage`] where the rows are not those of the last checkpoint: the store has given up.
-    pub fn scrub(&self, rows_max: usize) -> Result<ScrubStep, Error> {
+    /// [`Error::Corruption`] where the rows are not those of the last checkpoint: the store has given up.
+    pub fn scrub(&self, max_rows: usize) -> Result<ScrubStep, Error> {
         let mut committed = self.inner.committed.lock();
-        let generation = self.inner.layers.read().generation;
+        let generation = self.inner.memtables.read().generation;
         let mut scrub = committed.scrub.take().unwrap_or_default();
-        let from = generation.key(scrub.next());
-        let rows = self.inner.store.scan(&from, &generation.range().to, rows_max)?;
-        let bytes = scrub.take(&rows);
-        if rows.len() == rows_max {
+        let from = generation.key(scrub.next_key());
+        let rows = self.inner.store.scan(&from, &generation.range().to, max_rows)?;
+        let bytes = scrub.add_rows(&rows);
+        if rows.len() == max_rows {
             committed.scrub = Some(scrub);
             return Ok(ScrubStep { bytes, ..ScrubStep::default() });
         }
-        if scrub.read() != committed.digest {
-            let error = digest_damage(self.inner.group);
-            self.inner.store.give_up(&error);
+        if scrub.digest() != committed.digest {
+            let error = digest_mismatch_error(self.inner.group);
+            self.inner.store.mark_failed(&error);
             return Err(error);
         }
         Ok(ScrubStep { bytes, is_last: true, ..ScrubStep::default() })
     }
 
-    fn erase_locked(&self, committed: &mut Committed) -> Result<(), Error> {
-        let generation = self.inner.layers.read().generation.next();
-        self.clear(&generation.range())?;
-        self.note_log_records(0);
-        self.flip(GroupRow::empty(generation), Vec::new(), committed)?;
-        for range in std::mem::take(&mut committed.stale) {
-            self.clear(&range)?;
+    fn erase_locked(&self, committed: &mut CommittedState) -> Result<(), Error> {
+        let generation = self.inner.memtables.read().generation.next();
+        self.delete_range(&generation.range())?;
+        self.set_log_records(0);
+        self.switch_generation(GroupMetaRow::empty(generation), Vec::new(), committed)?;
+        for range in std::mem::take(&mut committed.stale_ranges) {
+            self.delete_range(&range)?;
         }
-        self.inner.store.commit(vec![(GroupRow::key(self.inner.group), None)])
+        self.inner.store.commit(vec![(GroupMetaRow::key(self.inner.group), None)])
     }
 
-    fn commit_locked(&self, frozen: &Frozen, committed: &mut Committed) -> Result<(), Error> {
+    fn commit_locked(
+        &self,
+        frozen: &PendingCheckpoint,
+        committed: &mut CommittedState,
+    ) -> Result<(), Error> {
         let generation = {
-            let layers = self.inner.layers.read();
-            let current = layers.frozen.as_ref();
-            if !current.is_some_and(|layer| Arc::ptr_eq(layer, &frozen.layer)) {
+            let memtables = self.inner.memtables.read();
+            let current = memtables.frozen.as_ref();
+            if !current.is_some_and(|memtable| Arc::ptr_eq(memtable, &frozen.inner)) {
                 return Ok(());
             }
-            layers.generation
+            memtables.generation
         };
-        let applied = frozen.layer.applied.clone();
-        let mut batch = changes(generation, &frozen.layer.layer);
+        let applied = frozen.inner.applied.clone();
+        let mut batch = build_batch(generation, &frozen.inner.memtable);
         let rows = batch.len();
         let unchanged = batch.is_empty() && applied == self.durable_applied();
-        let (digest, scrub) = self.account(&batch, committed)?;
-        let swept = self.sweep_into(&mut batch, &committed.stale)?;
+        let (digest, scrub) = self.compute_digests(&batch, committed)?;
+        let is_range_swept = self.add_sweep_deletes(&mut batch, &committed.stale_ranges)?;
         if !unchanged {
             let log_records = self.inner.log_records.load(Ordering::Relaxed);
-            let row = GroupRow { generation, digest, log_records, applied: applied.clone() };
-            batch.push((GroupRow::key(self.inner.group), Some(row.encode())));
+            let row = GroupMetaRow { generation, digest, log_records, applied: applied.clone() };
+            batch.push((GroupMetaRow::key(self.inner.group), Some(row.encode())));
         }
         if !batch.is_empty() {
             self.inner.store.commit(batch)?;
             metrics::checkpoint_committed(rows);
         }
         (committed.digest, committed.scrub) = (digest, scrub);
-        if swept {
-            committed.stale.pop();
+        if is_range_swept {
+            committed.stale_ranges.pop();
         }
-        let mut layers = self.inner.layers.write();
-        layers.drop_frozen();
-        layers.durable_applied = applied;
+        let mut memtables = self.inner.memtables.write();
+        memtables.drop_frozen();
+        memtables.durable_applied = applied;
         Ok(())
     }
 
     /// The digest, and the scrub under way, as `batch` will leave them. Reads each row that it
     /// replaces, those said to be new too: a digest must not rest on a promise.
-    fn account(
+    fn compute_digests(
         &self,
         batch: &[(Bytes, Option<Bytes>)],
-        committed: &Committed,
+        committed: &CommittedState,
     ) -> Result<(Digest, Option<RowScrub>), Error> {
         let mut digest = committed.digest;
         let mut scrub = committed.scrub.clone();
-        for rows in batch.chunks(ACCOUNT_ROWS) {
+        for rows in batch.chunks(DIGEST_BATCH_ROWS) {
             let keys: Vec<_> = rows.iter().map(|(key, _)| &key[..]).collect();
-            for ((key, new), old) in rows.iter().zip(self.inner.store.get_all(&keys)?) {
+            for ((key, new), old) in rows.iter().zip(self.inner.store.multi_get(&keys)?) {
                 let key = &key[PREFIX_BYTES..];
-                digest.change(key, old.as_ref(), new.as_ref());
+                digest.update(key, old.as_ref(), new.as_ref());
                 if let Some(scrub) = &mut scrub {
-                    scrub.change(key, old.as_ref(), new.as_ref());
+                    scrub.on_row_changed(key, old.as_ref(), new.as_ref());
                 }
             }
         }
@@ -274,52 +279,59 @@ impl GroupState {
 
     /// Adds the deletion of some rows of a replaced generation to `batch`; true where the last
     /// range is empty after it.
-    fn sweep_into(
+    fn add_sweep_deletes(
         &self,
         batch: &mut Vec<(Bytes, Option<Bytes>)>,
-        stale: &[KeyRange],
+        stale_ranges: &[StoreKeyRange],
     ) -> Result<bool, Error> {
-        let Some(range) = stale.last() else {
+        let Some(range) = stale_ranges.last() else {
             return Ok(false);
         };
-        let keys = self.inner.store.keys(&range.from, &range.to, SWEEP_ROWS)?;
-        let is_last = keys.len() < SWEEP_ROWS;
+        let keys = self.inner.store.keys(&range.from, &range.to, SWEEP_BATCH_ROWS)?;
+        let is_last = keys.len() < SWEEP_BATCH_ROWS;
         batch.extend(keys.into_iter().map(|key| (key, None)));
         Ok(is_last)
     }
 
     /// Commits `frozen` and keeps the store's rows of this group as they are until the hold is
     /// dropped: commits and installs wait, and nothing can be frozen.
-    pub(crate) fn commit_and_hold(&self, frozen: Frozen) -> Result<Hold<'_>, Error> {
+    pub(crate) fn commit_and_pin(
+        &self,
+        frozen: PendingCheckpoint,
+    ) -> Result<PinnedRows<'_>, Error> {
         let mut committed = self.inner.committed.lock();
         self.commit_locked(&frozen, &mut committed)?;
-        let mut layers = self.inner.layers.write();
-        layers.held = true;
-        let generation = layers.generation;
-        let applied = layers.durable_applied.clone();
-        drop(layers);
-        Ok(Hold { inner: &self.inner, generation, applied, committed })
+        let mut memtables = self.inner.memtables.write();
+        memtables.is_pinned = true;
+        let generation = memtables.generation;
+        let applied = memtables.durable_applied.clone();
+        drop(memtables);
+        Ok(PinnedRows { inner: &self.inner, generation, applied, committed })
     }
 
     /// Replaces all rows by those of `source`, under a new generation: readers see the old rows
     /// until one row flips. A crash before leaves the old rows, one after has the new ones.
-    pub(crate) fn replace(&self, source: &mut dyn RowSource, applied: Bytes) -> Result<(), Error> {
-        let mut committed = self.inner.committed.lock();
-        self.inner.layers.write().held = true;
-        let result = self.load(source, applied, &mut committed);
-        self.inner.layers.write().held = false;
-        result
-    }
-
-    fn load(
+    pub(crate) fn replace_rows(
         &self,
         source: &mut dyn RowSource,
         applied: Bytes,
-        committed: &mut Committed,
+    ) -> Result<(), Error> {
+        let mut committed = self.inner.committed.lock();
+        self.inner.memtables.write().is_pinned = true;
+        let result = self.load_generation(source, applied, &mut committed);
+        self.inner.memtables.write().is_pinned = false;
+        result
+    }
+
+    fn load_generation(
+        &self,
+        source: &mut dyn RowSource,
+        applied: Bytes,
+        committed: &mut CommittedState,
     ) -> Result<(), Error> {
         let store = &self.inner.store;
-        let generation = self.inner.layers.read().generation.next();
-        self.clear(&generation.range())?;
+        let generation = self.inner.memtables.read().generation.next();
+        self.delete_range(&generation.range())?;
         let mut digest = Digest::default();
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
@@ -333,33 +345,33 @@ impl GroupState {
             }
         }
         let log_records = self.inner.log_records.load(Ordering::Relaxed);
-        let row = GroupRow { generation, digest, log_records, applied: Some(applied) };
-        self.flip(row, batch, committed)
+        let row = GroupMetaRow { generation, digest, log_records, applied: Some(applied) };
+        self.switch_generation(row, batch, committed)
     }
 
     /// Makes the rows of another generation the group's, in one batch with the last of them.
-    fn flip(
+    fn switch_generation(
         &self,
-        row: GroupRow,
+        row: GroupMetaRow,
         mut batch: Vec<(Bytes, Option<Bytes>)>,
-        committed: &mut Committed,
+        committed: &mut CommittedState,
     ) -> Result<(), Error> {
-        batch.push((GroupRow::key(self.inner.group), Some(row.encode())));
+        batch.push((GroupMetaRow::key(self.inner.group), Some(row.encode())));
         self.inner.store.commit(batch)?;
-        let stale = row.generation.others();
-        *committed = Committed { stale, digest: row.digest, scrub: None };
-        let mut layers = self.inner.layers.write();
-        layers.generation = row.generation;
-        layers.active = Layer::default();
-        layers.drop_frozen();
-        layers.applied = row.applied.clone();
-        layers.durable_applied = row.applied;
+        let stale_ranges = row.generation.other_ranges();
+        *committed = CommittedState { stale_ranges, digest: row.digest, scrub: None };
+        let mut memtables = self.inner.memtables.write();
+        memtables.generation = row.generation;
+        memtables.active = Memtable::default();
+        memtables.drop_frozen();
+        memtables.applied = row.applied.clone();
+        memtables.durable_applied = row.applied;
         Ok(())
     }
 
-    fn clear(&self, range: &KeyRange) -> Result<(), Error> {
+    fn delete_range(&self, range: &StoreKeyRange) -> Result<(), Error> {
         loop {
-            let keys = self.inner.store.keys(&range.from, &range.to, CLEAR_ROWS)?;
+            let keys = self.inner.store.keys(&range.from, &range.to, CLEAR_BATCH_ROWS)?;
             if keys.is_empty() {
                 return Ok(());
             }
@@ -369,11 +381,11 @@ impl GroupState {
 }
 
 /// The layer's changes as the store takes them; all keys share one allocation.
-fn changes(generation: Generation, layer: &Layer) -> Vec<(Bytes, Option<Bytes>)> {
-    let key_bytes = layer.changes().keys().map(|key| PREFIX_BYTES + key.len()).sum();
+fn build_batch(generation: Generation, memtable: &Memtable) -> Vec<(Bytes, Option<Bytes>)> {
+    let key_bytes = memtable.changes().keys().map(|key| PREFIX_BYTES + key.len()).sum();
     let mut keys = BytesMut::with_capacity(key_bytes);
-    let mut batch = Vec::with_capacity(layer.changes().len() + 1);
-    for (key, change) in layer.changes() {
+    let mut batch = Vec::with_capacity(memtable.changes().len() + 1);
+    for (key, change) in memtable.changes() {
         generation.put_key(key, &mut keys);
         batch.push((keys.split().freeze(), change.value().cloned()));
     }
@@ -387,26 +399,26 @@ pub(crate) trait RowSource {
 }
 
 /// A group's rows in the store, standing still.
-pub(crate) struct Hold<'a> {
+pub(crate) struct PinnedRows<'a> {
     inner: &'a Inner,
     generation: Generation,
     applied: Option<Bytes>,
-    committed: MutexGuard<'a, Committed>,
+    committed: MutexGuard<'a, CommittedState>,
 }
 
-impl Hold<'_> {
+impl PinnedRows<'_> {
     /// The applied position of these rows.
     pub(crate) fn applied(&self) -> Option<&Bytes> {
         self.applied.as_ref()
     }
 
     /// Compares the digest of all rows with what it must be.
-    pub(crate) fn check(&self, digest: Digest) -> Result<(), Error> {
+    pub(crate) fn verify_digest(&self, digest: Digest) -> Result<(), Error> {
         if digest == self.committed.digest {
             return Ok(());
         }
-        let error = digest_damage(self.inner.group);
-        self.inner.store.give_up(&error);
+        let error = digest_mismatch_error(self.inner.group);
+        self.inner.store.mark_failed(&error);
         Err(error)
     }
 
@@ -426,8 +438,8 @@ impl Hold<'_> {
     }
 }
 
-impl Drop for Hold<'_> {
+impl Drop for PinnedRows<'_> {
     fn drop(&mut self) {
-        self.inner.layers.write().held = false;
+        self.inner.memtables.write().is_pinned = false;
     }
 }

@@ -19,7 +19,7 @@ fn checkpoint(state: &GroupState) {
 }
 
 #[test]
-fn checkpoint_makes_rows_and_applied_durable_together() {
+fn checkpoint_persists_rows_and_applied_position_atomically() {
     let disk = MemoryStateDisk::new();
     let (store, state) = open(&disk);
     let mut write = state.write();
@@ -40,7 +40,7 @@ fn checkpoint_makes_rows_and_applied_durable_together() {
 }
 
 #[test]
-fn new_row_deleted_before_the_checkpoint_never_reaches_the_store() {
+fn new_row_deleted_before_checkpoint_is_never_stored() {
     let disk = MemoryStateDisk::new();
     let (_, state) = open(&disk);
     let mut write = state.write();
@@ -48,14 +48,14 @@ fn new_row_deleted_before_the_checkpoint_never_reaches_the_store() {
     write.delete(&bytes("k"));
     let frozen = write.freeze().unwrap();
     drop(write);
-    assert_eq!(frozen.rows(), 0);
+    assert_eq!(frozen.row_count(), 0);
     state.commit(frozen).unwrap();
     assert_eq!(disk.rows(), []);
-    assert_eq!(state.overlay_bytes(), 0);
+    assert_eq!(state.memtable_bytes(), 0);
 }
 
 #[test]
-fn only_one_layer_is_frozen_and_a_dropped_one_is_handed_out_again() {
+fn frozen_memtable_is_exclusive_and_reclaimable_after_drop() {
     let disk = MemoryStateDisk::new();
     let (_, state) = open(&disk);
     state.write().put(&bytes("a"), bytes("1"));
@@ -64,7 +64,7 @@ fn only_one_layer_is_frozen_and_a_dropped_one_is_handed_out_again() {
     assert!(state.write().freeze().is_none());
     drop(frozen);
     let frozen = state.write().freeze().unwrap();
-    assert_eq!(frozen.rows(), 1);
+    assert_eq!(frozen.row_count(), 1);
     assert_eq!(state.read().scan(b"a", b"z", 9).unwrap().len(), 2);
     state.commit(frozen).unwrap();
     assert_eq!(state.read().scan(b"a", b"z", 9).unwrap().len(), 2);
@@ -73,7 +73,7 @@ fn only_one_layer_is_frozen_and_a_dropped_one_is_handed_out_again() {
 }
 
 #[test]
-fn failed_commit_leaves_the_layer_readable() {
+fn failed_commit_leaves_memtable_readable() {
     let disk = MemoryStateDisk::new();
     let (store, state) = open(&disk);
     state.write().put(&bytes("a"), bytes("1"));
@@ -87,35 +87,35 @@ fn failed_commit_leaves_the_layer_readable() {
 }
 
 #[test]
-fn groups_share_a_store_without_seeing_each_other() {
+fn groups_sharing_store_are_isolated() {
     let disk = MemoryStateDisk::new();
     let store = Arc::new(MemoryStore::open(&disk));
     let states: Vec<_> =
         (0..3).map(|group| GroupState::open(store.clone(), GroupId(group)).unwrap()).collect();
-    for (number, state) in states.iter().enumerate() {
+    for (index, state) in states.iter().enumerate() {
         let mut write = state.write();
-        write.put(&bytes("k"), bytes(&number.to_string()));
-        write.set_applied(bytes(&number.to_string()));
+        write.put(&bytes("k"), bytes(&index.to_string()));
+        write.set_applied(bytes(&index.to_string()));
         drop(write);
         checkpoint(state);
     }
-    for (number, state) in states.iter().enumerate() {
-        let row = (bytes("k"), bytes(&number.to_string()));
+    for (index, state) in states.iter().enumerate() {
+        let row = (bytes("k"), bytes(&index.to_string()));
         assert_eq!(state.read().scan(b"", b"z", 9).unwrap(), [row]);
         let reopened = GroupState::open(store.clone(), state.group()).unwrap();
-        assert_eq!(reopened.applied(), Some(bytes(&number.to_string())));
+        assert_eq!(reopened.applied(), Some(bytes(&index.to_string())));
     }
 }
 
 #[test]
 #[should_panic(expected = "exceeds")]
-fn oversized_value_panics_before_it_is_applied() {
+fn put_of_oversized_value_panics() {
     let (_, state) = open(&MemoryStateDisk::new());
-    state.write().put(&bytes("k"), vec![0; VALUE_BYTES_MAX + 1].into());
+    state.write().put(&bytes("k"), vec![0; MAX_VALUE_BYTES + 1].into());
 }
 
 #[test]
-fn erased_group_leaves_no_row_and_can_be_used_again() {
+fn erased_group_is_empty_and_reusable() {
     let disk = MemoryStateDisk::new();
     let (store, state) = open(&disk);
     let other = GroupState::open(store.clone(), GroupId(4)).unwrap();
@@ -139,8 +139,8 @@ fn erased_group_leaves_no_row_and_can_be_used_again() {
 }
 
 #[test]
-fn crash_in_the_middle_of_an_erase_leaves_all_rows_or_none() {
-    for outcome in [Outcome::Kept, Outcome::Lost] {
+fn crash_during_erase_leaves_all_rows_or_none() {
+    for outcome in [CrashOutcome::Persisted, CrashOutcome::Lost] {
         for commits in 0..3 {
             let disk = MemoryStateDisk::new();
             let (store, state) = open(&disk);
@@ -159,7 +159,7 @@ fn crash_in_the_middle_of_an_erase_leaves_all_rows_or_none() {
 }
 
 #[test]
-fn the_store_is_asked_once_for_a_gap_and_again_after_a_checkpoint() {
+fn negative_cache_serves_misses_until_next_checkpoint() {
     let (store, state) = open(&MemoryStateDisk::new());
     for key in ["a", "m", "z"] {
         state.write().put(key.as_bytes(), bytes("v"));

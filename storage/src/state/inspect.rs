@@ -9,20 +9,20 @@ use super::{
     sled_store::SledStore,
     verify::{check_group_rows, check_rows, log_expectations},
 };
-use crate::{Error, GroupId, Keyring, OpenExpectations};
+use crate::{Error, GroupId, Keyring, LogExpectations};
 
 /// What reading the database found.
 #[derive(Debug)]
 pub struct StateInspection {
     /// Each group.
-    pub groups: Vec<StateFinding>,
+    pub groups: Vec<GroupStateReport>,
     /// What the log must hold at least.
-    pub expectations: OpenExpectations,
+    pub expectations: LogExpectations,
 }
 
 /// The rows of a group as they were found.
 #[derive(Debug)]
-pub struct StateFinding {
+pub struct GroupStateReport {
     /// The group.
     pub group: GroupId,
     /// The applied position that its last checkpoint noted.
@@ -49,7 +49,7 @@ pub fn inspect_state(
     for (group, row) in rows {
         let result = check_rows(&store, group, &row);
         progress(result.as_ref().copied().unwrap_or(0));
-        groups.push(StateFinding { group, applied: row.applied, result });
+        groups.push(GroupStateReport { group, applied: row.applied, result });
     }
     Ok(StateInspection { groups, expectations: log_expectations(&store)? })
 }

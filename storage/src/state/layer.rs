@@ -17,26 +17,26 @@ use smallvec::SmallVec;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RowKey {
     /// The first eight bytes as a number, filled up with zeros: they mostly decide, also of keys that are on the heap.
-    head: u64,
+    prefix: u64,
     /// 40 bytes: what the longest keys of messages take, and whole words. Those of entities are mostly longer.
     bytes: SmallVec<[u8; 40]>,
 }
 
 impl RowKey {
     fn new(key: &[u8]) -> Self {
-        let head = key.first_chunk().copied().unwrap_or_else(|| {
-            let mut head = [0; 8];
-            head[..key.len()].copy_from_slice(key);
-            head
+        let prefix = key.first_chunk().copied().unwrap_or_else(|| {
+            let mut prefix = [0; 8];
+            prefix[..key.len()].copy_from_slice(key);
+            prefix
         });
-        Self { head: u64::from_be_bytes(head), bytes: SmallVec::from_slice(key) }
+        Self { prefix: u64::from_be_bytes(prefix), bytes: SmallVec::from_slice(key) }
     }
 }
 
 /// As bytes are ordered.
 impl Ord for RowKey {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.head.cmp(&other.head).then_with(|| self.bytes[..].cmp(&other.bytes))
+        self.prefix.cmp(&other.prefix).then_with(|| self.bytes[..].cmp(&other.bytes))
     }
 }
 
@@ -60,7 +60,7 @@ const ROW_OVERHEAD_BYTES: usize = 160;
 
 /// A change of one row relative to what lies below.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Change {
+pub(super) enum MemtableEntry {
     /// The row is known to be absent below: deleting it leaves nothing behind.
     New(Bytes),
     /// The row may exist below.
@@ -69,7 +69,7 @@ pub(super) enum Change {
     Delete,
 }
 
-impl Change {
+impl MemtableEntry {
     /// The row's value; `None` where it is deleted.
     pub(super) fn value(&self) -> Option<&Bytes> {
         match self {
@@ -88,14 +88,14 @@ impl Change {
 
 /// Changed rows, and what they take.
 #[derive(Debug, Default)]
-pub(super) struct Layer {
-    changes: BTreeMap<RowKey, Change>,
+pub(super) struct Memtable {
+    changes: BTreeMap<RowKey, MemtableEntry>,
     bytes: usize,
-    may_delete: bool,
+    may_have_tombstones: bool,
 }
 
-impl Layer {
-    pub(super) fn changes(&self) -> &BTreeMap<RowKey, Change> {
+impl Memtable {
+    pub(super) fn changes(&self) -> &BTreeMap<RowKey, MemtableEntry> {
         &self.changes
     }
 
@@ -104,30 +104,30 @@ impl Layer {
         self.bytes
     }
 
-    pub(super) fn get(&self, key: &[u8]) -> Option<&Change> {
+    pub(super) fn get(&self, key: &[u8]) -> Option<&MemtableEntry> {
         self.changes.get(&RowKey::new(key))
     }
 
     /// The changes at `from <= key < to`.
-    pub(super) fn range(&self, from: &[u8], to: &[u8]) -> Range<'_, RowKey, Change> {
+    pub(super) fn range(&self, from: &[u8], to: &[u8]) -> Range<'_, RowKey, MemtableEntry> {
         self.changes.range(RowKey::new(from)..RowKey::new(to))
     }
 
-    /// `false` where none of its changes is a [`Change::Delete`].
-    pub(super) fn may_delete(&self) -> bool {
-        self.may_delete
+    /// `false` where none of its changes is a [`MemtableEntry::Delete`].
+    pub(super) fn may_have_tombstones(&self) -> bool {
+        self.may_have_tombstones
     }
 
     /// Sets `key`; `below` is what the next layer down says of it.
-    pub(super) fn put(&mut self, key: &[u8], value: Bytes, below: Option<&Change>) {
+    pub(super) fn put(&mut self, key: &[u8], value: Bytes, frozen_change: Option<&MemtableEntry>) {
         let key_bytes = key.len();
         let value_bytes = value.len();
         match self.changes.entry(RowKey::new(key)) {
             Entry::Occupied(mut row) => {
                 let old_bytes = row.get().value().map_or(0, Bytes::len);
                 let change = match row.get() {
-                    Change::New(_) => Change::New(value),
-                    Change::Put(_) | Change::Delete => Change::Put(value),
+                    MemtableEntry::New(_) => MemtableEntry::New(value),
+                    MemtableEntry::Put(_) | MemtableEntry::Delete => MemtableEntry::Put(value),
                 };
                 row.insert(change);
                 self.bytes = self.bytes - old_bytes + value_bytes;
@@ -135,39 +135,48 @@ impl Layer {
             Entry::Vacant(row) => {
                 // A row that the layer below deletes is absent from the store once that layer is
                 // committed, and it is committed before this one.
-                let absent = matches!(below, Some(Change::Delete));
-                row.insert(if absent { Change::New(value) } else { Change::Put(value) });
+                let absent = matches!(frozen_change, Some(MemtableEntry::Delete));
+                row.insert(if absent {
+                    MemtableEntry::New(value)
+                } else {
+                    MemtableEntry::Put(value)
+                });
                 self.bytes += key_bytes + value_bytes + ROW_OVERHEAD_BYTES;
             }
         }
     }
 
     /// Sets `key`, which exists neither here nor below.
-    pub(super) fn put_new(&mut self, key: &[u8], value: Bytes, below: Option<&Change>) {
-        if matches!(below, Some(Change::New(_) | Change::Put(_))) {
-            return self.put(key, value, below);
+    pub(super) fn put_new(
+        &mut self,
+        key: &[u8],
+        value: Bytes,
+        frozen_change: Option<&MemtableEntry>,
+    ) {
+        if matches!(frozen_change, Some(MemtableEntry::New(_) | MemtableEntry::Put(_))) {
+            return self.put(key, value, frozen_change);
         }
         let row_bytes = key.len() + value.len() + ROW_OVERHEAD_BYTES;
         match self.changes.entry(RowKey::new(key)) {
             Entry::Vacant(row) => {
-                row.insert(Change::New(value));
+                row.insert(MemtableEntry::New(value));
                 self.bytes += row_bytes;
             }
-            Entry::Occupied(_) => self.put(key, value, below),
+            Entry::Occupied(_) => self.put(key, value, frozen_change),
         }
     }
 
     /// Removes `key`; `below` is what the next layer down says of it.
-    pub(super) fn delete(&mut self, key: &[u8], below: Option<&Change>) {
-        self.may_delete = true;
+    pub(super) fn delete(&mut self, key: &[u8], frozen_change: Option<&MemtableEntry>) {
+        self.may_have_tombstones = true;
         match self.changes.entry(RowKey::new(key)) {
             Entry::Occupied(row) => {
-                let (_, freed) = hide(row);
+                let (_, freed) = delete_entry(row);
                 self.bytes -= freed;
             }
             Entry::Vacant(row) => {
-                if !matches!(below, Some(Change::Delete)) {
-                    row.insert(Change::Delete);
+                if !matches!(frozen_change, Some(MemtableEntry::Delete)) {
+                    row.insert(MemtableEntry::Delete);
                     self.bytes += key.len() + ROW_OVERHEAD_BYTES;
                 }
             }
@@ -177,8 +186,8 @@ impl Layer {
     /// Removes `key` and answers its value; `None` where this layer says nothing of it.
     pub(super) fn take(&mut self, key: &[u8]) -> Option<Option<Bytes>> {
         let Entry::Occupied(row) = self.changes.entry(RowKey::new(key)) else { return None };
-        self.may_delete = true;
-        let (value, freed) = hide(row);
+        self.may_have_tombstones = true;
+        let (value, freed) = delete_entry(row);
         self.bytes -= freed;
         Some(value)
     }
@@ -186,14 +195,14 @@ impl Layer {
 
 /// Removes a row that the layer has; a tombstone stays unless it is known to be absent below. Answers
 /// its value, and by how much less the layer takes.
-fn hide(mut row: OccupiedEntry<'_, RowKey, Change>) -> (Option<Bytes>, usize) {
-    if matches!(row.get(), Change::New(_)) {
+fn delete_entry(mut row: OccupiedEntry<'_, RowKey, MemtableEntry>) -> (Option<Bytes>, usize) {
+    if matches!(row.get(), MemtableEntry::New(_)) {
         let (key, change) = row.remove_entry();
         let value = change.into_value();
         let row_bytes = key.len() + value.as_ref().map_or(0, Bytes::len) + ROW_OVERHEAD_BYTES;
         return (value, row_bytes);
     }
-    let value = row.insert(Change::Delete).into_value();
+    let value = row.insert(MemtableEntry::Delete).into_value();
     let value_bytes = value.as_ref().map_or(0, Bytes::len);
     (value, value_bytes)
 }
@@ -211,44 +220,44 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_ordered_as_their_bytes_are() {
+    fn row_keys_sort_lexicographically() {
         let mut keys = vec![Vec::new()];
         for length in [1, 7, 8, 9, 40, 41] {
-            for at in [0, length / 2, length - 1] {
+            for index in [0, length / 2, length - 1] {
                 for byte in [0, 1, 0x80, 0xff] {
                     let mut key = vec![7; length];
-                    key[at] = byte;
+                    key[index] = byte;
                     keys.push(key);
                 }
             }
         }
         keys.extend((1..10).map(|length| vec![0; length]));
-        for one in &keys {
+        for a in &keys {
             for other in &keys {
-                assert_eq!(RowKey::new(one).cmp(&RowKey::new(other)), one.cmp(other));
+                assert_eq!(RowKey::new(a).cmp(&RowKey::new(other)), a.cmp(other));
             }
         }
     }
 
     #[test]
-    fn new_row_deleted_again_leaves_nothing() {
-        let mut layer = Layer::default();
-        layer.put_new(key("k"), bytes("v"), None);
-        layer.put(key("k"), bytes("longer"), None);
-        layer.delete(key("k"), None);
-        assert!(layer.changes().is_empty());
-        assert_eq!(layer.bytes(), 0);
+    fn deleting_new_row_leaves_no_tombstone() {
+        let mut memtable = Memtable::default();
+        memtable.put_new(key("k"), bytes("v"), None);
+        memtable.put(key("k"), bytes("longer"), None);
+        memtable.delete(key("k"), None);
+        assert!(memtable.changes().is_empty());
+        assert_eq!(memtable.bytes(), 0);
     }
 
     #[test]
-    fn what_is_taken_leaves_what_a_deletion_does() {
+    fn take_leaves_same_state_as_delete() {
         for write in [
-            |layer: &mut Layer| layer.put_new(b"k", bytes("v"), None),
-            |layer: &mut Layer| layer.put(b"k", bytes("v"), None),
-            |layer: &mut Layer| layer.delete(b"k", None),
-            |_: &mut Layer| {},
+            |memtable: &mut Memtable| memtable.put_new(b"k", bytes("v"), None),
+            |memtable: &mut Memtable| memtable.put(b"k", bytes("v"), None),
+            |memtable: &mut Memtable| memtable.delete(b"k", None),
+            |_: &mut Memtable| {},
         ] {
-            let (mut taken, mut deleted) = (Layer::default(), Layer::default());
+            let (mut taken, mut deleted) = (Memtable::default(), Memtable::default());
             write(&mut taken);
             write(&mut deleted);
             let before = deleted.get(b"k").map(|change| change.value().cloned());
@@ -261,30 +270,30 @@ mod tests {
     }
 
     #[test]
-    fn row_that_may_exist_below_leaves_a_tombstone() {
-        let mut layer = Layer::default();
-        layer.put(key("k"), bytes("v"), None);
-        layer.delete(key("k"), None);
-        assert_eq!(layer.get(b"k"), Some(&Change::Delete));
-        layer.put(key("k"), bytes("v"), None);
-        assert_eq!(layer.get(b"k"), Some(&Change::Put(bytes("v"))));
+    fn deleting_possibly_stored_row_leaves_tombstone() {
+        let mut memtable = Memtable::default();
+        memtable.put(key("k"), bytes("v"), None);
+        memtable.delete(key("k"), None);
+        assert_eq!(memtable.get(b"k"), Some(&MemtableEntry::Delete));
+        memtable.put(key("k"), bytes("v"), None);
+        assert_eq!(memtable.get(b"k"), Some(&MemtableEntry::Put(bytes("v"))));
     }
 
     #[test]
-    fn row_deleted_below_counts_as_absent() {
-        let mut layer = Layer::default();
-        layer.delete(key("k"), Some(&Change::Delete));
-        assert!(layer.changes().is_empty());
-        layer.put(key("k"), bytes("v"), Some(&Change::Delete));
-        layer.delete(key("k"), Some(&Change::Delete));
-        assert!(layer.changes().is_empty());
+    fn row_deleted_in_frozen_memtable_counts_as_absent() {
+        let mut memtable = Memtable::default();
+        memtable.delete(key("k"), Some(&MemtableEntry::Delete));
+        assert!(memtable.changes().is_empty());
+        memtable.put(key("k"), bytes("v"), Some(&MemtableEntry::Delete));
+        memtable.delete(key("k"), Some(&MemtableEntry::Delete));
+        assert!(memtable.changes().is_empty());
     }
 
     #[test]
-    fn wrongly_vouched_row_is_treated_as_one_that_exists() {
-        let mut layer = Layer::default();
-        layer.put_new(key("k"), bytes("v"), Some(&Change::Put(bytes("old"))));
-        layer.delete(key("k"), Some(&Change::Put(bytes("old"))));
-        assert_eq!(layer.get(b"k"), Some(&Change::Delete));
+    fn put_new_of_existing_row_behaves_like_put() {
+        let mut memtable = Memtable::default();
+        memtable.put_new(key("k"), bytes("v"), Some(&MemtableEntry::Put(bytes("old"))));
+        memtable.delete(key("k"), Some(&MemtableEntry::Put(bytes("old"))));
+        assert_eq!(memtable.get(b"k"), Some(&MemtableEntry::Delete));
     }
 }

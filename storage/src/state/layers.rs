@@ -5,48 +5,48 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{
-    frozen::{Frozen, FrozenLayer},
-    gaps::Gaps,
+    frozen::{FrozenMemtable, PendingCheckpoint},
+    gaps::NegativeCache,
     keys::Generation,
-    layer::Layer,
+    layer::Memtable,
 };
 
 /// What reads and writes see, from top to bottom.
-pub(super) struct Layers {
-    pub(super) active: Layer,
-    pub(super) frozen: Option<Arc<FrozenLayer>>,
+pub(super) struct MemtableSet {
+    pub(super) active: Memtable,
+    pub(super) frozen: Option<Arc<FrozenMemtable>>,
     /// Of the store.
-    pub(super) gaps: Gaps,
+    pub(super) negative_cache: NegativeCache,
     pub(super) generation: Generation,
     pub(super) applied: Option<Bytes>,
     /// The applied position of the rows in the store.
     pub(super) durable_applied: Option<Bytes>,
     /// A snapshot is being streamed or installed: nothing may be frozen.
-    pub(super) held: bool,
+    pub(super) is_pinned: bool,
 }
 
-impl Layers {
+impl MemtableSet {
     /// Lets go of the frozen layer: the store has its rows, or others in their place.
     pub(super) fn drop_frozen(&mut self) {
-        (self.frozen, self.gaps) = (None, Gaps::default());
+        (self.frozen, self.negative_cache) = (None, NegativeCache::default());
     }
 
     /// Moves the active layer to the frozen one, or hands out a frozen layer whose commit was
     /// given up. `None` while one is being committed, or a snapshot is under way.
-    pub(super) fn freeze(&mut self) -> Option<Frozen> {
-        if self.held {
+    pub(super) fn freeze(&mut self) -> Option<PendingCheckpoint> {
+        if self.is_pinned {
             return None;
         }
         if let Some(frozen) = &self.frozen {
-            return Frozen::claim(frozen);
+            return PendingCheckpoint::try_claim(frozen);
         }
-        let layer = FrozenLayer {
-            layer: std::mem::take(&mut self.active),
+        let memtable = FrozenMemtable {
+            memtable: std::mem::take(&mut self.active),
             applied: self.applied.clone(),
-            claimed: false.into(),
+            is_claimed: false.into(),
         };
-        let layer = Arc::new(layer);
-        self.frozen = Some(layer.clone());
-        Frozen::claim(&layer)
+        let memtable = Arc::new(memtable);
+        self.frozen = Some(memtable.clone());
+        PendingCheckpoint::try_claim(&memtable)
     }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::store::{Lookup, StateStore, check_batch};
-use crate::{Error, Health};
+use crate::{Error, StoreHealth};
 
 /// The disk of a [`MemoryStore`]: survives it, can be inspected and opened again.
 #[derive(Clone, Debug, Default)]
@@ -42,9 +42,9 @@ impl MemoryStateDisk {
 
 /// What a commit that a crash interrupts leaves on the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum CrashOutcome {
     /// The whole batch.
-    Kept,
+    Persisted,
     /// Nothing of it.
     Lost,
 }
@@ -52,42 +52,43 @@ pub enum Outcome {
 /// Rows in memory: the twin of `SledStore`.
 pub struct MemoryStore {
     disk: MemoryStateDisk,
-    fate: Mutex<Fate>,
+    faults: Mutex<FaultState>,
 }
 
 #[derive(Debug)]
-struct Fate {
+struct FaultState {
     is_crashed: bool,
-    failed: Option<Error>,
+    first_error: Option<Error>,
     /// Commits until one is interrupted, and what it leaves.
-    crash_in: Option<(usize, Outcome)>,
+    crash_in: Option<(usize, CrashOutcome)>,
     fail_in: Option<(usize, Error)>,
 }
 
 impl MemoryStore {
     /// The rows on `disk`.
     pub fn open(disk: &MemoryStateDisk) -> Self {
-        let fate = Fate { is_crashed: false, failed: None, crash_in: None, fail_in: None };
-        Self { disk: disk.clone(), fate: Mutex::new(fate) }
+        let faults =
+            FaultState { is_crashed: false, first_error: None, crash_in: None, fail_in: None };
+        Self { disk: disk.clone(), faults: Mutex::new(faults) }
     }
 
     /// Crashes: every later call answers [`Error::Closed`], the disk keeps what was committed.
     pub fn crash(&self) {
-        self.fate.lock().is_crashed = true;
+        self.faults.lock().is_crashed = true;
     }
 
     /// Crashes in the middle of a commit, after `commits` further ones.
-    pub fn crash_after(&self, commits: usize, outcome: Outcome) {
-        self.fate.lock().crash_in = Some((commits, outcome));
+    pub fn crash_after(&self, commits: usize, outcome: CrashOutcome) {
+        self.faults.lock().crash_in = Some((commits, outcome));
     }
 
     /// Fails a commit with `error`, after `commits` further ones: the store is fail-safe then.
     pub fn fail_after(&self, commits: usize, error: Error) {
-        self.fate.lock().fail_in = Some((commits, error));
+        self.faults.lock().fail_in = Some((commits, error));
     }
 
-    fn readable(&self) -> Result<(), Error> {
-        if self.fate.lock().is_crashed {
+    fn check_not_crashed(&self) -> Result<(), Error> {
+        if self.faults.lock().is_crashed {
             return Err(Error::Closed);
         }
         Ok(())
@@ -96,23 +97,23 @@ impl MemoryStore {
 
 impl StateStore for MemoryStore {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        self.readable()?;
+        self.check_not_crashed()?;
         Ok(self.disk.rows.lock().get(key).cloned())
     }
 
-    fn look_up(&self, key: &[u8]) -> Result<Lookup, Error> {
-        self.readable()?;
+    fn lookup(&self, key: &[u8]) -> Result<Lookup, Error> {
+        self.check_not_crashed()?;
         let rows = self.disk.rows.lock();
-        let before = rows.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(key))).next_back();
-        let before = before.map(|(before, _)| &before[..]);
+        let prev = rows.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(key))).next_back();
+        let prev = prev.map(|(prev, _)| &prev[..]);
         Ok(match rows.range::<[u8], _>((Bound::Included(key), Bound::Unbounded)).next() {
             Some((found, value)) if found == key => Lookup::Found(value.clone()),
-            behind => Lookup::between(before, key, behind.map(|(behind, _)| &behind[..])),
+            next => Lookup::gap_between(prev, key, next.map(|(next, _)| &next[..])),
         })
     }
 
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, Error> {
-        self.readable()?;
+        self.check_not_crashed()?;
         if from >= to {
             return Ok(Vec::new());
         }
@@ -127,8 +128,8 @@ impl StateStore for MemoryStore {
 
     fn commit(&self, batch: Vec<(Bytes, Option<Bytes>)>) -> Result<(), Error> {
         check_batch(&batch)?;
-        let interrupted = self.fate.lock().commit()?;
-        if interrupted != Some(Outcome::Lost) {
+        let interrupted = self.faults.lock().on_commit()?;
+        if interrupted != Some(CrashOutcome::Lost) {
             let mut rows = self.disk.rows.lock();
             for (key, value) in batch {
                 match value {
@@ -140,8 +141,8 @@ impl StateStore for MemoryStore {
         interrupted.map_or(Ok(()), |_| Err(Error::Closed))
     }
 
-    fn give_up(&self, error: &Error) {
-        self.fate.lock().failed.get_or_insert(error.clone());
+    fn mark_failed(&self, error: &Error) {
+        self.faults.lock().first_error.get_or_insert(error.clone());
     }
 
     fn disk_bytes(&self) -> u64 {
@@ -149,27 +150,27 @@ impl StateStore for MemoryStore {
         rows.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum()
     }
 
-    fn health(&self) -> Health {
-        match &self.fate.lock().failed {
-            Some(error) => Health::FailSafe(error.clone()),
-            None => Health::Sound,
+    fn health(&self) -> StoreHealth {
+        match &self.faults.lock().first_error {
+            Some(error) => StoreHealth::FailSafe(error.clone()),
+            None => StoreHealth::Healthy,
         }
     }
 }
 
-impl Fate {
+impl FaultState {
     /// Decides about one commit: refused, interrupted by a crash, or carried out.
-    fn commit(&mut self) -> Result<Option<Outcome>, Error> {
+    fn on_commit(&mut self) -> Result<Option<CrashOutcome>, Error> {
         if self.is_crashed {
             return Err(Error::Closed);
         }
-        if self.failed.is_some() {
+        if self.first_error.is_some() {
             return Err(Error::FailSafe);
         }
         if let Some((commits, error)) = &mut self.fail_in {
             if *commits == 0 {
                 let error = error.clone();
-                self.failed = Some(error.clone());
+                self.first_error = Some(error.clone());
                 return Err(error);
             }
             *commits -= 1;

@@ -55,18 +55,18 @@ mod model_test;
 mod scrub_test;
 
 pub(crate) use digest::Digest;
-pub use frozen::Frozen;
-pub use group_rows::{GroupRead, GroupWrite};
+pub use frozen::PendingCheckpoint;
+pub use group_rows::{GroupReadGuard, GroupWriteGuard};
 pub use group_state::GroupState;
 pub(crate) use group_state::RowSource;
-pub use inspect::{StateFinding, StateInspection, inspect_state};
+pub use inspect::{GroupStateReport, StateInspection, inspect_state};
 #[cfg(any(test, fuzzing))]
 pub(crate) use journal::fuzz as fuzz_journal;
-pub use keys::KeyRange;
-pub use memory_store::{MemoryStateDisk, MemoryStore, Outcome};
+pub use keys::StoreKeyRange;
+pub use memory_store::{CrashOutcome, MemoryStateDisk, MemoryStore};
 #[cfg(any(test, fuzzing))]
 pub(crate) use page::fuzz as fuzz_page;
-pub use sled_config::{SledConfig, StateOpen};
+pub use sled_config::{SledConfig, StateOpenOutcome};
 pub use sled_store::SledStore;
-pub use store::{BATCH_BYTES_MAX, KEY_BYTES_MAX, Lookup, StateStore, VALUE_BYTES_MAX};
+pub use store::{Lookup, MAX_BATCH_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES, StateStore};
 pub use verify::log_expectations;

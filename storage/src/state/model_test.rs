@@ -5,10 +5,10 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::{contract_test::Disk, *};
+use super::{contract_test::TestDisk, *};
 use crate::{GroupId, RowsRead, RowsWrite};
 
-type Rows = BTreeMap<Bytes, Bytes>;
+type RowMap = BTreeMap<Bytes, Bytes>;
 
 const GROUP: GroupId = GroupId(5);
 
@@ -19,7 +19,7 @@ enum Step {
     Delete(u8),
     Take(u8),
     Freeze,
-    GiveUp,
+    DropFrozen,
     Commit,
     Crash,
     Scrub(usize),
@@ -34,7 +34,7 @@ fn step() -> impl Strategy<Value = Step> {
         3 => key.clone().prop_map(Step::Delete),
         3 => key.clone().prop_map(Step::Take),
         2 => Just(Step::Freeze),
-        1 => Just(Step::GiveUp),
+        1 => Just(Step::DropFrozen),
         2 => Just(Step::Commit),
         1 => Just(Step::Crash),
         4 => (1..6_usize).prop_map(Step::Scrub),
@@ -45,58 +45,58 @@ fn step() -> impl Strategy<Value = Step> {
 /// The rows as they must be: now, and as of each layer.
 #[derive(Default)]
 struct Model {
-    now: Rows,
+    current: RowMap,
     applied: u64,
-    frozen: Option<(Rows, u64)>,
-    durable: Rows,
+    frozen: Option<(RowMap, u64)>,
+    durable: RowMap,
     durable_applied: u64,
 }
 
-struct Run<'a> {
-    disk: &'a dyn Disk,
+struct Harness<'a> {
+    disk: &'a dyn TestDisk,
     state: GroupState,
-    frozen: Option<Frozen>,
+    frozen: Option<PendingCheckpoint>,
     model: Model,
 }
 
-fn key(number: u8) -> Bytes {
+fn key(index: u8) -> Bytes {
     // Of different lengths, one a prefix of another.
-    Bytes::from(vec![number / 3; 1 + usize::from(number % 3)])
+    Bytes::from(vec![index / 3; 1 + usize::from(index % 3)])
 }
 
-fn position(applied: Option<Bytes>) -> u64 {
+fn decode_applied(applied: Option<Bytes>) -> u64 {
     applied.map_or(0, |applied| u64::from_be_bytes(applied[..].try_into().unwrap()))
 }
 
-impl<'a> Run<'a> {
-    fn new(disk: &'a dyn Disk) -> Self {
+impl<'a> Harness<'a> {
+    fn new(disk: &'a dyn TestDisk) -> Self {
         let state = GroupState::open(disk.open(), GROUP).unwrap();
         Self { disk, state, frozen: None, model: Model::default() }
     }
 
-    fn write(&mut self, number: u8, value: Option<u8>, is_new: bool) {
-        let key = key(number);
+    fn write(&mut self, index: u8, value: Option<u8>, is_new: bool) {
+        let key = key(index);
         self.model.applied += 1;
         let mut write = self.state.write();
         match value.map(|value| Bytes::from(vec![value; usize::from(value)])) {
-            Some(_) if is_new && self.model.now.contains_key(&key) => {}
+            Some(_) if is_new && self.model.current.contains_key(&key) => {}
             Some(value) => {
-                self.model.now.insert(key.clone(), value.clone());
+                self.model.current.insert(key.clone(), value.clone());
                 if is_new { write.put_new(&key, value) } else { write.put(&key, value) }
             }
             None => {
-                self.model.now.remove(&key);
+                self.model.current.remove(&key);
                 write.delete(&key);
             }
         }
         write.set_applied(Bytes::copy_from_slice(&self.model.applied.to_be_bytes()));
     }
 
-    fn take(&mut self, number: u8) {
-        let key = key(number);
+    fn take(&mut self, index: u8) {
+        let key = key(index);
         self.model.applied += 1;
         let mut write = self.state.write();
-        assert_eq!(write.take(&key).unwrap(), self.model.now.remove(&key));
+        assert_eq!(write.take(&key).unwrap(), self.model.current.remove(&key));
         write.set_applied(Bytes::copy_from_slice(&self.model.applied.to_be_bytes()));
     }
 
@@ -104,9 +104,9 @@ impl<'a> Run<'a> {
         let frozen = self.state.write().freeze();
         assert_eq!(frozen.is_some(), self.frozen.is_none());
         if let Some(frozen) = frozen {
-            let now = || (self.model.now.clone(), self.model.applied);
-            let (_, applied) = self.model.frozen.get_or_insert_with(now);
-            assert_eq!(position(frozen.applied()), *applied);
+            let current = || (self.model.current.clone(), self.model.applied);
+            let (_, applied) = self.model.frozen.get_or_insert_with(current);
+            assert_eq!(decode_applied(frozen.applied()), *applied);
             self.frozen = Some(frozen);
         }
     }
@@ -121,12 +121,12 @@ impl<'a> Run<'a> {
     fn crash(self) -> Self {
         drop(self.frozen);
         drop(self.state);
-        let now = self.model.durable;
+        let current = self.model.durable;
         let state = GroupState::open(self.disk.open(), GROUP).unwrap();
         let model = Model {
-            durable: now.clone(),
+            durable: current.clone(),
             durable_applied: self.model.durable_applied,
-            now,
+            current,
             applied: self.model.durable_applied,
             frozen: None,
         };
@@ -135,9 +135,10 @@ impl<'a> Run<'a> {
 
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) {
         let rows = self.state.read().scan(from, to, limit).unwrap();
-        let all = self.model.now.iter().filter(|(key, _)| from <= &key[..] && &key[..] < to);
+        let in_range =
+            self.model.current.iter().filter(|(key, _)| from <= &key[..] && &key[..] < to);
         let expected: Vec<_> =
-            all.take(limit).map(|(key, value)| (key.clone(), value.clone())).collect();
+            in_range.take(limit).map(|(key, value)| (key.clone(), value.clone())).collect();
         assert_eq!(rows, expected);
     }
 
@@ -148,7 +149,7 @@ impl<'a> Run<'a> {
             Step::Delete(key) => self.write(key, None, false),
             Step::Take(key) => self.take(key),
             Step::Freeze => self.freeze(),
-            Step::GiveUp => self.frozen = None,
+            Step::DropFrozen => self.frozen = None,
             Step::Commit => self.commit(),
             Step::Crash => return self.crash(),
             // However it falls between checkpoints, it finds nothing where nothing is wrong.
@@ -158,30 +159,30 @@ impl<'a> Run<'a> {
         self
     }
 
-    fn check(&self) {
+    fn assert_matches_model(&self) {
         self.scan(b"", &[0xff], usize::MAX);
-        for number in 0..24 {
-            let key = key(number);
-            assert_eq!(self.state.read().get(&key).unwrap(), self.model.now.get(&key).cloned());
+        for index in 0..24 {
+            let key = key(index);
+            assert_eq!(self.state.read().get(&key).unwrap(), self.model.current.get(&key).cloned());
         }
-        assert_eq!(position(self.state.applied()), self.model.applied);
-        assert_eq!(position(self.state.durable_applied()), self.model.durable_applied);
+        assert_eq!(decode_applied(self.state.applied()), self.model.applied);
+        assert_eq!(decode_applied(self.state.durable_applied()), self.model.durable_applied);
     }
 }
 
-fn run(disk: &dyn Disk, steps: Vec<Step>) {
-    let mut run = Run::new(disk);
+fn run(disk: &dyn TestDisk, steps: Vec<Step>) {
+    let mut run = Harness::new(disk);
     for step in steps {
         run = run.step(step);
-        run.check();
+        run.assert_matches_model();
     }
-    run.crash().check();
+    run.crash().assert_matches_model();
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
     #[test]
-    fn group_equals_its_model_over_memory(steps in prop::collection::vec(step(), 1..120)) {
+    fn group_state_matches_model_on_memory_store(steps in prop::collection::vec(step(), 1..120)) {
         run(&MemoryStateDisk::new(), steps);
     }
 }
@@ -189,21 +190,21 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 12, ..ProptestConfig::default() })]
     #[test]
-    fn group_equals_its_model_over_sled(steps in prop::collection::vec(step(), 1..120)) {
+    fn group_state_matches_model_on_sled_store(steps in prop::collection::vec(step(), 1..120)) {
         run(&tempfile::tempdir().unwrap(), steps);
     }
 
     /// A crash in the middle of the commit leaves the rows of the checkpoint before or of this
     /// one, and `applied` says which.
     #[test]
-    fn interrupted_commit_leaves_one_applied_position(
+    fn interrupted_commit_leaves_rows_consistent_with_applied_position(
         steps in prop::collection::vec(step(), 1..80),
-        is_kept in any::<bool>(),
+        is_persisted in any::<bool>(),
     ) {
         let disk = MemoryStateDisk::new();
         let store = Arc::new(MemoryStore::open(&disk));
         let state = GroupState::open(store.clone(), GROUP).unwrap();
-        let mut run = Run { disk: &disk, state, frozen: None, model: Model::default() };
+        let mut run = Harness { disk: &disk, state, frozen: None, model: Model::default() };
         for step in steps.into_iter().filter(|step| !matches!(step, Step::Crash)) {
             run = run.step(step);
         }
@@ -212,11 +213,11 @@ proptest! {
         run.commit();
         run.write(0, Some(1), false);
         run.freeze();
-        store.crash_after(0, if is_kept { Outcome::Kept } else { Outcome::Lost });
+        store.crash_after(0, if is_persisted { CrashOutcome::Persisted } else { CrashOutcome::Lost });
         run.state.commit(run.frozen.take().unwrap()).unwrap_err();
-        if is_kept {
+        if is_persisted {
             (run.model.durable, run.model.durable_applied) = run.model.frozen.take().unwrap();
         }
-        run.crash().check();
+        run.crash().assert_matches_model();
     }
 }

@@ -6,14 +6,14 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::*;
-use crate::state::keys::{KeyRange, successor};
+use crate::state::keys::{StoreKeyRange, successor};
 
-const KEYS: u32 = 3_000;
+const KEY_COUNT: u32 = 3_000;
 
 fn open(dir: &TempDir) -> SledStore {
-    let (store, opened) =
+    let (store, outcome) =
         SledStore::open(&dir.path().join("state"), SledConfig::default()).unwrap();
-    assert_eq!(opened, StateOpen::Opened);
+    assert_eq!(outcome, StateOpenOutcome::Opened);
     store
 }
 
@@ -25,9 +25,9 @@ fn value(number: u32, fill: u8) -> Bytes {
     vec![fill; number as usize % 90].into()
 }
 
-fn pages(store: &SledStore) -> usize {
+fn count_pages(store: &SledStore) -> usize {
     let (mut count, mut last) = (0, None::<Vec<u8>>);
-    while let Some((key, _)) = store.call(|db| db.page_after(last.as_deref())).unwrap() {
+    while let Some((key, _)) = store.with_index(|db| db.page_after(last.as_deref())).unwrap() {
         count += 1;
         last = Some(key.to_vec());
     }
@@ -36,16 +36,16 @@ fn pages(store: &SledStore) -> usize {
 
 /// What a commit does to every so-many-th row of a range.
 #[derive(Clone, Debug)]
-struct Stroke {
+struct RangeUpdate {
     from: u32,
     rows: u32,
     step: u32,
     fill: Option<u8>,
 }
 
-fn stroke() -> impl Strategy<Value = Stroke> {
+fn range_update() -> impl Strategy<Value = RangeUpdate> {
     let fill = prop_oneof![any::<u8>().prop_map(Some), Just(None)];
-    (0..KEYS, 1..KEYS, 1..9_u32, fill).prop_map(|(from, rows, step, fill)| Stroke {
+    (0..KEY_COUNT, 1..KEY_COUNT, 1..9_u32, fill).prop_map(|(from, rows, step, fill)| RangeUpdate {
         from,
         rows,
         step,
@@ -53,9 +53,10 @@ fn stroke() -> impl Strategy<Value = Stroke> {
     })
 }
 
-impl Stroke {
+impl RangeUpdate {
     fn changes(&self) -> Vec<Change> {
-        let numbers = (self.from..(self.from + self.rows).min(KEYS)).step_by(self.step as usize);
+        let numbers =
+            (self.from..(self.from + self.rows).min(KEY_COUNT)).step_by(self.step as usize);
         numbers.map(|number| (key(number), self.fill.map(|fill| value(number, fill)))).collect()
     }
 }
@@ -63,14 +64,14 @@ impl Stroke {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
     #[test]
-    fn rows_equal_a_model_while_pages_are_cut_and_emptied(
-        strokes in prop::collection::vec(prop::collection::vec(stroke(), 1..3), 1..12),
+    fn rows_match_model_across_page_splits_and_removals(
+        commits in prop::collection::vec(prop::collection::vec(range_update(), 1..3), 1..12),
     ) {
         let dir = tempfile::tempdir().unwrap();
         let mut store = open(&dir);
         let mut model = BTreeMap::new();
-        for (at, commit) in strokes.into_iter().enumerate() {
-            let batch: Vec<_> = commit.iter().flat_map(Stroke::changes).collect();
+        for (index, commit) in commits.into_iter().enumerate() {
+            let batch: Vec<_> = commit.iter().flat_map(RangeUpdate::changes).collect();
             for (key, value) in &batch {
                 match value {
                     Some(value) => model.insert(key.clone(), value.clone()),
@@ -78,66 +79,66 @@ proptest! {
                 };
             }
             store.commit(batch).unwrap();
-            if at % 4 == 3 {
+            if index % 4 == 3 {
                 drop(store);
                 store = open(&dir);
             }
             let expected: Vec<_> = model.clone().into_iter().collect();
             prop_assert_eq!(store.scan(b"", b"z", usize::MAX).unwrap(), expected);
-            let numbers = (0..KEYS).step_by(61);
+            let numbers = (0..KEY_COUNT).step_by(61);
             let keys: Vec<_> = numbers.map(key).collect();
-            let found = store.get_all(&keys.iter().map(|key| &key[..]).collect::<Vec<_>>()).unwrap();
-            for (at, key) in keys.iter().enumerate() {
-                prop_assert_eq!(&found[at], &model.get(key).cloned());
-                match store.look_up(key).unwrap() {
+            let found = store.multi_get(&keys.iter().map(|key| &key[..]).collect::<Vec<_>>()).unwrap();
+            for (index, key) in keys.iter().enumerate() {
+                prop_assert_eq!(&found[index], &model.get(key).cloned());
+                match store.lookup(key).unwrap() {
                     Lookup::Found(value) => prop_assert_eq!(Some(&value), model.get(key)),
                     Lookup::Gap(gap) => {
                         prop_assert!((&gap.from..&gap.to).contains(&key));
                         prop_assert_eq!(model.range(gap.from..gap.to).next(), None);
                     }
                 }
-                let behind: Vec<_> = model.range(key.clone()..).take(3).collect();
+                let expected_scan: Vec<_> = model.range(key.clone()..).take(3).collect();
                 let scanned = store.scan(key, b"z", 3).unwrap();
-                prop_assert_eq!(scanned.iter().map(|(key, value)| (key, value)).collect::<Vec<_>>(), behind);
+                prop_assert_eq!(scanned.iter().map(|(key, value)| (key, value)).collect::<Vec<_>>(), expected_scan);
             }
         }
     }
 }
 
 #[test]
-fn hundreds_of_small_rows_take_few_pages_and_none_when_they_are_gone() {
+fn small_rows_share_pages_and_empty_pages_are_removed() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(&dir);
-    let all = |fill| Stroke { from: 0, rows: KEYS, step: 1, fill };
+    let all = |fill| RangeUpdate { from: 0, rows: KEY_COUNT, step: 1, fill };
     for fill in 0..9 {
         store.commit(all(Some(fill)).changes()).unwrap();
     }
-    let count = pages(&store);
+    let count = count_pages(&store);
     assert!((20..60).contains(&count), "{count} pages");
     // Every other row of each page goes, and then the rest.
-    store.commit(Stroke { step: 2, ..all(None) }.changes()).unwrap();
-    assert_eq!(pages(&store), count);
+    store.commit(RangeUpdate { step: 2, ..all(None) }.changes()).unwrap();
+    assert_eq!(count_pages(&store), count);
     store.commit(all(None).changes()).unwrap();
-    assert_eq!(pages(&store), 0);
+    assert_eq!(count_pages(&store), 0);
 }
 
 #[test]
-fn a_gap_reaches_from_one_neighbour_to_the_other() {
+fn lookup_miss_returns_gap_between_neighbors() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(&dir);
-    store.commit(Stroke { from: 0, rows: 30, step: 10, fill: Some(1) }.changes()).unwrap();
-    let gap = KeyRange { from: successor(&key(10)), to: key(20) };
-    assert_eq!(store.look_up(&key(15)).unwrap(), Lookup::Gap(gap));
+    store.commit(RangeUpdate { from: 0, rows: 30, step: 10, fill: Some(1) }.changes()).unwrap();
+    let gap = StoreKeyRange { from: successor(&key(10)), to: key(20) };
+    assert_eq!(store.lookup(&key(15)).unwrap(), Lookup::Gap(gap));
 }
 
 /// Commits cut the pages that they stand in, and take the ones between them away.
 #[test]
-fn rows_that_nobody_changes_are_seen_meanwhile() {
+fn unchanged_rows_stay_visible_during_concurrent_commits() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(&dir);
-    let still = Stroke { from: 0, rows: KEYS, step: 100, fill: Some(7) };
-    store.commit(still.changes()).unwrap();
-    let expected: Vec<_> = still.changes().into_iter().map(|(key, _)| key).collect();
+    let unchanged = RangeUpdate { from: 0, rows: KEY_COUNT, step: 100, fill: Some(7) };
+    store.commit(unchanged.changes()).unwrap();
+    let expected: Vec<_> = unchanged.changes().into_iter().map(|(key, _)| key).collect();
     let is_done = AtomicBool::new(false);
     thread::scope(|scope| {
         let reader = scope.spawn(|| {
@@ -147,11 +148,11 @@ fn rows_that_nobody_changes_are_seen_meanwhile() {
                 assert!(keys.windows(2).all(|pair| pair[0] < pair[1]), "each once, ascending");
                 let seen: Vec<_> = keys.into_iter().filter(|key| expected.contains(key)).collect();
                 assert_eq!(seen, expected);
-                for number in (0..KEYS).step_by(100) {
+                for number in (0..KEY_COUNT).step_by(100) {
                     assert_eq!(store.get(&key(number)).unwrap(), Some(value(number, 7)));
                 }
-                let all: Vec<_> = (0..KEYS).map(key).collect();
-                let all = store.get_all(&all.iter().map(|key| &key[..]).collect::<Vec<_>>());
+                let all: Vec<_> = (0..KEY_COUNT).map(key).collect();
+                let all = store.multi_get(&all.iter().map(|key| &key[..]).collect::<Vec<_>>());
                 for (number, found) in (0..).zip(all.unwrap()).step_by(100) {
                     assert_eq!(found, Some(value(number, 7)));
                 }
@@ -160,7 +161,7 @@ fn rows_that_nobody_changes_are_seen_meanwhile() {
         });
         for round in 0..60 {
             let fill = (round % 2 == 0).then_some(round);
-            let others = Stroke { from: 0, rows: KEYS, step: 1, fill }.changes();
+            let others = RangeUpdate { from: 0, rows: KEY_COUNT, step: 1, fill }.changes();
             let others = others.into_iter().filter(|(key, _)| !expected.contains(key));
             store.commit(others.collect()).unwrap();
         }

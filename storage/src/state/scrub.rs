@@ -15,39 +15,39 @@ use super::{
 #[derive(Clone, Debug, Default)]
 pub(super) struct RowScrub {
     /// The group's own keys below this were read.
-    next: Bytes,
+    next_key: Bytes,
     /// The digest of the rows below it as they are now.
-    read: Digest,
+    digest: Digest,
 }
 
 impl RowScrub {
     /// The group's own key at which reading goes on.
-    pub(super) fn next(&self) -> &Bytes {
-        &self.next
+    pub(super) fn next_key(&self) -> &Bytes {
+        &self.next_key
     }
 
     /// The digest of what was read, as it is now.
-    pub(super) fn read(&self) -> Digest {
-        self.read
+    pub(super) fn digest(&self) -> Digest {
+        self.digest
     }
 
     /// Takes in the rows of the store that follow. Answers their bytes.
-    pub(super) fn take(&mut self, rows: &[(Bytes, Bytes)]) -> u64 {
+    pub(super) fn add_rows(&mut self, rows: &[(Bytes, Bytes)]) -> u64 {
         let mut bytes = 0;
         for (key, value) in rows {
-            self.read.add(&key[PREFIX_BYTES..], value);
+            self.digest.add(&key[PREFIX_BYTES..], value);
             bytes += (key.len() + value.len()) as u64;
         }
         if let Some((last, _)) = rows.last() {
-            self.next = successor(&last[PREFIX_BYTES..]);
+            self.next_key = successor(&last[PREFIX_BYTES..]);
         }
         bytes
     }
 
     /// A checkpoint changes a row.
-    pub(super) fn change(&mut self, key: &[u8], old: Option<&Bytes>, new: Option<&Bytes>) {
-        if *key < *self.next {
-            self.read.change(key, old, new);
+    pub(super) fn on_row_changed(&mut self, key: &[u8], old: Option<&Bytes>, new: Option<&Bytes>) {
+        if *key < *self.next_key {
+            self.digest.update(key, old, new);
         }
     }
 }

@@ -17,7 +17,7 @@ fn key(row: u32) -> Bytes {
 }
 
 /// A group with rows in the store; none is read from the overlay.
-fn filled(disk: &MemoryStateDisk) -> GroupState {
+fn populated_state(disk: &MemoryStateDisk) -> GroupState {
     let state = GroupState::open(Arc::new(MemoryStore::open(disk)), GROUP).unwrap();
     for value in ["old", "new"] {
         let mut write = state.write();
@@ -30,7 +30,7 @@ fn filled(disk: &MemoryStateDisk) -> GroupState {
     state
 }
 
-fn pass(state: &GroupState, rows: usize) -> Result<u64, Error> {
+fn scrub_all(state: &GroupState, rows: usize) -> Result<u64, Error> {
     let mut bytes = 0;
     loop {
         let step = state.scrub(rows)?;
@@ -42,63 +42,70 @@ fn pass(state: &GroupState, rows: usize) -> Result<u64, Error> {
 }
 
 /// Where the group's own `key` stands.
-fn stored(disk: &MemoryStateDisk, key: &Bytes) -> Bytes {
+fn stored_key(disk: &MemoryStateDisk, key: &Bytes) -> Bytes {
     let rows = disk.rows();
-    rows.iter().map(|(key, _)| key).find(|stored| stored.ends_with(key)).unwrap().clone()
+    rows.iter().map(|(key, _)| key).find(|stored_key| stored_key.ends_with(key)).unwrap().clone()
 }
 
 /// What a page of an earlier time brings back, one kind each.
-fn reversions(disk: &MemoryStateDisk) -> [(Bytes, Option<Bytes>); 3] {
-    let at = stored(disk, &key(17));
-    let mut gone = at.to_vec();
-    gone.push(b'x');
-    [(at.clone(), Some(bytes("old"))), (at, None), (gone.into(), Some(bytes("deleted since")))]
+fn stale_writes(disk: &MemoryStateDisk) -> [(Bytes, Option<Bytes>); 3] {
+    let store_key = stored_key(disk, &key(17));
+    let mut deleted_key = store_key.to_vec();
+    deleted_key.push(b'x');
+    [
+        (store_key.clone(), Some(bytes("old"))),
+        (store_key, None),
+        (deleted_key.into(), Some(bytes("deleted since"))),
+    ]
 }
 
 #[test]
-fn rows_as_committed_pass() {
+fn intact_rows_pass_scrub() {
     let disk = MemoryStateDisk::new();
-    let state = filled(&disk);
+    let state = populated_state(&disk);
     for rows in [1, 7, ROWS as usize, 1000] {
-        assert!(pass(&state, rows).unwrap() > u64::from(ROWS) * 10);
+        assert!(scrub_all(&state, rows).unwrap() > u64::from(ROWS) * 10);
     }
 }
 
 #[test]
-fn row_of_an_earlier_time_is_found_by_the_scrub() {
+fn scrub_detects_stale_row() {
     for kind in 0..3 {
         let disk = MemoryStateDisk::new();
-        let state = filled(&disk);
-        let (at, value) = reversions(&disk)[kind].clone();
-        disk.overwrite(&at, value);
-        assert!(matches!(pass(&state, 7), Err(Error::Damage { .. })), "kind {kind}");
+        let state = populated_state(&disk);
+        let (store_key, value) = stale_writes(&disk)[kind].clone();
+        disk.overwrite(&store_key, value);
+        assert!(matches!(scrub_all(&state, 7), Err(Error::Corruption { .. })), "kind {kind}");
         let mut write = state.write();
         write.put(&key(1), bytes("newer"));
         let frozen = write.freeze().unwrap();
         drop(write);
         assert!(matches!(state.commit(frozen), Err(Error::FailSafe)), "kind {kind}: on such rows");
-        assert!(matches!(pass(&state, 100), Err(Error::Damage { .. })), "kind {kind}, again");
+        assert!(
+            matches!(scrub_all(&state, 100), Err(Error::Corruption { .. })),
+            "kind {kind}, again"
+        );
     }
 }
 
 #[test]
-fn reverted_rows_never_reach_a_snapshot() {
+fn snapshot_write_fails_on_stale_rows() {
     for kind in 0..3 {
         let disk = MemoryStateDisk::new();
-        let state = filled(&disk);
-        let (at, value) = reversions(&disk)[kind].clone();
-        disk.overwrite(&at, value);
+        let state = populated_state(&disk);
+        let (store_key, value) = stale_writes(&disk)[kind].clone();
+        disk.overwrite(&store_key, value);
         let files = MemorySnapshotDisk::new();
         let snapshots = MemorySnapshots::open(&files).unwrap();
         let frozen = state.write().freeze().unwrap();
-        let written = snapshots.write(&state, frozen);
-        assert!(matches!(written, Err(Error::Damage { .. })), "kind {kind}: {written:?}");
+        let result = snapshots.write(&state, frozen);
+        assert!(matches!(result, Err(Error::Corruption { .. })), "kind {kind}: {result:?}");
         assert!(files.files().is_empty());
     }
 }
 
 #[test]
-fn reverted_database_is_moved_aside_at_open() {
+fn database_with_stale_rows_is_rebuilt_on_open() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("state");
     // Each row alone is sound, and so is sled's log: only the digests know.
@@ -115,8 +122,8 @@ fn reverted_database_is_moved_aside_at_open() {
         drop(write);
         state.commit(frozen).unwrap();
         drop((state, store));
-        let (store, opened) = open();
-        assert_eq!(opened, StateOpen::Opened, "kind {kind}");
+        let (store, outcome) = open();
+        assert_eq!(outcome, StateOpenOutcome::Opened, "kind {kind}");
         let rows = store.scan(&[0, 0, 0x30, 1], &[0, 0, 0x30, 2], 99).unwrap();
         let group = [0, 0, 0, 0, 0, 0, 0, 3];
         match kind {
@@ -126,20 +133,20 @@ fn reverted_database_is_moved_aside_at_open() {
             // The group's row itself, of an earlier time or gone.
             3 => store.overwrite(&group, None),
             _ => {
-                let row = keys::GroupRow::decode(GROUP, &store.get(&group).unwrap().unwrap());
-                let row = keys::GroupRow { applied: Some(bytes("at 0")), ..row.unwrap() };
+                let row = keys::GroupMetaRow::decode(GROUP, &store.get(&group).unwrap().unwrap());
+                let row = keys::GroupMetaRow { applied: Some(bytes("at 0")), ..row.unwrap() };
                 store.overwrite(&group, Some(&row.encode()));
             }
         }
         drop(store);
-        let (store, opened) = open();
-        assert!(matches!(opened, StateOpen::Rebuilt { .. }), "kind {kind}: {opened:?}");
+        let (store, outcome) = open();
+        assert!(matches!(outcome, StateOpenOutcome::Rebuilt { .. }), "kind {kind}: {outcome:?}");
         assert!(store.scan(b"", &[0xff], 99).unwrap().len() < 2);
     }
 }
 
 #[test]
-fn damaged_rows_are_erased_all_the_same() {
+fn erase_deletes_corrupt_rows() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = SledStore::open(&dir.path().join("state"), SledConfig::default()).unwrap();
     let store = Arc::new(store);
@@ -159,5 +166,5 @@ fn damaged_rows_are_erased_all_the_same() {
     let state = GroupState::open(store, GROUP).unwrap();
     assert_eq!(state.applied(), None);
     assert_eq!(state.read().scan(b"", &[0xff], 9).unwrap(), []);
-    assert!(pass(&state, 9).is_ok());
+    assert!(scrub_all(&state, 9).is_ok());
 }

@@ -10,92 +10,102 @@ use bytes::{Buf, Bytes, BytesMut};
 use super::{
     digest::Digest,
     disk_file::DiskFile,
-    journal::{Change, Entry, Journal},
-    keys::GroupRow,
-    row_seal::close_system,
-    sled_pack::{Files, Packer},
-    sled_reseal::Pass,
+    journal::{Change, Journal, JournalEntry},
+    keys::GroupMetaRow,
+    row_seal::encode_system_value,
+    sled_pack::{PageWriter, ValueLogWriters},
+    sled_reseal::ReencryptPass,
     sled_store::SledStore,
     store::StateStore,
-    values::Usage,
+    values::FileUsage,
 };
 use crate::Error;
 
 /// The sequence of the batch whose pages are being written: what each commit begins with.
-pub(super) const BEGUN_KEY: [u8; 5] = [0, 0, 0, 0, 1];
+pub(super) const COMMIT_STARTED_KEY: [u8; 5] = [0, 0, 0, 0, 1];
 /// What of each value file is named; not there while that changes outside a batch.
 const USAGE_KEY: [u8; 5] = [0, 0, 0, 0, 3];
 /// The sequence of the last batch whose pages are all there, and the digest of all groups' rows: what
 /// each commit ends with.
-const DONE_KEY: [u8; 5] = [0, 0, 0, 0, 2];
+const COMMIT_FINISHED_KEY: [u8; 5] = [0, 0, 0, 0, 2];
 
 /// What one commit at a time uses.
-pub(super) struct Writer {
+pub(super) struct CommitState {
     pub(super) journal: Journal,
     /// The database file, for our own sync.
     pub(super) database: Box<dyn DiskFile>,
     /// The sequence of the last batch that is wholly in sled and synced.
     pub(super) sequence: u64,
     /// Of all groups' rows, as that batch left them.
-    pub(super) groups: Digest,
+    pub(super) groups_digest: Digest,
     /// Where sled's log ends, as the last sync left it.
-    pub(super) end: u64,
+    pub(super) log_end: u64,
     /// Where a start would begin to read it.
-    pub(super) replay: u64,
+    pub(super) replay_start: u64,
     /// How far rows under earlier keys are moved.
-    pub(super) pass: Pass,
-    pub(super) files: Files,
+    pub(super) reencryption: ReencryptPass,
+    pub(super) files: ValueLogWriters,
 }
 
 impl SledStore {
-    pub(super) fn write(&self, writer: &mut Writer, changes: &[Change]) -> Result<(), Error> {
+    pub(super) fn commit_batch(
+        &self,
+        writer: &mut CommitState,
+        changes: &[Change],
+    ) -> Result<(), Error> {
         let sequence = writer.sequence + 1;
         // Held until sled has the pages, and synced.
-        let sealer = self.keys.sealer();
-        let mut packer = Packer::new(self, &mut writer.files, &sealer);
-        packer.change(changes)?;
-        let pages = packer.finish()?;
-        let mut groups = writer.groups;
-        for (key, row) in changes.iter().filter(|(key, _)| GroupRow::group(key).is_some()) {
-            groups.change(key, self.get(key)?.as_ref(), row.as_ref());
+        let encryptor = self.keys.encryptor();
+        let mut page_writer = PageWriter::new(self, &mut writer.files, &encryptor);
+        page_writer.apply_changes(changes)?;
+        let pages = page_writer.finish()?;
+        let mut groups_digest = writer.groups_digest;
+        for (key, row) in changes.iter().filter(|(key, _)| GroupMetaRow::group(key).is_some()) {
+            groups_digest.update(key, self.get(key)?.as_ref(), row.as_ref());
         }
-        writer.journal.write(sequence, &groups, &pages)?;
-        self.apply(writer, sequence, &groups, &pages)?;
-        writer.groups = groups;
-        self.sync(writer, sequence)
+        writer.journal.write(sequence, &groups_digest, &pages)?;
+        self.apply_to_index(writer, sequence, &groups_digest, &pages)?;
+        writer.groups_digest = groups_digest;
+        self.sync_commit(writer, sequence)
     }
 
     /// Writes pages to sled, between the two values that say how far it got. sled recovers a prefix of
     /// what it was given.
-    fn apply(
+    fn apply_to_index(
         &self,
-        writer: &Writer,
+        writer: &CommitState,
         sequence: u64,
-        groups: &Digest,
+        groups_digest: &Digest,
         pages: &[Change],
     ) -> Result<(), Error> {
-        self.put_system(&BEGUN_KEY, &sequence.to_be_bytes())?;
+        self.put_system(&COMMIT_STARTED_KEY, &sequence.to_be_bytes())?;
         self.put_pages(pages)?;
         self.put_usage(writer)?;
-        let mut done = BytesMut::from(&sequence.to_be_bytes()[..]);
-        groups.encode(&mut done);
-        self.put_system(&DONE_KEY, &done)
+        let mut marker = BytesMut::from(&sequence.to_be_bytes()[..]);
+        groups_digest.encode(&mut marker);
+        self.put_system(&COMMIT_FINISHED_KEY, &marker)
     }
 
     fn put_pages(&self, pages: &[Change]) -> Result<(), Error> {
-        self.call(|db| pages.iter().try_for_each(|(key, page)| db.set_page(key, page.as_deref())))
+        self.with_index(|db| {
+            pages.iter().try_for_each(|(key, page)| db.set_page(key, page.as_deref()))
+        })
     }
 
     /// Writes pages to sled alone, not through the journal: each has the same rows before and after.
     /// What is named is said to be unknown meanwhile, since a crash may keep a part of them.
-    pub(super) fn put_outside(&self, writer: &Writer, pages: &[Change]) -> Result<(), Error> {
-        self.call(|db| db.set_system(&USAGE_KEY, None))?;
+    pub(super) fn put_pages_unjournaled(
+        &self,
+        writer: &CommitState,
+        pages: &[Change],
+    ) -> Result<(), Error> {
+        self.with_index(|db| db.set_system(&USAGE_KEY, None))?;
         self.put_pages(pages)?;
         self.put_usage(writer)
     }
 
     /// Notes what is named, where that is known.
-    fn put_usage(&self, writer: &Writer) -> Result<(), Error> {
+    fn put_usage(&self, writer: &CommitState) -> Result<(), Error> {
         match &writer.files.usage {
             Some(usage) => self.put_system(&USAGE_KEY, &usage.encode()),
             None => Ok(()),
@@ -103,29 +113,30 @@ impl SledStore {
     }
 
     /// What was noted; `None` where it is to be counted.
-    fn noted_usage(&self) -> Result<Option<Usage>, Error> {
-        let Some(noted) = self.system(&USAGE_KEY)? else {
+    fn load_usage(&self) -> Result<Option<FileUsage>, Error> {
+        let Some(stored) = self.get_system(&USAGE_KEY)? else {
             // Nothing was committed yet.
-            return Ok(self.values.is_empty().then(Usage::default));
+            return Ok(self.value_log.is_empty().then(FileUsage::default));
         };
-        let usage = Usage::decode(&noted).ok_or_else(|| self.damage("usage of value files"))?;
-        if !usage.files().all(|number| self.values.holds(number)) {
-            return Err(self.damage("a value file is missing"));
+        let usage = FileUsage::decode(&stored)
+            .ok_or_else(|| self.corruption_error("usage of value files"))?;
+        if !usage.files().all(|file_id| self.value_log.contains_file(file_id)) {
+            return Err(self.corruption_error("a value file is missing"));
         }
         Ok(Some(usage))
     }
 
     /// A value of the store's own, which is never sealed.
-    pub(super) fn system(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        let Some(stored) = self.call(|db| db.system(key))? else { return Ok(None) };
-        self.open_value(key, &stored, &self.keys.view()).map(Some)
+    pub(super) fn get_system(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        let Some(stored) = self.with_index(|db| db.system(key))? else { return Ok(None) };
+        self.decode_value(key, &stored, &self.keys.view()).map(Some)
     }
 
     pub(super) fn put_system(&self, key: &[u8], value: &[u8]) -> Result<(), Error> {
-        self.call(|db| db.set_system(key, Some(&close_system(key, value))))
+        self.with_index(|db| db.set_system(key, Some(&encode_system_value(key, value))))
     }
 
-    fn sync(&self, writer: &mut Writer, sequence: u64) -> Result<(), Error> {
+    fn sync_commit(&self, writer: &mut CommitState, sequence: u64) -> Result<(), Error> {
         self.sync_database(writer, sequence)?;
         writer.sequence = sequence;
         Ok(())
@@ -133,43 +144,50 @@ impl SledStore {
 
     /// Finishes the batch in the journal where a crash interrupted it, and finds out whether sled
     /// holds what was committed.
-    pub(super) fn recover(&self, entry: Option<Entry>) -> Result<(), Error> {
-        let begun = self.begun()?;
-        let (done, groups) = self.done()?;
+    pub(super) fn recover(&self, entry: Option<JournalEntry>) -> Result<(), Error> {
+        let started_sequence = self.started_sequence()?;
+        let (finished_sequence, groups_digest) = self.finished_commit()?;
         let mut writer = self.writer.lock();
         let writer = &mut *writer;
-        (writer.sequence, writer.groups) = (done, groups);
+        (writer.sequence, writer.groups_digest) = (finished_sequence, groups_digest);
         match entry {
-            Some(entry) if entry.sequence == done + 1 => {
+            Some(entry) if entry.sequence == finished_sequence + 1 => {
                 // A part of the batch may be there, so that what it changes of the usage is not known.
-                self.call(|db| db.set_system(&USAGE_KEY, None))?;
-                self.apply(writer, entry.sequence, &entry.groups, &entry.changes)?;
-                writer.groups = entry.groups;
-                self.sync(writer, entry.sequence)
+                self.with_index(|db| db.set_system(&USAGE_KEY, None))?;
+                self.apply_to_index(writer, entry.sequence, &entry.groups_digest, &entry.changes)?;
+                writer.groups_digest = entry.groups_digest;
+                self.sync_commit(writer, entry.sequence)
             }
-            Some(entry) if entry.sequence > done => Err(self.damage("committed rows are missing")),
-            _ if begun != done => Err(self.damage("half a batch without its journal")),
+            Some(entry) if entry.sequence > finished_sequence => {
+                Err(self.corruption_error("committed rows are missing"))
+            }
+            _ if started_sequence != finished_sequence => {
+                Err(self.corruption_error("half a batch without its journal"))
+            }
             _ => {
-                writer.files.usage = self.noted_usage()?;
+                writer.files.usage = self.load_usage()?;
                 Ok(())
             }
         }
     }
 
-    fn begun(&self) -> Result<u64, Error> {
-        let Some(row) = self.system(&BEGUN_KEY)? else { return Ok(0) };
-        let bytes = row[..].try_into().map_err(|_| self.damage("sequence of a wrong length"))?;
+    fn started_sequence(&self) -> Result<u64, Error> {
+        let Some(row) = self.get_system(&COMMIT_STARTED_KEY)? else { return Ok(0) };
+        let bytes =
+            row[..].try_into().map_err(|_| self.corruption_error("sequence of a wrong length"))?;
         Ok(u64::from_be_bytes(bytes))
     }
 
-    fn done(&self) -> Result<(u64, Digest), Error> {
-        let Some(mut row) = self.system(&DONE_KEY)? else { return Ok((0, Digest::default())) };
+    fn finished_commit(&self) -> Result<(u64, Digest), Error> {
+        let Some(mut row) = self.get_system(&COMMIT_FINISHED_KEY)? else {
+            return Ok((0, Digest::default()));
+        };
         if row.len() != 8 + Digest::BYTES {
-            return Err(self.damage("sequence of a wrong length"));
+            return Err(self.corruption_error("sequence of a wrong length"));
         }
         let sequence = row.get_u64();
-        let mut groups = [0; Digest::BYTES];
-        row.copy_to_slice(&mut groups);
-        Ok((sequence, Digest::decode(&groups)))
+        let mut groups_digest = [0; Digest::BYTES];
+        row.copy_to_slice(&mut groups_digest);
+        Ok((sequence, Digest::decode(&groups_digest)))
     }
 }

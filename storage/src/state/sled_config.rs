@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 
 /// sled's page cache. Reads of recent rows are served by the overlay, the rows of busy mailboxes are
 /// remembered by the state machine, and behind both is the system's page cache.
-const CACHE_BYTES: u64 = 8 * 1024 * 1024;
+const DEFAULT_CACHE_BYTES: u64 = 8 * 1024 * 1024;
 
 /// At full load some 100 MB of log, of which most is garbage by then; an idle node notices it in no
 /// measure.
-const CLEAN_EVERY: Duration = Duration::from_secs(1);
+const DEFAULT_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How the sled store is opened.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,30 +24,32 @@ pub struct SledConfig {
     /// The database is reopened when a start would have to read more than this of sled's log: that
     /// writes down where each page is. Reads of rows wait meanwhile, about as long as reading that
     /// takes. `None`: 256 MiB, or a quarter of the file where that is more.
-    pub replay_bytes_max: Option<u64>,
+    #[serde(rename = "replay-bytes-max")]
+    pub max_replay_bytes: Option<u64>,
     /// Reads all rows at open and compares them with the digests, even where nothing that was written
     /// is missing.
     pub verify_rows: bool,
     /// How often sled's background thread moves pages out of sparse segments, which gives space back.
     /// Without it sled moves a page only when it replaces another, and the file grew to three times
     /// as much. Each turn also syncs the file.
-    pub clean_every: Duration,
+    #[serde(rename = "clean-every")]
+    pub flush_interval: Duration,
 }
 
 impl Default for SledConfig {
     fn default() -> Self {
         Self {
-            cache_bytes: CACHE_BYTES,
-            replay_bytes_max: None,
+            cache_bytes: DEFAULT_CACHE_BYTES,
+            max_replay_bytes: None,
             verify_rows: false,
-            clean_every: CLEAN_EVERY,
+            flush_interval: DEFAULT_FLUSH_INTERVAL,
         }
     }
 }
 
 /// What opening found.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StateOpen {
+pub enum StateOpenOutcome {
     /// The rows as of the last checkpoint (none in a new directory).
     Opened,
     /// The database would not open: it was moved aside and an empty one opened, to be rebuilt from

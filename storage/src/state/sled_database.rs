@@ -11,7 +11,7 @@ use std::{
     path::Path,
 };
 
-use super::{sled_config::SledConfig, sled_open::guarded};
+use super::{sled_config::SledConfig, sled_open::catch_sled_panic};
 use crate::Error;
 
 /// sled's segment. It writes what exceeds a quarter of one to a file of its own, which it does not
@@ -19,35 +19,36 @@ use crate::Error;
 pub(super) const SEGMENT_BYTES: usize = 8 * 1024 * 1024;
 
 /// The tree of pages. The store's own values are in sled's first.
-const PAGES: &[u8] = b"pages";
+const PAGES_TREE: &[u8] = b"pages";
 
 /// How often a commit asks for freeing: the first three let what it replaced itself grow old enough,
 /// and each frees 8 bags of up to 64 things.
-const FREE_ROUNDS: usize = 16;
+const EPOCH_FLUSH_ROUNDS: usize = 16;
 
 /// A page's key, at or below those of its rows, and what stands there: the page as it is stored, or
 /// where it stands.
-pub(super) type PageEntry = (sled::IVec, sled::IVec);
+pub(super) type IndexEntry = (sled::IVec, sled::IVec);
 
 /// See the module.
-pub(super) struct Database {
+pub(super) struct PageIndex {
     system: sled::Db,
     pages: sled::Tree,
 }
 
-impl Database {
+impl PageIndex {
     /// Opens sled in `dir`.
     pub(super) fn open(dir: &Path, config: &SledConfig) -> Result<Self, Error> {
-        let clean_every_ms = u64::try_from(config.clean_every.as_millis()).unwrap_or(u64::MAX);
+        let flush_interval_ms =
+            u64::try_from(config.flush_interval.as_millis()).unwrap_or(u64::MAX);
         let config = sled::Config::new()
             .path(dir)
             .segment_size(SEGMENT_BYTES)
             .cache_capacity(config.cache_bytes)
             .use_compression(false)
-            .flush_every_ms(Some(clean_every_ms));
-        guarded(|| {
+            .flush_every_ms(Some(flush_interval_ms));
+        catch_sled_panic(|| {
             let system = config.open()?;
-            let pages = system.open_tree(PAGES)?;
+            let pages = system.open_tree(PAGES_TREE)?;
             Ok(Self { system, pages })
         })
     }
@@ -67,12 +68,12 @@ impl Database {
     }
 
     /// The page that has the row at `key`, if any has.
-    pub(super) fn page_at(&self, key: &[u8]) -> sled::Result<Option<PageEntry>> {
+    pub(super) fn page_at(&self, key: &[u8]) -> sled::Result<Option<IndexEntry>> {
         self.pages.range(..=key).next_back().transpose()
     }
 
     /// The page after the one at `key`; the first for `None`.
-    pub(super) fn page_after(&self, key: Option<&[u8]>) -> sled::Result<Option<PageEntry>> {
+    pub(super) fn page_after(&self, key: Option<&[u8]>) -> sled::Result<Option<IndexEntry>> {
         match key {
             Some(key) => self.pages.get_gt(key),
             None => self.pages.first(),
@@ -96,7 +97,7 @@ impl Database {
     /// Hands everything to the operating system.
     pub(super) fn flush(&self) -> sled::Result<()> {
         self.system.flush()?;
-        free_what_was_replaced();
+        reclaim_epoch_garbage();
         Ok(())
     }
 
@@ -107,7 +108,7 @@ impl Database {
 }
 
 /// sled panics when its last sync fails while it is dropped; what counts is synced already.
-pub(super) fn close_database(db: Option<Database>) {
+pub(super) fn close_index(db: Option<PageIndex>) {
     if catch_unwind(AssertUnwindSafe(|| drop(db))).is_err() {
         tracing::error!("state database panicked while it was closed");
     }
@@ -116,8 +117,8 @@ pub(super) fn close_database(db: Option<Database>) {
 /// Frees what writes have replaced. sled leaves that to `crossbeam-epoch`, which looks only now and
 /// then while somebody reads or writes: after a commit several buffers of [`SEGMENT_BYTES`] would
 /// wait for the next one. What another thread still looks at stays until then.
-fn free_what_was_replaced() {
-    for _ in 0..FREE_ROUNDS {
+fn reclaim_epoch_garbage() {
+    for _ in 0..EPOCH_FLUSH_ROUNDS {
         sled::pin().flush();
     }
 }
@@ -135,22 +136,22 @@ mod tests {
     use super::*;
 
     /// Looks until what other tests' threads have pinned is old: each is done within milliseconds.
-    const LOOKS: usize = 10_000;
+    const MAX_ATTEMPTS: usize = 10_000;
 
     #[test]
-    fn what_was_replaced_is_freed_with_the_flush_and_waits_for_nothing_else() {
+    fn flush_reclaims_deferred_epoch_garbage() {
         let dir = tempfile::tempdir().unwrap();
-        let db = Database::open(dir.path(), &SledConfig::default()).unwrap();
+        let db = PageIndex::open(dir.path(), &SledConfig::default()).unwrap();
         let is_freed = Arc::new(AtomicBool::new(false));
         let freed = Arc::clone(&is_freed);
         // As a buffer that was written; it stays with this thread until that has 64 of them, or asks.
         sled::pin().defer(move || freed.store(true, Ordering::SeqCst));
         assert!(!is_freed.load(Ordering::SeqCst));
-        let looks = (0..LOOKS).take_while(|_| {
+        let attempts = (0..MAX_ATTEMPTS).take_while(|_| {
             db.flush().unwrap();
             thread::yield_now();
             !is_freed.load(Ordering::SeqCst)
         });
-        assert!(looks.count() < LOOKS, "it waits for more to be replaced");
+        assert!(attempts.count() < MAX_ATTEMPTS, "it waits for more to be replaced");
     }
 }

@@ -16,30 +16,30 @@ use crate::{Error, error::io_error, lock::lock};
 pub(super) const DATABASE_FILE: &str = "db";
 
 /// Unreadable databases kept for inspection. They are copies of what snapshot and log hold.
-const ASIDE_MAX: u32 = 2;
+const MAX_QUARANTINED: u32 = 2;
 
 /// Runs a sled call; a panic inside becomes an error.
-pub(super) fn guarded<T>(call: impl FnOnce() -> sled::Result<T>) -> Result<T, Error> {
+pub(super) fn catch_sled_panic<T>(call: impl FnOnce() -> sled::Result<T>) -> Result<T, Error> {
     let result = catch_unwind(AssertUnwindSafe(call));
-    let panicked = |_| Err(sled::Error::ReportableBug("sled panicked".to_owned()));
-    result.unwrap_or_else(panicked).map_err(|error| Error::State(Arc::new(error)))
+    let panic_to_error = |_| Err(sled::Error::ReportableBug("sled panicked".to_owned()));
+    result.unwrap_or_else(panic_to_error).map_err(|error| Error::State(Arc::new(error)))
 }
 
 /// Whether the database's content is at fault rather than what surrounds it.
-pub(super) fn is_content(error: &Error) -> bool {
+pub(super) fn is_corruption(error: &Error) -> bool {
     match error {
         Error::State(error) => match &**error {
-            sled::Error::Io(error) => !is_surroundings(error),
+            sled::Error::Io(error) => !is_environment_error(error),
             _ => true,
         },
-        Error::Damage { .. } => true,
+        Error::Corruption { .. } => true,
         _ => false,
     }
 }
 
 /// Errors that an intact database answers too.
-fn is_surroundings(error: &io::Error) -> bool {
-    const SURROUNDINGS: [Errno; 9] = [
+fn is_environment_error(error: &io::Error) -> bool {
+    const ENVIRONMENT_ERRNOS: [Errno; 9] = [
         Errno::ACCESS,
         Errno::PERM,
         Errno::NOSPC,
@@ -50,13 +50,13 @@ fn is_surroundings(error: &io::Error) -> bool {
         Errno::ROFS,
         Errno::IO,
     ];
-    Errno::from_io_error(error).is_some_and(|errno| SURROUNDINGS.contains(&errno))
+    Errno::from_io_error(error).is_some_and(|errno| ENVIRONMENT_ERRNOS.contains(&errno))
 }
 
 /// Refuses a database that somebody else has open: moving one aside that is merely in use would be
 /// a disaster. The lock of a process just killed, or of a store just dropped whose last write
 /// thread is about to end, is waited for.
-pub(super) fn refuse_if_locked(dir: &Path) -> Result<(), Error> {
+pub(super) fn ensure_not_locked(dir: &Path) -> Result<(), Error> {
     let path = dir.join(DATABASE_FILE);
     let file = match File::open(&path) {
         Ok(file) => file,
@@ -68,14 +68,14 @@ pub(super) fn refuse_if_locked(dir: &Path) -> Result<(), Error> {
 
 /// Moves `dir` to a sibling with `.damaged-1` after its name, or `.damaged-2`, which is
 /// overwritten where both exist: the first is what began the trouble.
-pub(super) fn move_aside(dir: &Path) -> Result<PathBuf, Error> {
-    let aside = |number: u32| {
+pub(super) fn quarantine(dir: &Path) -> Result<PathBuf, Error> {
+    let quarantine_path = |number: u32| {
         let mut name = dir.file_name().unwrap_or_default().to_owned();
         name.push(format!(".damaged-{number}"));
         dir.with_file_name(name)
     };
-    let free = (1..ASIDE_MAX).map(aside).find(|path| !path.exists());
-    let target = free.unwrap_or_else(|| aside(ASIDE_MAX));
+    let unused = (1..MAX_QUARANTINED).map(quarantine_path).find(|path| !path.exists());
+    let target = unused.unwrap_or_else(|| quarantine_path(MAX_QUARANTINED));
     if target.exists() {
         fs::remove_dir_all(&target).map_err(|error| io_error("remove", &target, error))?;
     }

@@ -7,44 +7,44 @@
 use bytes::Bytes;
 
 use super::{
-    page::{Entry, Page},
-    sled_database::PageEntry,
+    page::{Page, PageValue},
+    sled_database::IndexEntry,
     sled_store::SledStore,
     store::Lookup,
-    values::Reference,
+    values::ValuePointer,
 };
 use crate::{Error, error::io_error, seal::KeyView};
 
 /// How often a read looks again whose page or value moved between its look-ups.
-const LOOKS_MAX: u32 = 8;
+const MAX_READ_ATTEMPTS: u32 = 8;
 
 pub(super) const VALUE_MISSING: &str = "a value file is missing or cut";
 
 /// A page as it was found.
-pub(super) struct FoundPage {
+pub(super) struct LoadedPage {
     /// What sled has of it.
-    pub(super) entry: PageEntry,
+    pub(super) entry: IndexEntry,
     pub(super) page: Page,
 }
 
-impl FoundPage {
+impl LoadedPage {
     /// The page's key: at or below those of its rows.
     pub(super) fn key(&self) -> &[u8] {
         &self.entry.0
     }
 
     /// Where it and the large values of its rows stand.
-    pub(super) fn references(&self) -> impl Iterator<Item = Reference> {
-        let large = self.page.rows().filter_map(|(_, entry)| match entry {
-            Entry::Large(reference) => Some(reference),
-            Entry::Inline(_) => None,
+    pub(super) fn pointers(&self) -> impl Iterator<Item = ValuePointer> {
+        let external = self.page.rows().filter_map(|(_, entry)| match entry {
+            PageValue::External(pointer) => Some(pointer),
+            PageValue::Inline(_) => None,
         });
-        self.reference().into_iter().chain(large)
+        self.pointer().into_iter().chain(external)
     }
 
     /// Where it stands, unless it is small.
-    pub(super) fn reference(&self) -> Option<Reference> {
-        Reference::decode(&self.entry.0, &self.entry.1)
+    pub(super) fn pointer(&self) -> Option<ValuePointer> {
+        ValuePointer::decode(&self.entry.0, &self.entry.1)
     }
 }
 
@@ -52,39 +52,39 @@ impl FoundPage {
 pub(super) struct PageReader<'a> {
     store: &'a SledStore,
     keys: KeyView,
-    last: Option<FoundPage>,
+    cached: Option<LoadedPage>,
 }
 
 impl<'a> PageReader<'a> {
     pub(super) fn new(store: &'a SledStore) -> Self {
-        Self { store, keys: store.keys.view(), last: None }
+        Self { store, keys: store.keys.view(), cached: None }
     }
 
     /// The value at `key`.
     pub(super) fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        for _ in 0..LOOKS_MAX {
+        for _ in 0..MAX_READ_ATTEMPTS {
             // sled copies a leaf for each answer, and a checkpoint asks for all of its rows.
-            if !self.last.as_ref().is_some_and(|found| found.page.spans(key)) {
+            if !self.cached.as_ref().is_some_and(|loaded| loaded.page.spans(key)) {
                 self.page_at(key)?;
             }
-            let entry = self.last.as_ref().and_then(|found| found.page.find(key));
+            let entry = self.cached.as_ref().and_then(|loaded| loaded.page.find(key));
             let Some(entry) = entry else { return Ok(None) };
             if let Some(value) = self.value(key, entry)? {
                 return Ok(Some(value));
             }
-            self.last = None;
+            self.cached = None;
         }
-        Err(self.store.damage(VALUE_MISSING))
+        Err(self.store.corruption_error(VALUE_MISSING))
     }
 
     /// The value at `key`, or the gap between its neighbours in its page.
-    pub(super) fn look_up(&mut self, key: &[u8]) -> Result<Lookup, Error> {
+    pub(super) fn lookup(&mut self, key: &[u8]) -> Result<Lookup, Error> {
         if let Some(value) = self.get(key)? {
             return Ok(Lookup::Found(value));
         }
-        let neighbours = self.last.as_ref().map(|found| found.page.neighbours(key));
-        let (before, behind) = neighbours.unwrap_or_default();
-        Ok(Lookup::between(before, key, behind))
+        let neighbors = self.cached.as_ref().map(|loaded| loaded.page.neighbors(key));
+        let (prev, next) = neighbors.unwrap_or_default();
+        Ok(Lookup::gap_between(prev, key, next))
     }
 
     /// At most `limit` rows with `from <= key < to`, ascending.
@@ -95,7 +95,7 @@ impl<'a> PageReader<'a> {
         limit: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, Error> {
         let mut rows = Vec::new();
-        self.each_key(from, to, |reader, key, entry| {
+        self.for_each_entry(from, to, |reader, key, entry| {
             if rows.len() == limit {
                 return Ok(false);
             }
@@ -118,7 +118,7 @@ impl<'a> PageReader<'a> {
         limit: usize,
     ) -> Result<Vec<Bytes>, Error> {
         let mut keys = Vec::new();
-        self.each_key(from, to, |_, key, _| {
+        self.for_each_entry(from, to, |_, key, _| {
             if keys.len() < limit {
                 keys.push(Bytes::copy_from_slice(key));
             }
@@ -128,84 +128,85 @@ impl<'a> PageReader<'a> {
     }
 
     /// Hears of the rows with `from <= key < to`, ascending, each once, until it answers `false`.
-    fn each_key(
+    fn for_each_entry(
         &mut self,
         from: &[u8],
         to: &[u8],
-        mut hear: impl FnMut(&Self, &[u8], Entry<'_>) -> Result<bool, Error>,
+        mut visit: impl FnMut(&Self, &[u8], PageValue<'_>) -> Result<bool, Error>,
     ) -> Result<(), Error> {
         let mut from = from.to_vec();
         self.page_at(&from)?;
-        if self.last.is_none() {
+        if self.cached.is_none() {
             self.page_after(None)?;
         }
-        while let Some(found) = self.last.take() {
-            let mut heard = None;
-            for (key, entry) in found.page.rows_from(&from) {
-                if key >= to || !hear(self, key, entry)? {
+        while let Some(loaded) = self.cached.take() {
+            let mut last_visited = None;
+            for (key, entry) in loaded.page.rows_from(&from) {
+                if key >= to || !visit(self, key, entry)? {
                     return Ok(());
                 }
-                heard = Some(key);
+                last_visited = Some(key);
             }
             // Where the page was cut since it was read, the next one has rows of it again.
-            if let Some(heard) = heard {
-                from = [heard, &[0]].concat();
+            if let Some(last_visited) = last_visited {
+                from = [last_visited, &[0]].concat();
             }
-            self.page_after(Some(found.key()))?;
+            self.page_after(Some(loaded.key()))?;
         }
         Ok(())
     }
 
     /// The page that has the row at `key`, if any has.
-    pub(super) fn page_at(&mut self, key: &[u8]) -> Result<Option<&FoundPage>, Error> {
-        self.read(|store| store.call(|db| db.page_at(key)))
+    pub(super) fn page_at(&mut self, key: &[u8]) -> Result<Option<&LoadedPage>, Error> {
+        self.load_with_retry(|store| store.with_index(|db| db.page_at(key)))
     }
 
     /// The same, to keep.
-    pub(super) fn take_at(&mut self, key: &[u8]) -> Result<Option<FoundPage>, Error> {
+    pub(super) fn take_page_at(&mut self, key: &[u8]) -> Result<Option<LoadedPage>, Error> {
         self.page_at(key)?;
-        Ok(self.last.take())
+        Ok(self.cached.take())
     }
 
     /// The page after the one at `key`; the first for `None`.
-    pub(super) fn page_after(&mut self, key: Option<&[u8]>) -> Result<Option<&FoundPage>, Error> {
-        self.read(|store| store.call(|db| db.page_after(key)))
+    pub(super) fn page_after(&mut self, key: Option<&[u8]>) -> Result<Option<&LoadedPage>, Error> {
+        self.load_with_retry(|store| store.with_index(|db| db.page_after(key)))
     }
 
-    fn read(
+    fn load_with_retry(
         &mut self,
-        find: impl Fn(&SledStore) -> Result<Option<PageEntry>, Error>,
-    ) -> Result<Option<&FoundPage>, Error> {
-        for _ in 0..LOOKS_MAX {
+        find: impl Fn(&SledStore) -> Result<Option<IndexEntry>, Error>,
+    ) -> Result<Option<&LoadedPage>, Error> {
+        for _ in 0..MAX_READ_ATTEMPTS {
             let Some(entry) = find(self.store)? else {
-                self.last = None;
+                self.cached = None;
                 return Ok(None);
             };
-            if self.last.as_ref().is_none_or(|last| last.entry != entry) {
-                self.last = self.open(entry)?;
+            if self.cached.as_ref().is_none_or(|cached| cached.entry != entry) {
+                self.cached = self.load_page(entry)?;
             }
-            if self.last.is_some() {
-                return Ok(self.last.as_ref());
+            if self.cached.is_some() {
+                return Ok(self.cached.as_ref());
             }
         }
-        Err(self.store.damage(VALUE_MISSING))
+        Err(self.store.corruption_error(VALUE_MISSING))
     }
 
     /// Opens a page; `None` where it has moved.
-    pub(super) fn open(&self, entry: PageEntry) -> Result<Option<FoundPage>, Error> {
-        let Some(stored) = self.store.stored_page(&entry)? else { return Ok(None) };
-        let content = self.store.open_value(&entry.0, &stored, &self.keys)?;
-        let page = Page::decode(content).ok_or_else(|| self.store.damage("page of rows"))?;
-        Ok(Some(FoundPage { entry, page }))
+    pub(super) fn load_page(&self, entry: IndexEntry) -> Result<Option<LoadedPage>, Error> {
+        let Some(stored) = self.store.read_raw_page(&entry)? else { return Ok(None) };
+        let content = self.store.decode_value(&entry.0, &stored, &self.keys)?;
+        let page =
+            Page::decode(content).ok_or_else(|| self.store.corruption_error("page of rows"))?;
+        Ok(Some(LoadedPage { entry, page }))
     }
 
     /// A row's value; `None` where it has moved.
-    fn value(&self, key: &[u8], entry: Entry<'_>) -> Result<Option<Bytes>, Error> {
+    fn value(&self, key: &[u8], entry: PageValue<'_>) -> Result<Option<Bytes>, Error> {
         match entry {
-            Entry::Inline(value) => Ok(Some(Bytes::copy_from_slice(value))),
-            Entry::Large(reference) => {
-                let stored = self.store.stored_at(reference)?;
-                stored.map(|stored| self.store.open_value(key, &stored, &self.keys)).transpose()
+            PageValue::Inline(value) => Ok(Some(Bytes::copy_from_slice(value))),
+            PageValue::External(pointer) => {
+                let stored = self.store.read_raw_value(pointer)?;
+                stored.map(|stored| self.store.decode_value(key, &stored, &self.keys)).transpose()
             }
         }
     }
@@ -213,15 +214,18 @@ impl<'a> PageReader<'a> {
 
 impl SledStore {
     /// A page as it is stored; `None` where it has moved.
-    pub(super) fn stored_page(&self, (key, stored): &PageEntry) -> Result<Option<Vec<u8>>, Error> {
-        match Reference::decode(key, stored) {
-            Some(reference) => self.stored_at(reference),
+    pub(super) fn read_raw_page(
+        &self,
+        (key, stored): &IndexEntry,
+    ) -> Result<Option<Vec<u8>>, Error> {
+        match ValuePointer::decode(key, stored) {
+            Some(pointer) => self.read_raw_value(pointer),
             None => Ok(Some(stored.to_vec())),
         }
     }
 
     /// What stands there; `None` where the file is gone or ends before.
-    pub(super) fn stored_at(&self, reference: Reference) -> Result<Option<Vec<u8>>, Error> {
-        self.values.read(reference).map_err(|error| io_error("read", &self.dir, error))
+    pub(super) fn read_raw_value(&self, pointer: ValuePointer) -> Result<Option<Vec<u8>>, Error> {
+        self.value_log.read(pointer).map_err(|error| io_error("read", &self.dir, error))
     }
 }

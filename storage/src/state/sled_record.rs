@@ -17,36 +17,36 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::{
     disk_file::DiskFile,
-    sled_log::{Slot, Survey},
+    sled_log::{LogScan, SegmentSlot},
 };
 use crate::{Error, error::io_error};
 
-pub(super) const RECORD_FILE: &str = "segments.record";
+pub(super) const MANIFEST_FILE: &str = "segments.record";
 
 const MAGIC: [u8; 8] = *b"HELIOSEG";
 const VERSION: u32 = 1;
 const HEADER_BYTES: usize = 8 + 4 + 8 + 8 + 4;
 const CRC_BYTES: usize = 4;
-const NONE: u64 = u64::MAX;
+const NO_SEGMENT: u64 = u64::MAX;
 
 /// What the last commit left.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Record {
+pub(super) struct SegmentManifest {
     /// The sequence of the last commit.
     pub(super) sequence: u64,
     /// The lsn after the last message.
-    pub(super) end: u64,
-    pub(super) slots: Vec<Slot>,
+    pub(super) log_end: u64,
+    pub(super) slots: Vec<SegmentSlot>,
 }
 
-impl Record {
-    pub(super) fn new(sequence: u64, survey: Survey) -> Self {
-        Self { sequence, end: survey.end, slots: survey.slots }
+impl SegmentManifest {
+    pub(super) fn new(sequence: u64, scan: LogScan) -> Self {
+        Self { sequence, log_end: scan.end, slots: scan.slots }
     }
 
     /// The record in `dir`; `None` where there is none that is whole.
     pub(super) fn read(dir: &Path) -> Result<Option<Self>, Error> {
-        let path = dir.join(RECORD_FILE);
+        let path = dir.join(MANIFEST_FILE);
         match fs::read(&path) {
             Ok(content) => Ok(Self::decode(content.into())),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -59,10 +59,10 @@ impl Record {
         out.put_slice(&MAGIC);
         out.put_u32(VERSION);
         out.put_u64(self.sequence);
-        out.put_u64(self.end);
+        out.put_u64(self.log_end);
         out.put_u32(self.slots.len() as u32);
         for slot in &self.slots {
-            out.put_u64(if let Slot::Lsn(lsn) = slot { *lsn } else { NONE });
+            out.put_u64(if let SegmentSlot::Lsn(lsn) = slot { *lsn } else { NO_SEGMENT });
         }
         let crc = crc32c::crc32c(&out);
         out.put_u32(crc);
@@ -77,29 +77,29 @@ impl Record {
         if rest.get_u32() != VERSION {
             return None;
         }
-        let (sequence, end) = (rest.get_u64(), rest.get_u64());
+        let (sequence, log_end) = (rest.get_u64(), rest.get_u64());
         let count = rest.get_u32() as usize;
-        let crc_at = HEADER_BYTES.checked_add(count.checked_mul(8)?)?;
-        let crc = content.get(crc_at..crc_at.checked_add(CRC_BYTES)?)?;
-        if crc != crc32c::crc32c(&content[..crc_at]).to_be_bytes() {
+        let crc_offset = HEADER_BYTES.checked_add(count.checked_mul(8)?)?;
+        let crc = content.get(crc_offset..crc_offset.checked_add(CRC_BYTES)?)?;
+        if crc != crc32c::crc32c(&content[..crc_offset]).to_be_bytes() {
             return None;
         }
-        let slot = |lsn| if lsn == NONE { Slot::Blank } else { Slot::Lsn(lsn) };
+        let slot = |lsn| if lsn == NO_SEGMENT { SegmentSlot::Blank } else { SegmentSlot::Lsn(lsn) };
         let slots = (0..count).map(|_| slot(rest.get_u64())).collect();
-        Some(Self { sequence, end, slots })
+        Some(Self { sequence, log_end, slots })
     }
 }
 
 /// The record's file.
-pub(super) struct RecordFile {
+pub(super) struct ManifestFile {
     pub(super) file: Box<dyn DiskFile>,
     path: PathBuf,
 }
 
-impl RecordFile {
+impl ManifestFile {
     /// Opens or creates the record in `dir`; the name is durable once the directory is synced.
     pub(super) fn open(dir: &Path) -> Result<Self, Error> {
-        let path = dir.join(RECORD_FILE);
+        let path = dir.join(MANIFEST_FILE);
         let mut options = OpenOptions::new();
         let file = options.read(true).write(true).create(true).truncate(false).open(&path);
         let file = file.map_err(|error| io_error("open", &path, error))?;
@@ -107,16 +107,16 @@ impl RecordFile {
     }
 
     /// Writes a record over the last one and syncs it.
-    pub(super) fn write(&self, record: &Record) -> Result<(), Error> {
-        let written = self.file.write_all_at(&record.encode(), 0);
-        written.map_err(|error| io_error("write", &self.path, error))?;
+    pub(super) fn write(&self, manifest: &SegmentManifest) -> Result<(), Error> {
+        let result = self.file.write_all_at(&manifest.encode(), 0);
+        result.map_err(|error| io_error("write", &self.path, error))?;
         self.file.sync_data().map_err(|error| io_error("fdatasync", &self.path, error))
     }
 
     /// The next start reads all rows.
-    pub(super) fn forget(&self) -> Result<(), Error> {
-        let cut = self.file.set_len(0).and_then(|()| self.file.sync_data());
-        cut.map_err(|error| io_error("truncate", &self.path, error))
+    pub(super) fn invalidate(&self) -> Result<(), Error> {
+        let result = self.file.set_len(0).and_then(|()| self.file.sync_data());
+        result.map_err(|error| io_error("truncate", &self.path, error))
     }
 }
 
@@ -124,36 +124,36 @@ impl RecordFile {
 mod tests {
     use super::*;
 
-    fn record() -> Record {
-        let slots = vec![Slot::Lsn(8 << 20), Slot::Blank, Slot::Lsn(0)];
-        Record { sequence: 7, end: (8 << 20) + 99, slots }
+    fn manifest() -> SegmentManifest {
+        let slots = vec![SegmentSlot::Lsn(8 << 20), SegmentSlot::Blank, SegmentSlot::Lsn(0)];
+        SegmentManifest { sequence: 7, log_end: (8 << 20) + 99, slots }
     }
 
     #[test]
-    fn last_record_is_read_back_and_a_torn_one_is_none() {
+    fn manifest_round_trips_and_torn_write_reads_as_none() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(Record::read(dir.path()).unwrap(), None);
-        let file = RecordFile::open(dir.path()).unwrap();
-        assert_eq!(Record::read(dir.path()).unwrap(), None);
-        let shorter = Record { slots: vec![], ..record() };
-        for expected in [record(), shorter] {
+        assert_eq!(SegmentManifest::read(dir.path()).unwrap(), None);
+        let file = ManifestFile::open(dir.path()).unwrap();
+        assert_eq!(SegmentManifest::read(dir.path()).unwrap(), None);
+        let shorter = SegmentManifest { slots: vec![], ..manifest() };
+        for expected in [manifest(), shorter] {
             file.write(&expected).unwrap();
-            assert_eq!(Record::read(dir.path()).unwrap(), Some(expected));
+            assert_eq!(SegmentManifest::read(dir.path()).unwrap(), Some(expected));
         }
-        let whole = record().encode().freeze();
-        for at in 0..whole.len() {
-            assert_eq!(Record::decode(whole.slice(..at)), None);
-            let mut flipped = whole.to_vec();
-            flipped[at] ^= 0x10;
-            assert_eq!(Record::decode(flipped.into()), None, "byte {at}");
+        let intact = manifest().encode().freeze();
+        for offset in 0..intact.len() {
+            assert_eq!(SegmentManifest::decode(intact.slice(..offset)), None);
+            let mut flipped = intact.to_vec();
+            flipped[offset] ^= 0x10;
+            assert_eq!(SegmentManifest::decode(flipped.into()), None, "byte {offset}");
         }
-        file.write(&record()).unwrap();
-        file.forget().unwrap();
-        assert_eq!(Record::read(dir.path()).unwrap(), None);
+        file.write(&manifest()).unwrap();
+        file.invalidate().unwrap();
+        assert_eq!(SegmentManifest::read(dir.path()).unwrap(), None);
     }
 
     #[test]
-    fn layout_stays() {
+    fn format_is_stable() {
         let expected = [
             &b"HELIOSEG"[..],
             &[0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0x80, 0, 99, 0, 0, 0, 3],
@@ -161,7 +161,7 @@ mod tests {
             &[0xff; 8],
             &[0; 8],
         ];
-        let encoded = record().encode();
+        let encoded = manifest().encode();
         let (body, crc) = encoded.split_at(encoded.len() - CRC_BYTES);
         assert_eq!(body, expected.concat());
         assert_eq!(crc, crc32c::crc32c(body).to_be_bytes());

@@ -1,91 +1,110 @@
 //! Moves rows that live under earlier storage keys to the current one, a few pages at a time.
 
 use super::{
-    sled_commit::Writer, sled_pack::Packer, sled_pages::PageReader, sled_store::SledStore,
+    sled_commit::CommitState, sled_pack::PageWriter, sled_pages::PageReader, sled_store::SledStore,
 };
 use crate::{
     Error,
-    seal::{KeyUser, Reseal, Sealer},
+    seal::{EncryptedStore, Encryptor, ReencryptProgress},
 };
 
 /// Rows looked at in one step, and bytes: some milliseconds, for which checkpoints wait.
-const STEP_ROWS: usize = 512;
-const STEP_BYTES: usize = 2 * 1024 * 1024;
+const MAX_STEP_ROWS: usize = 512;
+const MAX_STEP_BYTES: usize = 2 * 1024 * 1024;
 
 /// One walk over all rows.
 #[derive(Debug, Default)]
-pub(super) struct Pass {
+pub(super) struct ReencryptPass {
     /// All rows are known to be sealed with this key or a later one.
-    floor: u32,
+    min_key_id: u32,
     /// What the walk under way is for.
-    before: u32,
+    target_key_id: u32,
     /// The key of the last page it has looked at.
-    last: Option<Vec<u8>>,
+    last_page_key: Option<Vec<u8>>,
 }
 
 /// What one step of a walk did.
-struct Step {
-    moved_bytes: u64,
+struct StepOutcome {
+    rewritten_bytes: u64,
     is_at_end: bool,
 }
 
-impl KeyUser for SledStore {
+impl EncryptedStore for SledStore {
     /// What a crash takes back is sealed with a key that is still there.
-    fn reseal(&self, number: u32) -> Result<Reseal, Error> {
+    fn reencrypt(&self, target_key_id: u32) -> Result<ReencryptProgress, Error> {
         let mut writer = self.writer.lock();
         if self.has_failed() {
             return Err(Error::FailSafe);
         }
-        if writer.pass.floor >= number {
-            return Ok(Reseal::Done);
+        if writer.reencryption.min_key_id >= target_key_id {
+            return Ok(ReencryptProgress::Done);
         }
-        if writer.pass.before != number {
-            writer.pass = Pass { before: number, last: None, ..writer.pass };
+        if writer.reencryption.target_key_id != target_key_id {
+            writer.reencryption = ReencryptPass {
+                target_key_id: target_key_id,
+                last_page_key: None,
+                ..writer.reencryption
+            };
         }
-        let sealer = self.keys.sealer();
-        let step = self.step(&mut writer, &sealer).inspect_err(|error| self.fail(error))?;
-        if !step.is_at_end {
-            return Ok(Reseal::Moved(step.moved_bytes));
+        let encryptor = self.keys.encryptor();
+        let outcome = self
+            .reencrypt_step(&mut writer, &encryptor)
+            .inspect_err(|error| self.enter_fail_safe(error))?;
+        if !outcome.is_at_end {
+            return Ok(ReencryptProgress::Reencrypted(outcome.rewritten_bytes));
         }
-        writer.pass = Pass { floor: number, ..Pass::default() };
-        Ok(if step.moved_bytes > 0 { Reseal::Moved(step.moved_bytes) } else { Reseal::Done })
+        writer.reencryption =
+            ReencryptPass { min_key_id: target_key_id, ..ReencryptPass::default() };
+        Ok(if outcome.rewritten_bytes > 0 {
+            ReencryptProgress::Reencrypted(outcome.rewritten_bytes)
+        } else {
+            ReencryptProgress::Done
+        })
     }
 }
 
 impl SledStore {
-    fn step(&self, writer: &mut Writer, sealer: &Sealer) -> Result<Step, Error> {
-        let mut packer = Packer::new(self, &mut writer.files, sealer);
-        let step = self.look(&mut writer.pass, &mut packer)?;
-        let pages = packer.finish()?;
+    fn reencrypt_step(
+        &self,
+        writer: &mut CommitState,
+        encryptor: &Encryptor,
+    ) -> Result<StepOutcome, Error> {
+        let mut page_writer = PageWriter::new(self, &mut writer.files, encryptor);
+        let outcome = self.reencrypt_next_pages(&mut writer.reencryption, &mut page_writer)?;
+        let pages = page_writer.finish()?;
         if !pages.is_empty() {
-            self.put_outside(writer, &pages)?;
+            self.put_pages_unjournaled(writer, &pages)?;
         }
-        if step.is_at_end {
+        if outcome.is_at_end {
             let sequence = writer.sequence;
             self.sync_database(writer, sequence)?;
         }
-        Ok(step)
+        Ok(outcome)
     }
 
     /// Packs the next pages anew that are sealed with an earlier key, or have values that are.
-    fn look(&self, pass: &mut Pass, packer: &mut Packer<'_>) -> Result<Step, Error> {
+    fn reencrypt_next_pages(
+        &self,
+        progress: &mut ReencryptPass,
+        page_writer: &mut PageWriter<'_>,
+    ) -> Result<StepOutcome, Error> {
         let reader = PageReader::new(self);
-        let mut step = Step { moved_bytes: 0, is_at_end: false };
+        let mut outcome = StepOutcome { rewritten_bytes: 0, is_at_end: false };
         let (mut rows, mut bytes) = (0, 0);
-        while rows < STEP_ROWS && bytes < STEP_BYTES {
-            let next = self.call(|db| db.page_after(pass.last.as_deref()))?;
+        while rows < MAX_STEP_ROWS && bytes < MAX_STEP_BYTES {
+            let next = self.with_index(|db| db.page_after(progress.last_page_key.as_deref()))?;
             let Some(entry) = next else {
-                step.is_at_end = true;
+                outcome.is_at_end = true;
                 break;
             };
-            pass.last = Some(entry.0.to_vec());
+            progress.last_page_key = Some(entry.0.to_vec());
             // What is damaged is whoever's who reads it; it is no reason to keep a key.
-            let Ok(Some(found)) = reader.open(entry) else { continue };
-            let looked = packer.reseal(&found, pass.before)?;
-            rows += found.page.rows().count();
-            bytes += looked.bytes;
-            step.moved_bytes += looked.moved_bytes;
+            let Ok(Some(loaded)) = reader.load_page(entry) else { continue };
+            let stats = page_writer.reencrypt(&loaded, progress.target_key_id)?;
+            rows += loaded.page.rows().count();
+            bytes += stats.read_bytes;
+            outcome.rewritten_bytes += stats.rewritten_bytes;
         }
-        Ok(step)
+        Ok(outcome)
     }
 }

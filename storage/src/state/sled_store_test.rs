@@ -15,9 +15,9 @@ use crate::state::{
     digest::Digest,
     disk_file::DiskFile,
     journal::{Change, JOURNAL_FILE},
-    page::INLINE_BYTES,
-    row_seal::close_system,
-    sled_commit::BEGUN_KEY,
+    page::MAX_INLINE_BYTES,
+    row_seal::encode_system_value,
+    sled_commit::COMMIT_STARTED_KEY,
     sled_version::{VERSION, VERSION_KEY},
 };
 
@@ -29,7 +29,7 @@ fn put(key: &str, value: &str) -> Change {
     (bytes(key), Some(bytes(value)))
 }
 
-fn open(dir: &TempDir) -> (SledStore, StateOpen) {
+fn open(dir: &TempDir) -> (SledStore, StateOpenOutcome) {
     SledStore::open(&dir.path().join("state"), SledConfig::default()).unwrap()
 }
 
@@ -44,7 +44,7 @@ struct FaultyFile {
     sync: Arc<AtomicI32>,
 }
 
-fn fault(errno: &AtomicI32) -> io::Result<()> {
+fn check_injected_errno(errno: &AtomicI32) -> io::Result<()> {
     match errno.load(Ordering::SeqCst) {
         0 => Ok(()),
         errno => Err(io::Error::from_raw_os_error(errno)),
@@ -53,17 +53,17 @@ fn fault(errno: &AtomicI32) -> io::Result<()> {
 
 impl DiskFile for FaultyFile {
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        fault(&self.write)?;
+        check_injected_errno(&self.write)?;
         self.inner.write_all_at(bytes, offset)
     }
 
     fn set_len(&self, bytes: u64) -> io::Result<()> {
-        fault(&self.write)?;
+        check_injected_errno(&self.write)?;
         self.inner.set_len(bytes)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        fault(&self.sync)?;
+        check_injected_errno(&self.sync)?;
         self.inner.sync_data()
     }
 }
@@ -84,22 +84,22 @@ impl Faults {
         let wrap = |inner, write: &Arc<AtomicI32>, sync: &Arc<AtomicI32>| -> Box<dyn DiskFile> {
             Box::new(FaultyFile { inner, write: write.clone(), sync: sync.clone() })
         };
-        let none = Arc::new(AtomicI32::new(0));
+        let no_fault = Arc::new(AtomicI32::new(0));
         let null = || Box::new(File::open("/dev/null").unwrap());
         let journal = std::mem::replace(&mut writer.journal.file, null());
         writer.journal.file = wrap(journal, &self.journal_write, &self.journal_sync);
         let database = std::mem::replace(&mut writer.database, null());
-        writer.database = wrap(database, &none, &self.database_sync);
+        writer.database = wrap(database, &no_fault, &self.database_sync);
         let (create, write, sync) =
             (self.values_create.clone(), self.values_write.clone(), self.values_sync.clone());
-        writer.files.values.create = Box::new(move |path| {
-            fault(&create)?;
+        writer.files.values.create_file = Box::new(move |path| {
+            check_injected_errno(&create)?;
             let inner = Box::new(File::create_new(path)?);
             Ok(Box::new(FaultyFile { inner, write: write.clone(), sync: sync.clone() }))
         });
     }
 
-    fn end(&self) {
+    fn clear(&self) {
         for errno in [
             &self.journal_write,
             &self.journal_sync,
@@ -115,30 +115,30 @@ impl Faults {
 
 /// After `fail` the commit and every later one fails, reads go on, and the next start finds the
 /// batch whole or not at all.
-fn commit_fails_safe(fail: impl Fn(&Faults), expected: &str, is_kept: bool) {
+fn assert_commit_enters_fail_safe(fail: impl Fn(&Faults), expected: &str, is_persisted: bool) {
     let dir = tempfile::tempdir().unwrap();
     let (mut store, _) = open(&dir);
     let faults = Faults::default();
     faults.inject(&mut store);
     store.commit(vec![put("a", "1"), put("b", "1")]).unwrap();
     fail(&faults);
-    let large = "2".repeat(2 * INLINE_BYTES);
+    let large = "2".repeat(2 * MAX_INLINE_BYTES);
     match store.commit(vec![put("a", "2"), put("c", &large)]) {
         Err(Error::Io { operation, .. }) => assert_eq!(operation, expected),
         other => panic!("{other:?}"),
     }
-    assert!(matches!(store.health(), Health::FailSafe(Error::Io { .. })));
-    faults.end();
+    assert!(matches!(store.health(), StoreHealth::FailSafe(Error::Io { .. })));
+    faults.clear();
     assert!(matches!(store.commit(vec![put("d", "3")]), Err(Error::FailSafe)));
     assert_eq!(store.get(b"b").unwrap(), Some(bytes("1")));
     drop(store);
-    let (store, opened) = open(&dir);
-    assert_eq!(opened, StateOpen::Opened);
-    assert!(matches!(store.health(), Health::Sound));
+    let (store, outcome) = open(&dir);
+    assert_eq!(outcome, StateOpenOutcome::Opened);
+    assert!(matches!(store.health(), StoreHealth::Healthy));
     let before = vec![(bytes("a"), bytes("1")), (bytes("b"), bytes("1"))];
     let after =
         vec![(bytes("a"), bytes("2")), (bytes("b"), bytes("1")), (bytes("c"), bytes(&large))];
-    assert_eq!(rows(&store), if is_kept { after } else { before });
+    assert_eq!(rows(&store), if is_persisted { after } else { before });
     store.commit(vec![put("d", "3")]).unwrap();
 }
 
@@ -146,37 +146,37 @@ const EIO: i32 = 5;
 const ENOSPC: i32 = 28;
 
 #[test]
-fn full_disk_under_the_journal_is_fail_safe() {
+fn enospc_on_journal_write_enters_fail_safe() {
     let fail = |faults: &Faults| faults.journal_write.store(ENOSPC, Ordering::SeqCst);
-    commit_fails_safe(fail, "write", false);
+    assert_commit_enters_fail_safe(fail, "write", false);
 }
 
 #[test]
-fn failed_sync_of_the_journal_is_fail_safe() {
+fn journal_sync_failure_enters_fail_safe() {
     // The batch reached the page cache: whether it is there after a restart is the disk's choice,
     // and here it is.
     let fail = |faults: &Faults| faults.journal_sync.store(EIO, Ordering::SeqCst);
-    commit_fails_safe(fail, "fdatasync", true);
+    assert_commit_enters_fail_safe(fail, "fdatasync", true);
 }
 
 #[test]
-fn failed_sync_of_the_database_is_fail_safe() {
+fn database_sync_failure_enters_fail_safe() {
     let fail = |faults: &Faults| faults.database_sync.store(EIO, Ordering::SeqCst);
-    commit_fails_safe(fail, "fdatasync", true);
+    assert_commit_enters_fail_safe(fail, "fdatasync", true);
 }
 
 #[test]
-fn full_disk_under_a_value_file_is_fail_safe() {
+fn enospc_on_value_file_enters_fail_safe() {
     let create = |faults: &Faults| faults.values_create.store(ENOSPC, Ordering::SeqCst);
-    commit_fails_safe(create, "create", false);
+    assert_commit_enters_fail_safe(create, "create", false);
     let write = |faults: &Faults| faults.values_write.store(ENOSPC, Ordering::SeqCst);
-    commit_fails_safe(write, "write", false);
+    assert_commit_enters_fail_safe(write, "write", false);
 }
 
 #[test]
-fn failed_sync_of_a_value_file_is_fail_safe() {
+fn value_file_sync_failure_enters_fail_safe() {
     let fail = |faults: &Faults| faults.values_sync.store(EIO, Ordering::SeqCst);
-    commit_fails_safe(fail, "fdatasync", false);
+    assert_commit_enters_fail_safe(fail, "fdatasync", false);
 }
 
 /// Rows of some pages, and what a second commit changes in each of them.
@@ -192,23 +192,23 @@ fn two_commits() -> (Vec<Change>, Vec<Change>) {
 }
 
 /// A store whose second commit stopped after the journal and `applied` pages, and how many there were.
-fn interrupted(applied: usize) -> (TempDir, usize) {
+fn interrupt_commit(applied: usize) -> (TempDir, usize) {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open(&dir);
     let (first, second) = two_commits();
     store.commit(first).unwrap();
-    let pages = store.pack(&second);
+    let pages = store.build_pages(&second);
     store.writer.lock().journal.write(2, &Digest::default(), &pages).unwrap();
-    store.put_system(&BEGUN_KEY, &2_u64.to_be_bytes()).unwrap();
+    store.put_system(&COMMIT_STARTED_KEY, &2_u64.to_be_bytes()).unwrap();
     for (key, page) in pages.iter().take(applied) {
-        store.call(|db| db.set_page(key, page.as_deref())).unwrap();
+        store.with_index(|db| db.set_page(key, page.as_deref())).unwrap();
     }
     drop(store);
     (dir, pages.len())
 }
 
 #[test]
-fn interrupted_commit_is_finished_at_open() {
+fn interrupted_commit_is_replayed_on_open() {
     let mut expected = std::collections::BTreeMap::new();
     let (first, second) = two_commits();
     for (key, value) in first.into_iter().chain(second) {
@@ -218,13 +218,13 @@ fn interrupted_commit_is_finished_at_open() {
         };
     }
     let expected: Vec<_> = expected.into_iter().collect();
-    let pages = interrupted(0).1;
+    let pages = interrupt_commit(0).1;
     assert!(pages > 3, "{pages}");
     for applied in 0..=pages {
-        let (dir, _) = interrupted(applied);
+        let (dir, _) = interrupt_commit(applied);
         for _ in 0..2 {
-            let (store, opened) = open(&dir);
-            assert_eq!(opened, StateOpen::Opened);
+            let (store, outcome) = open(&dir);
+            assert_eq!(outcome, StateOpenOutcome::Opened);
             assert_eq!(rows(&store), expected);
         }
         let (store, _) = open(&dir);
@@ -235,25 +235,25 @@ fn interrupted_commit_is_finished_at_open() {
 }
 
 #[test]
-fn torn_journal_of_a_batch_never_applied_is_forgotten() {
+fn torn_journal_of_unapplied_batch_is_ignored() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open(&dir);
     store.commit(vec![put("a", "1")]).unwrap();
-    let pages = store.pack(&[put("a", "2")]);
+    let pages = store.build_pages(&[put("a", "2")]);
     store.writer.lock().journal.write(2, &Digest::default(), &pages).unwrap();
     drop(store);
-    flip(&dir.path().join("state").join(JOURNAL_FILE), 30);
-    let (store, opened) = open(&dir);
-    assert_eq!(opened, StateOpen::Opened);
+    flip_bit(&dir.path().join("state").join(JOURNAL_FILE), 30);
+    let (store, outcome) = open(&dir);
+    assert_eq!(outcome, StateOpenOutcome::Opened);
     assert_eq!(rows(&store), [(bytes("a"), bytes("1"))]);
 }
 
 #[test]
-fn half_a_batch_whose_journal_is_damaged_is_rebuilt() {
-    let (dir, _) = interrupted(1);
-    flip(&dir.path().join("state").join(JOURNAL_FILE), 40);
-    let (store, opened) = open(&dir);
-    assert!(matches!(opened, StateOpen::Rebuilt { .. }), "{opened:?}");
+fn partial_batch_with_corrupt_journal_triggers_rebuild() {
+    let (dir, _) = interrupt_commit(1);
+    flip_bit(&dir.path().join("state").join(JOURNAL_FILE), 40);
+    let (store, outcome) = open(&dir);
+    assert!(matches!(outcome, StateOpenOutcome::Rebuilt { .. }), "{outcome:?}");
     assert_eq!(rows(&store), []);
 }
 
@@ -280,21 +280,21 @@ fn database_that_lost_committed_rows_is_rebuilt() {
             fs::remove_file(path).unwrap();
         }
     }
-    let (store, opened) = open(&dir);
-    assert!(matches!(opened, StateOpen::Rebuilt { .. }), "{opened:?}");
+    let (store, outcome) = open(&dir);
+    assert!(matches!(outcome, StateOpenOutcome::Rebuilt { .. }), "{outcome:?}");
     assert_eq!(rows(&store), []);
 }
 
-fn flip(path: &Path, at: usize) {
+fn flip_bit(path: &Path, offset: usize) {
     let mut content = fs::read(path).unwrap();
-    content[at] ^= 4;
+    content[offset] ^= 4;
     fs::write(path, content).unwrap();
 }
 
 #[test]
-fn directory_of_garbage_is_moved_aside_and_an_empty_one_opened() {
+fn unreadable_database_is_quarantined_and_recreated_empty() {
     let garbage: Vec<u8> =
-        (0..200_000_u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
+        (0..200_000_u32).map(|offset| (offset.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
     for name in ["db", "conf", "snapshot"] {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = open(&dir);
@@ -306,22 +306,22 @@ fn directory_of_garbage_is_moved_aside_and_an_empty_one_opened() {
         let snapshot = names.into_iter().find(|path| path.to_string_lossy().contains("snap."));
         let path = if name == "snapshot" { snapshot.unwrap() } else { state.join(name) };
         fs::write(&path, &garbage).unwrap();
-        let (store, opened) = open(&dir);
-        let StateOpen::Rebuilt { moved_to } = opened else {
-            panic!("{name}: {opened:?}");
+        let (store, outcome) = open(&dir);
+        let StateOpenOutcome::Rebuilt { moved_to } = outcome else {
+            panic!("{name}: {outcome:?}");
         };
         assert!(moved_to.join("db").exists());
         assert_eq!(rows(&store), []);
         store.commit(vec![put("a", "new")]).unwrap();
         drop(store);
-        let (store, opened) = open(&dir);
-        assert_eq!(opened, StateOpen::Opened);
+        let (store, outcome) = open(&dir);
+        assert_eq!(outcome, StateOpenOutcome::Opened);
         assert_eq!(rows(&store), [(bytes("a"), bytes("new"))]);
     }
 }
 
 #[test]
-fn at_most_two_unreadable_databases_are_kept() {
+fn at_most_two_quarantined_databases_are_retained() {
     let dir = tempfile::tempdir().unwrap();
     for _ in 0..4 {
         drop(open(&dir));
@@ -332,7 +332,7 @@ fn at_most_two_unreadable_databases_are_kept() {
 }
 
 #[test]
-fn database_in_use_is_refused_and_left_alone() {
+fn locked_database_fails_open_and_is_untouched() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open(&dir);
     store.commit(vec![put("a", "1")]).unwrap();
@@ -344,43 +344,45 @@ fn database_in_use_is_refused_and_left_alone() {
 }
 
 #[test]
-fn page_that_was_changed_behind_our_back_is_damage() {
+fn externally_modified_page_is_reported_as_corruption() {
     // Of another key; no page at all; a sealed value that is no page.
-    for harm in 0..3 {
+    for case in 0..3 {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = open(&dir);
-        let (many, _) = two_commits();
-        store.commit(many).unwrap();
-        let page = |key: Option<&[u8]>| store.call(|db| db.page_after(key)).unwrap().unwrap();
+        let (batch, _) = two_commits();
+        store.commit(batch).unwrap();
+        let page = |key: Option<&[u8]>| store.with_index(|db| db.page_after(key)).unwrap().unwrap();
         let (first, second) = (page(None), page(Some(b"")));
-        let other = close_system(&second.0, b"\x01");
-        let stored = [&first.1[..], b"xy", &other][harm];
-        store.call(|db| db.set_page(&second.0, Some(stored))).unwrap();
-        assert!(matches!(store.get(&second.0), Err(Error::Damage { .. })), "harm {harm}");
-        assert!(matches!(store.scan(b"a", b"z", 99), Err(Error::Damage { .. })));
+        let other = encode_system_value(&second.0, b"\x01");
+        let stored = [&first.1[..], b"xy", &other][case];
+        store.with_index(|db| db.set_page(&second.0, Some(stored))).unwrap();
+        assert!(matches!(store.get(&second.0), Err(Error::Corruption { .. })), "harm {case}");
+        assert!(matches!(store.scan(b"a", b"z", 99), Err(Error::Corruption { .. })));
         assert!(store.get(b"k00").unwrap().is_some());
         // It takes no more, and the next open mends it.
-        assert!(matches!(store.health(), Health::FailSafe(Error::Damage { .. })));
+        assert!(matches!(store.health(), StoreHealth::FailSafe(Error::Corruption { .. })));
         assert!(matches!(store.commit(vec![put("d", "1")]), Err(Error::FailSafe)));
     }
 }
 
 #[test]
-fn version_of_a_later_build_is_refused_and_left_alone() {
+fn newer_format_version_fails_open_without_quarantine() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open(&dir);
     store.put_system(&VERSION_KEY, &(VERSION + 1).to_be_bytes()).unwrap();
     drop(store);
-    let opened = SledStore::open(&dir.path().join("state"), SledConfig::default());
-    assert!(matches!(opened, Err(Error::Version { version, .. }) if version == VERSION + 1));
+    let outcome = SledStore::open(&dir.path().join("state"), SledConfig::default());
+    assert!(
+        matches!(outcome, Err(Error::UnsupportedVersion { version, .. }) if version == VERSION + 1)
+    );
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
 }
 
 #[test]
-fn database_reopened_on_schedule_keeps_its_rows_and_replays_less() {
+fn periodic_reopen_preserves_rows_and_advances_replay_start() {
     let dir = tempfile::tempdir().unwrap();
     let state = dir.path().join("state");
-    let config = SledConfig { replay_bytes_max: Some(500), ..SledConfig::default() };
+    let config = SledConfig { max_replay_bytes: Some(500), ..SledConfig::default() };
     let (store, _) = SledStore::open(&state, config).unwrap();
     let replay_starts = || {
         let names = fs::read_dir(&state).unwrap().map(|entry| entry.unwrap().file_name());
@@ -398,39 +400,39 @@ fn database_reopened_on_schedule_keeps_its_rows_and_replays_less() {
         starts.extend(replay_starts());
     }
     assert!((3..=12).contains(&starts.len()), "the start of replay moves now and then: {starts:?}");
-    assert!(matches!(store.health(), Health::Sound));
+    assert!(matches!(store.health(), StoreHealth::Healthy));
     drop(store);
     assert_eq!(rows(&open(&dir).0).len(), 96);
 }
 
 #[test]
-fn database_that_cannot_be_reopened_is_fail_safe() {
+fn reopen_failure_enters_fail_safe() {
     let dir = tempfile::tempdir().unwrap();
     let state = dir.path().join("state");
-    let config = SledConfig { replay_bytes_max: Some(1), ..SledConfig::default() };
+    let config = SledConfig { max_replay_bytes: Some(1), ..SledConfig::default() };
     let (store, _) = SledStore::open(&state, config).unwrap();
     fs::write(state.join("conf"), "garbage of some length").unwrap();
     store.commit(vec![put("a", "1")]).unwrap();
-    assert!(matches!(store.health(), Health::FailSafe(Error::State(_))));
+    assert!(matches!(store.health(), StoreHealth::FailSafe(Error::State(_))));
     assert!(matches!(store.commit(vec![put("b", "1")]), Err(Error::FailSafe)));
     assert!(matches!(store.get(b"a"), Err(Error::Closed)));
 }
 
 /// Bytes of sled's log that commits wrote.
-fn written(store: &SledStore, commits: impl FnOnce(&SledStore)) -> u64 {
-    let before = store.writer.lock().end;
+fn log_bytes_written(store: &SledStore, commits: impl FnOnce(&SledStore)) -> u64 {
+    let before = store.writer.lock().log_end;
     commits(store);
-    store.writer.lock().end - before
+    store.writer.lock().log_end - before
 }
 
 #[test]
-fn small_rows_beside_large_ones_do_not_write_those_anew() {
+fn small_writes_do_not_rewrite_adjacent_large_values() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open(&dir);
     // As the deduplication parts of a shard follow its expiry index.
     let part = |part: u32| (Bytes::from(format!("b {part}")), Some(Bytes::from(vec![1; 50_000])));
     store.commit((0..7).map(part).collect()).unwrap();
-    let bytes = written(&store, |store| {
+    let bytes = log_bytes_written(&store, |store| {
         for commit in 0..40 {
             let row = |row| {
                 let value = Bytes::from_static(&[2; 30]);

@@ -3,10 +3,10 @@
 use std::{fs::File, path::Path};
 
 use super::{
-    sled_commit::Writer,
-    sled_log::{Survey, replay_start},
+    sled_commit::CommitState,
+    sled_log::{LogScan, replay_start},
     sled_open::DATABASE_FILE,
-    sled_record::{Record, RecordFile},
+    sled_record::{ManifestFile, SegmentManifest},
     sled_store::SledStore,
     verify,
 };
@@ -14,112 +14,118 @@ use crate::{Error, error::io_error, metrics};
 
 /// What a start may have to read of sled's log: a fifth of a second from the page cache, half a second
 /// from a disk.
-const REPLAY_BYTES: u64 = 256 * 1024 * 1024;
+const DEFAULT_MAX_REPLAY_BYTES: u64 = 256 * 1024 * 1024;
 /// Of a large file it may read this part: reopening also clears the free segments, which may be as
 /// much again.
-const REPLAY_PART: u64 = 4;
+const REPLAY_FILE_SIZE_DIVISOR: u64 = 4;
 
 /// What a database looks like before sled opens it, and clears what it takes for torn.
-pub(super) struct Found {
-    record: Record,
-    end: u64,
+pub(super) struct PreOpenCheck {
+    manifest: SegmentManifest,
+    log_end: u64,
 }
 
-impl Found {
+impl PreOpenCheck {
     /// `None` where something may be missing of what sled will read. sled then clears what it cannot
     /// read, and the next start would not notice: so the record goes first.
-    pub(super) fn before_open(dir: &Path) -> Result<Option<Self>, Error> {
-        let found = Self::look(dir)?;
-        if found.is_none() {
-            RecordFile::open(dir)?.forget()?;
+    pub(super) fn run_or_invalidate(dir: &Path) -> Result<Option<Self>, Error> {
+        let check = Self::run(dir)?;
+        if check.is_none() {
+            ManifestFile::open(dir)?.invalidate()?;
         }
-        Ok(found)
+        Ok(check)
     }
 
-    fn look(dir: &Path) -> Result<Option<Self>, Error> {
-        let Some(record) = Record::read(dir)? else { return Ok(None) };
+    fn run(dir: &Path) -> Result<Option<Self>, Error> {
+        let Some(manifest) = SegmentManifest::read(dir)? else { return Ok(None) };
         let path = dir.join(DATABASE_FILE);
-        let look = || -> std::io::Result<Option<u64>> {
+        let scan_log = || -> std::io::Result<Option<u64>> {
             let file = File::open(&path)?;
-            let survey = Survey::of(&file)?;
-            let is_whole = survey.is_whole(&file, &record, replay_start(dir)?)?;
-            Ok(is_whole.then_some(survey.end))
+            let scan = LogScan::scan(&file)?;
+            let is_intact = scan.is_intact(&file, &manifest, replay_start(dir)?)?;
+            Ok(is_intact.then_some(scan.end))
         };
-        match look() {
-            Ok(end) => Ok(end.map(|end| Self { record, end })),
+        match scan_log() {
+            Ok(log_end) => Ok(log_end.map(|log_end| Self { manifest, log_end })),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(io_error("read", &path, error)),
         }
     }
 
     /// Whether sled read its log to the end, and what it found is what the record was written after.
-    pub(super) fn is_what_opened(&self, dir: &Path, sequence: u64) -> Result<bool, Error> {
-        let opened = replay_start(dir).map_err(|error| io_error("read", dir, error))?;
-        let next = self.record.sequence + 1;
-        Ok(opened >= self.end && (sequence == self.record.sequence || sequence == next))
+    pub(super) fn matches_opened(&self, dir: &Path, sequence: u64) -> Result<bool, Error> {
+        let replayed_to = replay_start(dir).map_err(|error| io_error("read", dir, error))?;
+        let next = self.manifest.sequence + 1;
+        Ok(replayed_to >= self.log_end && (sequence == self.manifest.sequence || sequence == next))
     }
 }
 
 impl SledStore {
     /// Syncs the database and records which of its segments stands where.
-    pub(super) fn sync_database(&self, writer: &mut Writer, sequence: u64) -> Result<(), Error> {
-        self.call(|db| db.flush())?;
+    pub(super) fn sync_database(
+        &self,
+        writer: &mut CommitState,
+        sequence: u64,
+    ) -> Result<(), Error> {
+        self.with_index(|db| db.flush())?;
         // What is recorded is durable before it is recorded.
-        let survey = self.survey(writer.end)?;
-        let synced = writer.database.sync_data();
-        synced.map_err(|error| io_error("fdatasync", &self.path, error))?;
-        writer.end = survey.end;
-        self.write_record(Record::new(sequence, survey))
+        let scan = self.scan_log(writer.log_end)?;
+        let result = writer.database.sync_data();
+        result.map_err(|error| io_error("fdatasync", &self.path, error))?;
+        writer.log_end = scan.end;
+        self.write_manifest(SegmentManifest::new(sequence, scan))
     }
 
     /// Records how the database was opened, or closed.
-    pub(super) fn record_as_is(&self, sequence: u64) -> Result<(), Error> {
-        self.write_record(Record::new(sequence, self.survey(0)?))
+    pub(super) fn refresh_manifest(&self, sequence: u64) -> Result<(), Error> {
+        self.write_manifest(SegmentManifest::new(sequence, self.scan_log(0)?))
     }
 
     /// Of a log that ended at `known` before; 0 where that is not known.
-    fn survey(&self, known: u64) -> Result<Survey, Error> {
-        Survey::since(&self.file, known).map_err(|error| io_error("read", &self.path, error))
+    fn scan_log(&self, known_end: u64) -> Result<LogScan, Error> {
+        LogScan::scan_from(&self.file, known_end)
+            .map_err(|error| io_error("read", &self.path, error))
     }
 
-    fn write_record(&self, record: Record) -> Result<(), Error> {
-        let file = self.record.lock();
+    fn write_manifest(&self, manifest: SegmentManifest) -> Result<(), Error> {
+        let file = self.manifest.lock();
         // What failed has taken the record away, and what is not yet found sound has none.
-        if self.has_failed() || !self.is_serving() { Ok(()) } else { file.write(&record) }
+        if self.has_failed() || !self.is_serving() { Ok(()) } else { file.write(&manifest) }
     }
 
     /// The next start reads all rows.
-    pub(super) fn doubt(&self) {
-        if let Err(error) = self.record.lock().forget() {
+    pub(super) fn invalidate_manifest(&self) {
+        if let Err(error) = self.manifest.lock().invalidate() {
             tracing::error!(%error, "cannot take the record of the state database back");
         }
     }
 
     /// Reopens the database where a start would have much of its log to read: that writes down
     /// where each page is.
-    pub(super) fn bound_replay(&self, writer: &mut Writer) -> Result<(), Error> {
-        let bytes_max = self.config.replay_bytes_max;
-        let bytes_max =
-            bytes_max.unwrap_or_else(|| REPLAY_BYTES.max(self.file_bytes() / REPLAY_PART));
-        if writer.end.saturating_sub(writer.replay) < bytes_max {
+    pub(super) fn reopen_if_replay_too_long(&self, writer: &mut CommitState) -> Result<(), Error> {
+        let max_bytes = self.config.max_replay_bytes;
+        let max_bytes = max_bytes.unwrap_or_else(|| {
+            DEFAULT_MAX_REPLAY_BYTES.max(self.file_bytes() / REPLAY_FILE_SIZE_DIVISOR)
+        });
+        if writer.log_end.saturating_sub(writer.replay_start) < max_bytes {
             return Ok(());
         }
-        let mut found = None;
+        let mut check = None;
         self.reopen(|| {
-            found = Found::look(&self.dir)?;
+            check = PreOpenCheck::run(&self.dir)?;
             Ok(())
         })?;
         metrics::state_reopened();
-        writer.replay = self.replay_start()?;
-        let is_sound = match found {
-            Some(found) => found.is_what_opened(&self.dir, writer.sequence)?,
+        writer.replay_start = self.replay_start()?;
+        let is_trusted = match check {
+            Some(check) => check.matches_opened(&self.dir, writer.sequence)?,
             None => false,
         };
-        if !is_sound {
-            self.record.lock().forget()?;
-            verify::all(self, &writer.groups)?;
+        if !is_trusted {
+            self.manifest.lock().invalidate()?;
+            verify::check_all_groups(self, &writer.groups_digest)?;
         }
-        self.record_as_is(writer.sequence)
+        self.refresh_manifest(writer.sequence)
     }
 
     pub(super) fn replay_start(&self) -> Result<u64, Error> {

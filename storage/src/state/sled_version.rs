@@ -9,35 +9,38 @@ pub(super) const VERSION_KEY: [u8; 4] = [0; 4];
 /// The version of pages and values that a store with keys writes: they may be sealed.
 pub(super) const VERSION: u32 = 10;
 /// The version of a store where nothing is sealed.
-pub(super) const VERSION_UNSEALED: u32 = 9;
+pub(super) const VERSION_UNENCRYPTED: u32 = 9;
 /// Versions before there were pages, which had sealed rows.
-const SEALED_BEFORE: [u32; 3] = [8, 6, 4];
+const LEGACY_ENCRYPTED_VERSIONS: [u32; 3] = [8, 6, 4];
 
 impl SledStore {
     /// Reads the layout's version, or writes it to a new database.
     pub(super) fn check_version(&self) -> Result<(), Error> {
         let has_keys = self.keys.status().is_some();
-        let ours = if has_keys { VERSION } else { VERSION_UNSEALED };
-        let Some(row) = self.system(&VERSION_KEY)? else {
-            if self.call(|db| Ok(!db.is_empty()))? {
-                return Err(self.damage("rows without a version"));
+        let current_version = if has_keys { VERSION } else { VERSION_UNENCRYPTED };
+        let Some(row) = self.get_system(&VERSION_KEY)? else {
+            if self.with_index(|db| Ok(!db.is_empty()))? {
+                return Err(self.corruption_error("rows without a version"));
             }
-            return self.put_system(&VERSION_KEY, &ours.to_be_bytes());
+            return self.put_system(&VERSION_KEY, &current_version.to_be_bytes());
         };
         let version = <[u8; 4]>::try_from(&row[..]).map(u32::from_be_bytes);
-        let version = version.map_err(|_| self.damage("version row of a wrong length"))?;
-        let is_sealed = version == VERSION || SEALED_BEFORE.contains(&version);
+        let version =
+            version.map_err(|_| self.corruption_error("version row of a wrong length"))?;
+        let is_encrypted = version == VERSION || LEGACY_ENCRYPTED_VERSIONS.contains(&version);
         match version {
-            _ if is_sealed && self.keys.is_new() => {
+            _ if is_encrypted && self.keys.is_new() => {
                 Err(Error::KeysMissing { path: self.dir.clone() })
             }
             VERSION => Ok(()),
-            VERSION_UNSEALED if !has_keys => Ok(()),
+            VERSION_UNENCRYPTED if !has_keys => Ok(()),
             // What is sealed once stays readable to those with keys alone.
-            VERSION_UNSEALED => self.put_system(&VERSION_KEY, &ours.to_be_bytes()),
+            VERSION_UNENCRYPTED => self.put_system(&VERSION_KEY, &current_version.to_be_bytes()),
             // All of it can be rebuilt, so no older layout is ever read.
-            version if version < VERSION => Err(self.damage("layout of an earlier version")),
-            version => Err(Error::Version { path: self.path.clone(), version }),
+            version if version < VERSION => {
+                Err(self.corruption_error("layout of an earlier version"))
+            }
+            version => Err(Error::UnsupportedVersion { path: self.path.clone(), version }),
         }
     }
 }

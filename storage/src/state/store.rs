@@ -2,19 +2,19 @@
 
 use bytes::Bytes;
 
-use super::keys::{KeyRange, successor};
-use crate::{Error, Health};
+use super::keys::{StoreKeyRange, successor};
+use crate::{Error, StoreHealth};
 
 /// The longest key, generation included. Keys are a slot, a row kind, a 16-byte hash and numbers:
 /// far below this.
-pub const KEY_BYTES_MAX: usize = 1024;
+pub const MAX_KEY_BYTES: usize = 1024;
 
 /// The largest value.
-pub const VALUE_BYTES_MAX: usize = 64 * 1024;
+pub const MAX_VALUE_BYTES: usize = 64 * 1024;
 
 /// The largest batch, keys and values together. A checkpoint is one batch; overlays are bounded to
 /// tens of MiB by their owner, so that this is reached only by a broken bound.
-pub const BATCH_BYTES_MAX: usize = 256 * 1024 * 1024;
+pub const MAX_BATCH_BYTES: usize = 256 * 1024 * 1024;
 
 /// What is at a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,15 +22,15 @@ pub enum Lookup {
     /// A row with this value.
     Found(Bytes),
     /// No row, in all of this range around the key.
-    Gap(KeyRange),
+    Gap(StoreKeyRange),
 }
 
 impl Lookup {
     /// No row at `key`, nor between it and those of its neighbours that are known.
-    pub(super) fn between(before: Option<&[u8]>, key: &[u8], behind: Option<&[u8]>) -> Self {
-        let from = before.map_or_else(|| Bytes::copy_from_slice(key), successor);
-        let to = behind.map_or_else(|| successor(key), Bytes::copy_from_slice);
-        Self::Gap(KeyRange { from, to })
+    pub(super) fn gap_between(prev: Option<&[u8]>, key: &[u8], next: Option<&[u8]>) -> Self {
+        let from = prev.map_or_else(|| Bytes::copy_from_slice(key), successor);
+        let to = next.map_or_else(|| successor(key), Bytes::copy_from_slice);
+        Self::Gap(StoreKeyRange { from, to })
     }
 }
 
@@ -41,10 +41,10 @@ pub trait StateStore: Send + Sync + 'static {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error>;
 
     /// The same, and where there is none, what the store has seen of the keys around it on its way.
-    fn look_up(&self, key: &[u8]) -> Result<Lookup, Error>;
+    fn lookup(&self, key: &[u8]) -> Result<Lookup, Error>;
 
     /// The values at `keys`, in their order. Neighbours are read together where they follow each other.
-    fn get_all(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, Error> {
+    fn multi_get(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, Error> {
         keys.iter().map(|key| self.get(key)).collect()
     }
 
@@ -64,13 +64,13 @@ pub trait StateStore: Send + Sync + 'static {
 
     /// Takes note that rows are not those that were committed. The store takes no commit from then on:
     /// opening it again finds the same and rebuilds it. Reads that find such rows do this by themselves.
-    fn give_up(&self, error: &Error);
+    fn mark_failed(&self, error: &Error);
 
     /// What the store takes on disk.
     fn disk_bytes(&self) -> u64;
 
     /// Whether the store still takes commits.
-    fn health(&self) -> Health;
+    fn health(&self) -> StoreHealth;
 }
 
 /// Refuses what exceeds the bounds, before anything is written.
@@ -78,16 +78,16 @@ pub(super) fn check_batch(batch: &[(Bytes, Option<Bytes>)]) -> Result<(), Error>
     let mut bytes = 0;
     for (key, value) in batch {
         let value_bytes = value.as_ref().map_or(0, Bytes::len);
-        check(key.len(), KEY_BYTES_MAX)?;
-        check(value_bytes, VALUE_BYTES_MAX)?;
+        check_size(key.len(), MAX_KEY_BYTES)?;
+        check_size(value_bytes, MAX_VALUE_BYTES)?;
         bytes += key.len() + value_bytes;
     }
-    check(bytes, BATCH_BYTES_MAX)
+    check_size(bytes, MAX_BATCH_BYTES)
 }
 
-fn check(bytes: usize, bytes_max: usize) -> Result<(), Error> {
-    if bytes > bytes_max {
-        return Err(Error::TooLarge { bytes, bytes_max });
+fn check_size(bytes: usize, max_bytes: usize) -> Result<(), Error> {
+    if bytes > max_bytes {
+        return Err(Error::TooLarge { bytes, max_bytes });
     }
     Ok(())
 }

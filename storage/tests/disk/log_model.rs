@@ -3,11 +3,11 @@
 
 use std::{collections::BTreeMap, fs, path::Path, sync::Arc};
 
-use crate::support::{DEADLINE, block_on, done, entry, read_all};
+use crate::support::{TIMEOUT, block_on, callback_channel, entry, read_all};
 use bytes::Bytes;
 use heliograph_storage::{
-    Done, Error, GroupId, LogEntry, LogGroup, LogStore, MemoryDisk, MemoryLog, Position,
-    SegmentLog, SegmentLogConfig,
+    Error, GroupId, GroupLogState, LogEntry, LogPosition, LogStore, MemoryLog, MemoryLogDisk,
+    SegmentLog, SegmentLogConfig, WriteCallback,
 };
 use proptest::prelude::*;
 use tempfile::TempDir;
@@ -42,7 +42,7 @@ enum Step {
         group: u32,
         from: u64,
         count: u64,
-        bytes_max: usize,
+        max_bytes: usize,
     },
     /// Close in order and open again.
     Reopen,
@@ -61,29 +61,29 @@ fn step() -> impl Strategy<Value = Step> {
         4 => (group.clone(), 0..40u64).prop_map(|(group, ahead)| Step::Purge { group, ahead }),
         1 => group.clone().prop_map(|group| Step::Drop { group }),
         4 => (group, 0..100u64, 0..60u64, 0..5000usize)
-            .prop_map(|(group, from, count, bytes_max)| Step::Read { group, from, count, bytes_max }),
+            .prop_map(|(group, from, count, max_bytes)| Step::Read { group, from, count, max_bytes }),
         1 => Just(Step::Reopen),
         1 => Just(Step::Kill),
     ]
 }
 
 #[derive(Clone, Debug, Default)]
-struct Held {
-    known: LogGroup,
+struct ModelGroup {
+    state: GroupLogState,
     entries: BTreeMap<u64, LogEntry>,
 }
 
-impl Held {
-    fn settle_last(&mut self) {
+impl ModelGroup {
+    fn update_last(&mut self) {
         let last = self.entries.values().next_back().map(|entry| entry.position);
-        self.known.last = last.or(self.known.purged);
+        self.state.last = last.or(self.state.purged);
     }
 }
 
 /// An implementation that can die.
-trait Subject {
+trait Fixture {
     fn log(&self) -> &dyn LogStore;
-    fn settle(&self);
+    fn flush(&self);
     fn reopen(&mut self);
     fn kill(&mut self);
 }
@@ -96,18 +96,18 @@ struct OnDisk {
 fn open(dir: &Path) -> SegmentLog {
     let mut config = SegmentLogConfig::new(dir, 11);
     config.segment_bytes = 16 << 10;
-    config.tail_bytes_max = 2 << 10;
+    config.max_group_cache_bytes = 2 << 10;
     let (log, report) = SegmentLog::open(config).expect("it opens");
-    assert!(report.damage.is_empty() && report.damaged.is_empty(), "{report:?}");
+    assert!(report.corruptions.is_empty() && report.corrupt_groups.is_empty(), "{report:?}");
     log
 }
 
-impl Subject for OnDisk {
+impl Fixture for OnDisk {
     fn log(&self) -> &dyn LogStore {
         self.log.as_ref().expect("it is open")
     }
 
-    fn settle(&self) {}
+    fn flush(&self) {}
 
     fn reopen(&mut self) {
         drop(self.log.take());
@@ -142,15 +142,15 @@ impl Subject for OnDisk {
 
 struct InMemory {
     log: MemoryLog,
-    disk: Arc<MemoryDisk>,
+    disk: Arc<MemoryLogDisk>,
 }
 
-impl Subject for InMemory {
+impl Fixture for InMemory {
     fn log(&self) -> &dyn LogStore {
         &self.log
     }
 
-    fn settle(&self) {
+    fn flush(&self) {
         self.log.sync();
     }
 
@@ -165,139 +165,146 @@ impl Subject for InMemory {
     }
 }
 
-fn durable(subject: &dyn Subject, write: impl FnOnce(&dyn LogStore, Done)) {
-    let (done, result) = done();
-    write(subject.log(), done);
-    subject.settle();
-    result.recv_timeout(DEADLINE).expect("an answer").expect("durable");
+fn write_durably(fixture: &dyn Fixture, write: impl FnOnce(&dyn LogStore, WriteCallback)) {
+    let (done, result) = callback_channel();
+    write(fixture.log(), done);
+    fixture.flush();
+    result.recv_timeout(TIMEOUT).expect("an answer").expect("durable");
 }
 
-fn take(subject: &mut dyn Subject, model: &mut BTreeMap<GroupId, Held>, step: &Step) {
+fn apply_step(fixture: &mut dyn Fixture, model: &mut BTreeMap<GroupId, ModelGroup>, step: &Step) {
     match *step {
         Step::Append { group, term, count, bytes } => {
             let group = GroupId(group);
-            let held = model.entry(group).or_default();
-            let next = held.known.last.map_or(1, |last| last.index + 1);
+            let model_group = model.entry(group).or_default();
+            let next = model_group.state.last.map_or(1, |last| last.index + 1);
             let entries: Vec<LogEntry> =
                 (next..next + count).map(|index| entry(group, term, index, bytes)).collect();
-            held.entries.extend(entries.iter().map(|entry| (entry.position.index, entry.clone())));
-            held.settle_last();
-            durable(subject, |log, done| log.append(group, entries, done));
+            model_group
+                .entries
+                .extend(entries.iter().map(|entry| (entry.position.index, entry.clone())));
+            model_group.update_last();
+            write_durably(fixture, |log, done| log.append(group, entries, done));
         }
         Step::Vote { group, vote } => {
             let (group, vote) = (GroupId(group), Bytes::from(vote.to_string()));
-            model.entry(group).or_default().known.vote = Some(vote.clone());
-            durable(subject, |log, done| log.save_vote(group, vote, done));
+            model.entry(group).or_default().state.vote = Some(vote.clone());
+            write_durably(fixture, |log, done| log.save_vote(group, vote, done));
         }
         Step::Truncate { group, back } => {
-            let last = model.get(&GroupId(group)).and_then(|held| held.known.last);
+            let last = model.get(&GroupId(group)).and_then(|model_group| model_group.state.last);
             let index = last.map(|last| last.index.saturating_sub(back));
-            truncate(subject, model, GroupId(group), index);
+            truncate(fixture, model, GroupId(group), index);
         }
-        Step::TruncateAll { group } => truncate(subject, model, GroupId(group), None),
+        Step::TruncateAll { group } => truncate(fixture, model, GroupId(group), None),
         Step::Purge { group, ahead } => {
             let group = GroupId(group);
-            let held = model.entry(group).or_default();
-            let index = held.known.purged.map_or(0, |purged| purged.index) + ahead;
-            let upto = Position { term: 77, index };
-            if held.known.purged.is_none_or(|purged| purged.index < index) {
-                held.entries = held.entries.split_off(&(index + 1));
-                held.known.purged = Some(upto);
-                held.settle_last();
+            let model_group = model.entry(group).or_default();
+            let index = model_group.state.purged.map_or(0, |purged| purged.index) + ahead;
+            let up_to = LogPosition { term: 77, index };
+            if model_group.state.purged.is_none_or(|purged| purged.index < index) {
+                model_group.entries = model_group.entries.split_off(&(index + 1));
+                model_group.state.purged = Some(up_to);
+                model_group.update_last();
             }
-            durable(subject, |log, done| log.purge(group, upto, done));
+            write_durably(fixture, |log, done| log.purge(group, up_to, done));
         }
         Step::Drop { group } => {
             model.remove(&GroupId(group));
-            durable(subject, |log, done| log.drop_group(GroupId(group), done));
+            write_durably(fixture, |log, done| log.drop_group(GroupId(group), done));
         }
-        Step::Read { group, from, count, bytes_max } => {
-            read(subject, model, GroupId(group), from..from + count, bytes_max);
+        Step::Read { group, from, count, max_bytes } => {
+            check_read(fixture, model, GroupId(group), from..from + count, max_bytes);
         }
-        Step::Reopen => subject.reopen(),
-        Step::Kill => subject.kill(),
+        Step::Reopen => fixture.reopen(),
+        Step::Kill => fixture.kill(),
     }
 }
 
 fn truncate(
-    subject: &dyn Subject,
-    model: &mut BTreeMap<GroupId, Held>,
+    fixture: &dyn Fixture,
+    model: &mut BTreeMap<GroupId, ModelGroup>,
     group: GroupId,
     index: Option<u64>,
 ) {
-    if let Some(held) = model.get_mut(&group) {
-        held.entries.retain(|at, _| index.is_some_and(|index| *at <= index));
-        held.settle_last();
+    if let Some(model_group) = model.get_mut(&group) {
+        model_group
+            .entries
+            .retain(|entry_index, _| index.is_some_and(|index| *entry_index <= index));
+        model_group.update_last();
     }
-    durable(subject, |log, done| log.truncate_after(group, index, done));
+    write_durably(fixture, |log, done| log.truncate_after(group, index, done));
 }
 
-fn read(
-    subject: &dyn Subject,
-    model: &BTreeMap<GroupId, Held>,
+fn check_read(
+    fixture: &dyn Fixture,
+    model: &BTreeMap<GroupId, ModelGroup>,
     group: GroupId,
     range: std::ops::Range<u64>,
-    bytes_max: usize,
+    max_bytes: usize,
 ) {
-    let held = model.get(&group).cloned().unwrap_or_default();
-    let got = block_on(subject.log().read(group, range.clone(), bytes_max));
-    let last = held.known.last.map_or(0, |last| last.index);
-    let purged = held.known.purged.map(|purged| purged.index);
+    let model_group = model.get(&group).cloned().unwrap_or_default();
+    let actual = block_on(fixture.log().read(group, range.clone(), max_bytes));
+    let last = model_group.state.last.map_or(0, |last| last.index);
+    let purged = model_group.state.purged.map(|purged| purged.index);
     if let Some(purged) =
         purged.filter(|p| range.start <= *p && range.start < range.end.min(last + 1))
     {
-        assert!(matches!(got, Err(Error::Purged { purged: told }) if told == purged), "{got:?}");
+        assert!(
+            matches!(actual, Err(Error::Purged { purged: reported }) if reported == purged),
+            "{actual:?}"
+        );
         return;
     }
-    let got = got.expect("readable");
+    let actual = actual.expect("readable");
     let expected: Vec<LogEntry> =
-        held.entries.range(range).map(|(_, entry)| entry.clone()).collect();
-    assert!(expected.starts_with(&got), "{got:?} is not the start of {expected:?}");
-    assert_eq!(got.is_empty(), expected.is_empty());
-    let taken: usize = got.iter().skip(1).map(|entry| entry.payload.len()).sum();
-    assert!(taken <= bytes_max, "{taken} bytes after the first entry");
-    if let Some(next) = expected.get(got.len()) {
-        let all: usize = got.iter().map(|entry| entry.payload.len()).sum();
-        assert!(all + next.payload.len() > bytes_max, "it stopped before the bound");
+        model_group.entries.range(range).map(|(_, entry)| entry.clone()).collect();
+    assert!(expected.starts_with(&actual), "{actual:?} is not the start of {expected:?}");
+    assert_eq!(actual.is_empty(), expected.is_empty());
+    let bytes_after_first: usize = actual.iter().skip(1).map(|entry| entry.payload.len()).sum();
+    assert!(bytes_after_first <= max_bytes, "{bytes_after_first} bytes after the first entry");
+    if let Some(next) = expected.get(actual.len()) {
+        let total_bytes: usize = actual.iter().map(|entry| entry.payload.len()).sum();
+        assert!(total_bytes + next.payload.len() > max_bytes, "it stopped before the bound");
     }
 }
 
-fn compare(log: &dyn LogStore, model: &BTreeMap<GroupId, Held>) {
+fn assert_matches_model(log: &dyn LogStore, model: &BTreeMap<GroupId, ModelGroup>) {
     assert_eq!(log.groups(), model.keys().copied().collect::<Vec<_>>());
-    for (group, held) in model {
-        assert_eq!(log.group(*group), held.known);
-        let first = held.entries.keys().next().copied().unwrap_or(u64::MAX);
-        let expected: Vec<LogEntry> = held.entries.values().cloned().collect();
+    for (group, model_group) in model {
+        assert_eq!(log.group(*group), model_group.state);
+        let first = model_group.entries.keys().next().copied().unwrap_or(u64::MAX);
+        let expected: Vec<LogEntry> = model_group.entries.values().cloned().collect();
         assert_eq!(read_all(log, *group, first, u64::MAX), expected);
     }
 }
 
-fn run(subject: &mut dyn Subject, steps: &[Step]) {
+fn run(fixture: &mut dyn Fixture, steps: &[Step]) {
     let mut model = BTreeMap::new();
     for step in steps {
-        take(subject, &mut model, step);
+        apply_step(fixture, &mut model, step);
         if matches!(step, Step::Reopen | Step::Kill) {
-            compare(subject.log(), &model);
+            assert_matches_model(fixture.log(), &model);
         }
     }
-    compare(subject.log(), &model);
-    subject.reopen();
-    compare(subject.log(), &model);
+    assert_matches_model(fixture.log(), &model);
+    fixture.reopen();
+    assert_matches_model(fixture.log(), &model);
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn segment_log_does_what_the_model_does(steps in prop::collection::vec(step(), 1..120)) {
+    fn segment_log_matches_model(steps in prop::collection::vec(step(), 1..120)) {
         let dir = crate::scratch::dir();
         let log = Some(open(dir.path()));
         run(&mut OnDisk { log, dir }, &steps);
     }
 
     #[test]
-    fn memory_log_does_what_the_model_does(steps in prop::collection::vec(step(), 1..120)) {
-        let disk = MemoryDisk::new();
+    fn memory_log_matches_model(steps in prop::collection::vec(step(), 1..120)) {
+        let disk = MemoryLogDisk::new();
         let log = MemoryLog::new(disk.clone(), Box::new(|| ()));
         run(&mut InMemory { log, disk }, &steps);
     }

@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use heliograph_storage::{
     FileSnapshots, GroupId, GroupState, MemoryStateDisk, MemoryStore, RowsRead, RowsWrite,
-    SledConfig, SledStore, SnapshotStore, StateOpen, StateStore,
+    SledConfig, SledStore, SnapshotStore, StateOpenOutcome, StateStore,
 };
 
 /// What the child reports as durable, and where it lies.
@@ -22,7 +22,7 @@ const STATE: &str = "state";
 const SNAPSHOTS: &str = "snapshots";
 
 /// Tells the child where to work.
-const DIR_VARIABLE: &str = "HELIOGRAPH_STATE_KILL_DIR";
+const DIR_ENV_VAR: &str = "HELIOGRAPH_STATE_KILL_DIR";
 
 const GROUPS: [GroupId; 2] = [GroupId(1), GroupId(2)];
 const ROUNDS: u64 = 15;
@@ -56,20 +56,20 @@ fn decode(applied: Option<Bytes>) -> u64 {
     applied.map_or(0, |applied| u64::from_be_bytes(applied[..].try_into().unwrap()))
 }
 
-fn all(state: &GroupState) -> Vec<(Bytes, Bytes)> {
+fn all_rows(state: &GroupState) -> Vec<(Bytes, Bytes)> {
     state.read().scan(b"", &[0xff], usize::MAX).unwrap()
 }
 
 fn open(dir: &Path) -> (Arc<SledStore>, FileSnapshots) {
     let (store, opened) = SledStore::open(&dir.join("state"), SledConfig::default()).unwrap();
-    assert_eq!(opened, StateOpen::Opened);
+    assert_eq!(opened, StateOpenOutcome::Opened);
     (Arc::new(store), FileSnapshots::open(&dir.join("snapshots")).unwrap())
 }
 
 #[test]
 #[ignore = "the process that the test below kills"]
 fn child() {
-    let Some(dir) = env::var_os(DIR_VARIABLE) else {
+    let Some(dir) = env::var_os(DIR_ENV_VAR) else {
         return;
     };
     let (store, snapshots) = open(Path::new(&dir));
@@ -106,31 +106,31 @@ fn command(dir: &Path) -> Command {
     let mut command = Command::new(env::current_exe().unwrap());
     command
         .args(["--exact", "state_kill::child", "--ignored", "--nocapture"])
-        .env(DIR_VARIABLE, dir);
+        .env(DIR_ENV_VAR, dir);
     command
 }
 
 /// Runs the child until it has reported `reports` times that `what` is durable, kills it, and answers
 /// the last one reported of each group.
-fn run_and_kill(mut command: Command, what: &str, reports: usize) -> BTreeMap<u32, u64> {
+fn run_and_kill(mut command: Command, store_name: &str, reports: usize) -> BTreeMap<u32, u64> {
     let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
     let lines = BufReader::new(child.stdout.take().unwrap()).lines().map(|line| line.unwrap());
     let mut durable = BTreeMap::new();
-    let mut seen = 0;
+    let mut report_count = 0;
     for line in lines {
         // The test harness may have begun the line.
-        let Some((_, report)) = line.split_once(what) else {
+        let Some((_, report)) = line.split_once(store_name) else {
             continue;
         };
         let (group, applied) = report.trim_start().split_once(' ').unwrap();
         durable.insert(group.parse().unwrap(), applied.parse().unwrap());
-        seen += 1;
-        if seen == reports {
+        report_count += 1;
+        if report_count == reports {
             child.kill().unwrap();
         }
     }
     child.wait().unwrap();
-    assert!(seen >= reports, "the child ended by itself");
+    assert!(report_count >= reports, "the child ended by itself");
     durable
 }
 
@@ -140,14 +140,14 @@ fn checkpoints_and_snapshots_survive_kill() {
     for round in 0..ROUNDS {
         let durable = run_and_kill(command(dir.path()), STATE, 1 + (round * 7 % 23) as usize);
         let (store, snapshots) = open(dir.path());
-        assert!(matches!(store.health(), heliograph_storage::Health::Sound));
+        assert!(matches!(store.health(), heliograph_storage::StoreHealth::Healthy));
         for group in GROUPS {
             let state = GroupState::open(store.clone(), group).unwrap();
             let applied = decode(state.durable_applied());
             let reported = durable.get(&group.0).copied().unwrap_or(0);
             assert!(applied >= reported, "round {round}: {applied} of {reported}");
             assert_eq!(applied % CHECKPOINT_ENTRIES, 0);
-            assert_eq!(all(&state), model(applied), "round {round}");
+            assert_eq!(all_rows(&state), model(applied), "round {round}");
 
             let Some(info) = snapshots.current(group) else {
                 continue;
@@ -155,7 +155,7 @@ fn checkpoints_and_snapshots_survive_kill() {
             let copy = Arc::new(MemoryStore::open(&MemoryStateDisk::new()));
             let copy = GroupState::open(copy, group).unwrap();
             snapshots.install(&copy, &info).unwrap();
-            assert_eq!(all(&copy), model(decode(Some(info.applied))), "round {round}");
+            assert_eq!(all_rows(&copy), model(decode(Some(info.applied))), "round {round}");
         }
         let files = fs::read_dir(dir.path().join("snapshots")).unwrap().count();
         assert!(files <= GROUPS.len(), "{files} snapshot files");
@@ -174,21 +174,21 @@ fn build_preload(dir: &Path) -> PathBuf {
 
 /// Runs the child over a directory of which only what was synced survives its end, and puts that in
 /// the directory's place.
-fn run_and_cut(
+fn run_until_power_cut(
     dir: &Path,
     preload: &Path,
-    what: &str,
+    store_name: &str,
     reports: usize,
-    swallow: &str,
+    ignored_syscall: &str,
 ) -> BTreeMap<u32, u64> {
-    let (state, shadow) = (dir.join(what), dir.join("shadow"));
+    let (state, shadow) = (dir.join(store_name), dir.join("shadow"));
     fs::create_dir_all(&state).unwrap();
     fs::create_dir_all(&shadow).unwrap();
     let mut command = command(dir);
     command.env("LD_PRELOAD", preload);
     command.env("POWERCUT_DIR", &state).env("POWERCUT_SHADOW", &shadow);
-    command.env("POWERCUT_SWALLOW", swallow);
-    let durable = run_and_kill(command, what, reports);
+    command.env("POWERCUT_SWALLOW", ignored_syscall);
+    let durable = run_and_kill(command, store_name, reports);
     fs::remove_dir_all(&state).unwrap();
     fs::create_dir(&state).unwrap();
     let names = fs::read_to_string(shadow.join("names")).unwrap();
@@ -204,29 +204,29 @@ fn run_and_cut(
 }
 
 #[test]
-fn checkpoints_survive_power_cuts() {
+fn checkpoints_survive_power_loss() {
     let dir = crate::scratch::dir();
     let preload = build_preload(dir.path());
     for round in 0..ROUNDS {
         let reports = 1 + (round * 11 % 29) as usize;
-        let durable = run_and_cut(dir.path(), &preload, STATE, reports, "");
+        let durable = run_until_power_cut(dir.path(), &preload, STATE, reports, "");
         let (store, _) = open(dir.path());
         for group in GROUPS {
             let state = GroupState::open(store.clone(), group).unwrap();
             let applied = decode(state.durable_applied());
             let reported = durable.get(&group.0).copied().unwrap_or(0);
             assert!(applied >= reported, "round {round}: {applied} of {reported}");
-            assert_eq!(all(&state), model(applied), "round {round}");
+            assert_eq!(all_rows(&state), model(applied), "round {round}");
         }
     }
 }
 
 /// The test above would notice a sync left out.
 #[test]
-fn checkpoints_without_sync_are_lost_by_a_power_cut() {
+fn unsynced_checkpoints_are_lost_on_power_loss() {
     let dir = crate::scratch::dir();
     let preload = build_preload(dir.path());
-    let durable = run_and_cut(dir.path(), &preload, STATE, 20, "fdatasync");
+    let durable = run_until_power_cut(dir.path(), &preload, STATE, 20, "fdatasync");
     let (store, _) = SledStore::open(&dir.path().join("state"), SledConfig::default()).unwrap();
     let state = GroupState::open(Arc::new(store), GROUPS[0]).unwrap();
     assert!(decode(state.durable_applied()) < durable[&GROUPS[0].0]);
@@ -234,11 +234,11 @@ fn checkpoints_without_sync_are_lost_by_a_power_cut() {
 
 /// The log is purged up to a snapshot: one that was reported must be there under its name.
 #[test]
-fn snapshots_survive_power_cuts() {
+fn snapshots_survive_power_loss() {
     let dir = crate::scratch::dir();
     let preload = build_preload(dir.path());
     for round in 0..3 {
-        let durable = run_and_cut(dir.path(), &preload, SNAPSHOTS, 2 + round, "");
+        let durable = run_until_power_cut(dir.path(), &preload, SNAPSHOTS, 2 + round, "");
         let (_, snapshots) = open(dir.path());
         for (group, reported) in durable {
             let info = snapshots.current(GroupId(group)).expect("it was reported");

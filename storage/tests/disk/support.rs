@@ -10,10 +10,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use heliograph_storage::{Done, Error, GroupId, LogEntry, LogStore, Position};
+use heliograph_storage::{Error, GroupId, LogEntry, LogPosition, LogStore, WriteCallback};
 
 /// Far longer than any step takes: a test that waits so long has failed.
-pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Unpark(Thread);
 
@@ -30,13 +30,13 @@ pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
     loop {
         match future.as_mut().poll(&mut Context::from_waker(&waker)) {
             Poll::Ready(output) => return output,
-            Poll::Pending => std::thread::park_timeout(DEADLINE),
+            Poll::Pending => std::thread::park_timeout(TIMEOUT),
         }
     }
 }
 
 /// A callback and where its result arrives.
-pub(crate) fn done() -> (Done, mpsc::Receiver<Result<(), Error>>) {
+pub(crate) fn callback_channel() -> (WriteCallback, mpsc::Receiver<Result<(), Error>>) {
     let (sender, receiver) = mpsc::channel();
     let done = Box::new(move |result| {
         // A test that no longer waits is no error.
@@ -52,7 +52,7 @@ pub(crate) fn entry(group: GroupId, term: u64, index: u64, bytes: usize) -> LogE
     while payload.len() < bytes {
         payload.extend_from_slice(&fill);
     }
-    LogEntry { position: Position { term, index }, payload: Bytes::from(payload) }
+    LogEntry { position: LogPosition { term, index }, payload: Bytes::from(payload) }
 }
 
 /// Reads all entries of a range, however many reads it takes.

@@ -7,7 +7,7 @@ use rustls::server::VerifierBuilderError;
 use crate::{
     identity::{Identity, IdentityError},
     network::NodeId,
-    protocol::Announcement,
+    protocol::Capabilities,
 };
 
 /// When a connection on which nothing is heard is given up. 5 s: above any pause of a healthy node;
@@ -15,14 +15,14 @@ use crate::{
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Frames queued on one lane. 16,384: more than the calls all shards of a node keep under way.
-pub(crate) const LANE_FRAMES_MAX: usize = 16_384;
+pub(crate) const MAX_LANE_FRAMES: usize = 16_384;
 
 /// Bytes queued on one lane. 16 MiB: four of the largest frames.
-const LANE_BYTES_MAX: usize = 16 * 1024 * 1024;
+const MAX_LANE_BYTES: usize = 16 * 1024 * 1024;
 
 /// Calls of one peer being served. 32,768: what clients may have under way at a node (some 25,000, most of
 /// them reads that wait) leaves a quarter for the nodes' own, or a crowd of clients would stop Raft.
-pub const CALLS_PER_PEER_MAX: usize = 32_768;
+pub const MAX_CALLS_PER_PEER: usize = 32_768;
 
 /// Size of the UDP socket's buffers. 4 MiB: some 30 ms at 1 Gbit/s, during which the process may
 /// not run. The kernel caps it at `net.core.rmem_max` and `wmem_max`.
@@ -30,27 +30,27 @@ const UDP_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
 /// The bounds of a network.
 #[derive(Clone, Debug)]
-pub struct Limits {
+pub struct QuicLimits {
     /// When a connection on which nothing is heard is given up. A fifth of it is the keep-alive
     /// interval.
     pub idle_timeout: Duration,
     /// Frames queued on one lane; more are [`crate::CallError::Overloaded`].
-    pub lane_frames_max: usize,
+    pub max_lane_frames: usize,
     /// Bytes queued on one lane; more are [`crate::CallError::Overloaded`].
-    pub lane_bytes_max: usize,
+    pub max_lane_bytes: usize,
     /// Calls of one peer being served at once; more are refused as overloaded.
-    pub calls_per_peer_max: usize,
+    pub max_calls_per_peer: usize,
     /// Size asked of the kernel for the UDP socket's receive and send buffers.
     pub udp_buffer_bytes: usize,
 }
 
-impl Default for Limits {
+impl Default for QuicLimits {
     fn default() -> Self {
         Self {
             idle_timeout: IDLE_TIMEOUT,
-            lane_frames_max: LANE_FRAMES_MAX,
-            lane_bytes_max: LANE_BYTES_MAX,
-            calls_per_peer_max: CALLS_PER_PEER_MAX,
+            max_lane_frames: MAX_LANE_FRAMES,
+            max_lane_bytes: MAX_LANE_BYTES,
+            max_calls_per_peer: MAX_CALLS_PER_PEER,
             udp_buffer_bytes: UDP_BUFFER_BYTES,
         }
     }
@@ -70,9 +70,9 @@ pub struct QuicConfig {
     /// Certificate, key and CA.
     pub identity: Identity,
     /// The bounds.
-    pub limits: Limits,
+    pub limits: QuicLimits,
     /// What this process says of itself.
-    pub announced: Announcement,
+    pub capabilities: Capabilities,
 }
 
 /// Why a network cannot be made.

@@ -18,10 +18,10 @@ use super::{
     tls,
 };
 use crate::{
-    identity::{node_dns_name, proven_node},
+    identity::{node_dns_name, node_id_from_certificate},
     network::NodeId,
-    protocol::{Disagreement, PeerInfo},
-    tripwire::{self, Expectation, Token},
+    protocol::{PeerInfo, ProtocolMismatch},
+    tripwire::{self, Token, TokenRegistration},
 };
 
 /// The first byte on each lane: its version. The lane's index follows.
@@ -29,7 +29,7 @@ const LANE_VERSION: u8 = 1;
 
 /// How long a new connection waits for its tripwire; it is laid later then. 500 ms: where TCP is
 /// blocked, each new connection pays it once.
-const WIRE_TIMEOUT: Duration = Duration::from_millis(500);
+const TRIPWIRE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A connection that is ready for use.
 pub(super) struct Established {
@@ -38,13 +38,13 @@ pub(super) struct Established {
     pub(super) streams: Vec<(SendStream, RecvStream)>,
     pub(super) info: PeerInfo,
     /// For control connections.
-    pub(super) wire: Option<WireSource>,
+    pub(super) tripwire_source: Option<TripwireSource>,
 }
 
 /// Where the tripwire comes from.
-pub(super) enum WireSource {
+pub(super) enum TripwireSource {
     /// The peer lays it.
-    Accept(Expectation),
+    Accept(TokenRegistration),
     /// We lay it; the first is laid already, if all went well.
     Dial(SocketAddr, Token, Option<TcpStream>),
 }
@@ -63,27 +63,27 @@ pub(super) enum HandshakeError {
     #[error("timeout")]
     Timeout,
     #[error("refused: {}", .0.reason())]
-    Refused(CloseCode),
+    Rejected(CloseCode),
     #[error("refused: {0}")]
-    Protocol(#[from] Disagreement),
+    Protocol(#[from] ProtocolMismatch),
     #[error("a handshake stream ended early")]
     Stream,
     #[error("no randomness for a token")]
     Randomness,
     #[error("a peer asks to be dialled")]
-    Knock,
+    DialBackRequested,
 }
 
 impl From<CloseCode> for HandshakeError {
     fn from(code: CloseCode) -> Self {
-        Self::Refused(code)
+        Self::Rejected(code)
     }
 }
 
 impl From<HelloError> for HandshakeError {
     fn from(error: HelloError) -> Self {
-        Self::Refused(match error {
-            HelloError::Version => CloseCode::Version,
+        Self::Rejected(match error {
+            HelloError::UnknownVersion => CloseCode::UnknownHandshakeVersion,
             HelloError::Malformed => CloseCode::BadHandshake,
         })
     }
@@ -100,24 +100,26 @@ pub(super) async fn dial(
     let connect = async {
         let address = resolve(shared, address).await?;
         let name = node_dns_name(peer.node, shared.cluster_id);
-        let client = shared.client.read().clone();
+        let client = shared.client_config.read().clone();
         Ok(shared.endpoint.connect_with(client, address, &name)?.await?)
     };
-    let connection: Connection = within(deadline, connect).await?;
-    let greet = greet_as_dialler(shared, peer, &connection, kind);
-    conclude(shared, &connection, within(deadline, greet).await)
+    let connection: Connection = with_deadline(deadline, connect).await?;
+    let handshake = client_handshake(shared, peer, &connection, kind);
+    close_on_error(shared, &connection, with_deadline(deadline, handshake).await)
 }
 
 /// Has `peer`, which is the one to dial, do so at once: it refuses a connection from here for that
 /// reason, which tells that it has heard.
-pub(super) async fn knock(
+pub(super) async fn request_dial_back(
     shared: &Shared,
     peer: &Peer,
     address: &str,
 ) -> Result<(), HandshakeError> {
     match dial(shared, peer, address, LinkKind::Control).await {
-        Ok(_) => Err(CloseCode::Direction.into()),
-        Err(HandshakeError::Connection(error)) if CloseCode::Direction.is_in(&error) => Ok(()),
+        Ok(_) => Err(CloseCode::WrongDirection.into()),
+        Err(HandshakeError::Connection(error)) if CloseCode::WrongDirection.matches(&error) => {
+            Ok(())
+        }
         Err(error) => Err(error),
     }
 }
@@ -128,35 +130,35 @@ pub(super) async fn accept(
     incoming: Incoming,
 ) -> Result<(Arc<Peer>, Established), HandshakeError> {
     let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
-    let connection = within(deadline, async { Ok(incoming.accept()?.await?) }).await?;
-    let greet = greet_as_acceptor(shared, &connection);
-    conclude(shared, &connection, within(deadline, greet).await)
+    let connection = with_deadline(deadline, async { Ok(incoming.accept()?.await?) }).await?;
+    let handshake = server_handshake(shared, &connection);
+    close_on_error(shared, &connection, with_deadline(deadline, handshake).await)
 }
 
-async fn within<T>(
+async fn with_deadline<T>(
     deadline: Instant,
-    step: impl Future<Output = Result<T, HandshakeError>>,
+    future: impl Future<Output = Result<T, HandshakeError>>,
 ) -> Result<T, HandshakeError> {
-    timeout_at(deadline, step).await.unwrap_or(Err(HandshakeError::Timeout))
+    timeout_at(deadline, future).await.unwrap_or(Err(HandshakeError::Timeout))
 }
 
 /// Tells the other end why, if it was refused.
-fn conclude<T>(
+fn close_on_error<T>(
     shared: &Shared,
     connection: &Connection,
     result: Result<T, HandshakeError>,
 ) -> Result<T, HandshakeError> {
     match &result {
         Ok(_) => {}
-        Err(HandshakeError::Refused(code)) => {
-            shared.metrics.refused_handshake(code.reason());
+        Err(HandshakeError::Rejected(code)) => {
+            shared.metrics.record_rejected_handshake(code.reason());
             code.close(connection);
         }
-        Err(HandshakeError::Protocol(disagreement)) => {
-            shared.metrics.refused_handshake(CloseCode::Protocol.reason());
-            CloseCode::Protocol.close_saying(connection, &disagreement.to_string());
+        Err(HandshakeError::Protocol(mismatch)) => {
+            shared.metrics.record_rejected_handshake(CloseCode::NoCommonProtocol.reason());
+            CloseCode::NoCommonProtocol.close_with_reason(connection, &mismatch.to_string());
         }
-        Err(HandshakeError::Knock) => CloseCode::Direction.close(connection),
+        Err(HandshakeError::DialBackRequested) => CloseCode::WrongDirection.close(connection),
         Err(HandshakeError::Timeout) => CloseCode::HandshakeTimeout.close(connection),
         Err(_) => CloseCode::BadHandshake.close(connection),
     }
@@ -165,118 +167,133 @@ fn conclude<T>(
 
 async fn resolve(shared: &Shared, address: &str) -> Result<SocketAddr, HandshakeError> {
     let addresses = tokio::net::lookup_host(address).await.map_err(HandshakeError::Resolve)?;
-    let ours = shared.local_addr;
-    let mut usable = addresses.filter(|address| ours.is_ipv6() || address.is_ipv4());
+    let local = shared.local_addr;
+    let mut usable = addresses.filter(|address| local.is_ipv6() || address.is_ipv4());
     let address = usable.next().ok_or(HandshakeError::NoAddress)?;
     Ok(match address {
         // A dual-stack socket speaks IPv4 in IPv6 form.
-        SocketAddr::V4(v4) if ours.is_ipv6() => (v4.ip().to_ipv6_mapped(), v4.port()).into(),
+        SocketAddr::V4(v4) if local.is_ipv6() => (v4.ip().to_ipv6_mapped(), v4.port()).into(),
         address => address,
     })
 }
 
-async fn greet_as_dialler(
+async fn client_handshake(
     shared: &Shared,
     peer: &Peer,
     connection: &Connection,
     kind: LinkKind,
 ) -> Result<Established, HandshakeError> {
-    if certified_node(shared, connection)? != peer.node {
-        return Err(CloseCode::Identity.into());
+    if authenticated_node(shared, connection)? != peer.node {
+        return Err(CloseCode::IdentityMismatch.into());
     }
-    let version = tls::negotiated(connection).ok_or(CloseCode::Version)?;
-    let (mut send, mut receive) = connection.open_bi().await?;
+    let version = tls::negotiated_version(connection).ok_or(CloseCode::UnknownHandshakeVersion)?;
+    let (mut send, mut recv) = connection.open_bi().await?;
     let hello = shared.hello(kind, None);
     send.write_all(&hello.encode(version)).await.map_err(|_| HandshakeError::Stream)?;
     send.finish().map_err(|_| HandshakeError::Stream)?;
-    let welcome = read_hello(connection, &mut receive, version).await?;
-    check(shared, &welcome, peer.node)?;
-    if welcome.kind != kind {
+    let server_hello = read_hello(connection, &mut recv, version).await?;
+    validate_hello(shared, &server_hello, peer.node)?;
+    if server_hello.kind != kind {
         return Err(CloseCode::BadHandshake.into());
     }
-    let info = PeerInfo::agree(&shared.announced, welcome.announced)?;
-    peer.admit(welcome.incarnation, &info.announced)?;
+    let info = PeerInfo::negotiate(&shared.capabilities, server_hello.capabilities)?;
+    peer.admit(server_hello.incarnation, &info.capabilities)?;
     // Before the lanes: when either side is told of the connection, the wire stands.
-    let wire = match welcome.tripwire {
+    let tripwire = match server_hello.tripwire {
         Some((port, token)) => {
             let address = (connection.remote_address().ip(), port).into();
-            let wire = tripwire::dial(address, shared.local_addr, &token);
-            let laid = timeout(WIRE_TIMEOUT, wire).await;
-            Some(WireSource::Dial(address, token, laid.ok().and_then(Result::ok)))
+            let tripwire = tripwire::dial(address, shared.local_addr, &token);
+            let connected = timeout(TRIPWIRE_TIMEOUT, tripwire).await;
+            Some(TripwireSource::Dial(address, token, connected.ok().and_then(Result::ok)))
         }
         None => None,
     };
     let mut streams = Vec::with_capacity(lane_count(kind));
     for index in 0..lane_count(kind) {
-        let (mut send, receive) = connection.open_bi().await?;
+        let (mut send, recv) = connection.open_bi().await?;
         let preface = [LANE_VERSION, index as u8];
         send.write_all(&preface).await.map_err(|_| HandshakeError::Stream)?;
-        streams.push((send, receive));
+        streams.push((send, recv));
     }
-    Ok(Established { connection: connection.clone(), kind, streams, info, wire })
+    Ok(Established {
+        connection: connection.clone(),
+        kind,
+        streams,
+        info,
+        tripwire_source: tripwire,
+    })
 }
 
-async fn greet_as_acceptor(
+async fn server_handshake(
     shared: &Shared,
     connection: &Connection,
 ) -> Result<(Arc<Peer>, Established), HandshakeError> {
-    let node = certified_node(shared, connection)?;
-    let version = tls::negotiated(connection).ok_or(CloseCode::Version)?;
-    let (mut send, mut receive) = connection.accept_bi().await?;
-    let hello = read_hello(connection, &mut receive, version).await?;
-    check(shared, &hello, node)?;
+    let node = authenticated_node(shared, connection)?;
+    let version = tls::negotiated_version(connection).ok_or(CloseCode::UnknownHandshakeVersion)?;
+    let (mut send, mut recv) = connection.accept_bi().await?;
+    let hello = read_hello(connection, &mut recv, version).await?;
+    validate_hello(shared, &hello, node)?;
     if node >= shared.node {
-        let peer = shared.peer(node).ok_or(CloseCode::Direction)?;
-        peer.knocked();
-        return Err(HandshakeError::Knock);
+        let peer = shared.peer(node).ok_or(CloseCode::WrongDirection)?;
+        peer.on_dial_back_request();
+        return Err(HandshakeError::DialBackRequested);
     }
     let peer = shared.peer(node).ok_or(CloseCode::NotAPeer)?;
-    let info = PeerInfo::agree(&shared.announced, hello.announced)?;
-    peer.admit(hello.incarnation, &info.announced)?;
-    let wire = match hello.kind {
+    let info = PeerInfo::negotiate(&shared.capabilities, hello.capabilities)?;
+    peer.admit(hello.incarnation, &info.capabilities)?;
+    let tripwire_source = match hello.kind {
         LinkKind::Control => {
             let token = Token::random().map_err(|_| HandshakeError::Randomness)?;
-            Some((shared.tripwires.expect(token.clone()), token))
+            Some((shared.tripwires.register(token.clone()), token))
         }
         LinkKind::Bulk => None,
     };
-    let offer = wire.as_ref().map(|(_, token)| (shared.local_addr.port(), token.clone()));
-    let welcome = shared.hello(hello.kind, offer);
-    send.write_all(&welcome.encode(version)).await.map_err(|_| HandshakeError::Stream)?;
+    let offer =
+        tripwire_source.as_ref().map(|(_, token)| (shared.local_addr.port(), token.clone()));
+    let server_hello = shared.hello(hello.kind, offer);
+    send.write_all(&server_hello.encode(version)).await.map_err(|_| HandshakeError::Stream)?;
     send.finish().map_err(|_| HandshakeError::Stream)?;
     let mut streams = Vec::with_capacity(lane_count(hello.kind));
     for index in 0..lane_count(hello.kind) {
-        let (send, mut receive) = connection.accept_bi().await?;
+        let (send, mut recv) = connection.accept_bi().await?;
         let mut preface = [0; 2];
-        receive.read_exact(&mut preface).await.map_err(|_| HandshakeError::Stream)?;
+        recv.read_exact(&mut preface).await.map_err(|_| HandshakeError::Stream)?;
         if preface != [LANE_VERSION, index as u8] {
             return Err(CloseCode::BadHandshake.into());
         }
-        streams.push((send, receive));
+        streams.push((send, recv));
     }
-    let wire = wire.map(|(expectation, _)| WireSource::Accept(expectation));
-    let established =
-        Established { connection: connection.clone(), kind: hello.kind, streams, info, wire };
+    let tripwire_source =
+        tripwire_source.map(|(registration, _)| TripwireSource::Accept(registration));
+    let established = Established {
+        connection: connection.clone(),
+        kind: hello.kind,
+        streams,
+        info,
+        tripwire_source,
+    };
     Ok((peer, established))
 }
 
 /// The node the other end's certificate is of. rustls has checked the chain.
-fn certified_node(shared: &Shared, connection: &Connection) -> Result<NodeId, HandshakeError> {
-    let identity = connection.peer_identity().ok_or(CloseCode::Identity)?;
-    let chain =
-        identity.downcast::<Vec<CertificateDer<'static>>>().map_err(|_| CloseCode::Identity)?;
-    let certificate = chain.first().ok_or(CloseCode::Identity)?;
-    let node = proven_node(certificate, shared.cluster_id).map_err(|_| CloseCode::Identity)?;
+fn authenticated_node(shared: &Shared, connection: &Connection) -> Result<NodeId, HandshakeError> {
+    let identity = connection.peer_identity().ok_or(CloseCode::IdentityMismatch)?;
+    let chain = identity
+        .downcast::<Vec<CertificateDer<'static>>>()
+        .map_err(|_| CloseCode::IdentityMismatch)?;
+    let certificate = chain.first().ok_or(CloseCode::IdentityMismatch)?;
+    let node = node_id_from_certificate(certificate, shared.cluster_id)
+        .map_err(|_| CloseCode::IdentityMismatch)?;
     Ok(node)
 }
 
 /// Checks what every handshake frame must say.
-fn check(shared: &Shared, hello: &Hello, node: NodeId) -> Result<(), CloseCode> {
+fn validate_hello(shared: &Shared, hello: &Hello, node: NodeId) -> Result<(), CloseCode> {
     if hello.cluster_id != shared.cluster_id {
-        return Err(CloseCode::Cluster);
+        return Err(CloseCode::ClusterMismatch);
     }
     if hello.node != node {
-        return Err(CloseCode::Identity);
+        return Err(CloseCode::IdentityMismatch);
     }
     Ok(())
 }
@@ -287,13 +304,13 @@ async fn read_hello(
     version: HelloVersion,
 ) -> Result<Hello, HandshakeError> {
     let mut prefix = [0; PREFIX_BYTES];
-    read(connection, stream, &mut prefix).await?;
+    read_exact(connection, stream, &mut prefix).await?;
     let mut body = vec![0; Hello::body_bytes(prefix)?];
-    read(connection, stream, &mut body).await?;
+    read_exact(connection, stream, &mut body).await?;
     Ok(Hello::decode(version, &body)?)
 }
 
-async fn read(
+async fn read_exact(
     connection: &Connection,
     stream: &mut RecvStream,
     bytes: &mut [u8],

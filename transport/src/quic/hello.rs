@@ -16,7 +16,7 @@ use bytes::Buf;
 
 use crate::{
     network::NodeId,
-    protocol::{Announcement, BUILD_BYTES_MAX, Protocols},
+    protocol::{Capabilities, MAX_BUILD_BYTES, ProtocolRange},
     tripwire::Token,
 };
 
@@ -24,17 +24,17 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HelloVersion {
     /// The first release's: of a fixed length, without an announcement.
-    First,
+    V1,
     /// With an announcement, and with room for more: what is appended is skipped.
-    Announcing,
+    V2,
 }
 
 impl HelloVersion {
     /// The version byte.
-    fn byte(self) -> u8 {
+    fn to_wire(self) -> u8 {
         match self {
-            Self::First => 1,
-            Self::Announcing => 2,
+            Self::V1 => 1,
+            Self::V2 => 2,
         }
     }
 }
@@ -43,13 +43,13 @@ impl HelloVersion {
 pub(super) const PREFIX_BYTES: usize = 2;
 
 /// Bytes after the length field in the first version, which all later ones begin with.
-const FIRST_BYTES: usize = 1 + 16 + 2 + 4 + 1 + 2 + Token::BYTES;
+const V1_BODY_BYTES: usize = 1 + 16 + 2 + 4 + 1 + 2 + Token::BYTES;
 
 /// Bytes of an announcement before the build's name.
-const ANNOUNCEMENT_BYTES: usize = 2 + 2 + 8 + 8 + 1;
+const CAPABILITIES_BYTES: usize = 2 + 2 + 8 + 8 + 1;
 
 /// The largest length any version may have: what a stranger can make us wait for.
-const BODY_BYTES_MAX: usize = 256;
+const MAX_BODY_BYTES: usize = 256;
 
 /// Which of a pair's two connections this is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,27 +80,27 @@ pub(super) struct Hello {
     /// Where the acceptor of a control connection waits for the tripwire, and with which token.
     pub(super) tripwire: Option<(u16, Token)>,
     /// What the process says of itself; in the first version, what that release would say.
-    pub(super) announced: Announcement,
+    pub(super) capabilities: Capabilities,
 }
 
 /// Why bytes are no handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HelloError {
-    Version,
+    UnknownVersion,
     Malformed,
 }
 
 impl Hello {
     /// The frame's bytes in this version.
     pub(super) fn encode(&self, version: HelloVersion) -> Vec<u8> {
-        let build = self.announced.build_bytes();
+        let build = self.capabilities.build_bytes();
         let body_bytes = match version {
-            HelloVersion::First => FIRST_BYTES,
-            HelloVersion::Announcing => FIRST_BYTES + ANNOUNCEMENT_BYTES + build.len(),
+            HelloVersion::V1 => V1_BODY_BYTES,
+            HelloVersion::V2 => V1_BODY_BYTES + CAPABILITIES_BYTES + build.len(),
         };
         let mut bytes = Vec::with_capacity(PREFIX_BYTES + body_bytes);
         bytes.extend_from_slice(&(body_bytes as u16).to_be_bytes());
-        bytes.push(version.byte());
+        bytes.push(version.to_wire());
         bytes.extend_from_slice(&self.cluster_id);
         bytes.extend_from_slice(&self.node.0.to_be_bytes());
         bytes.extend_from_slice(&self.incarnation.to_be_bytes());
@@ -115,12 +115,12 @@ impl Hello {
             }
             None => bytes.extend_from_slice(&[0; 2 + Token::BYTES]),
         }
-        if version == HelloVersion::Announcing {
-            let Announcement { protocols, features, boot, .. } = &self.announced;
+        if version == HelloVersion::V2 {
+            let Capabilities { protocols, features, boot_id, .. } = &self.capabilities;
             bytes.extend_from_slice(&protocols.min.to_be_bytes());
             bytes.extend_from_slice(&protocols.max.to_be_bytes());
             bytes.extend_from_slice(&features.to_be_bytes());
-            bytes.extend_from_slice(&boot.to_be_bytes());
+            bytes.extend_from_slice(&boot_id.to_be_bytes());
             bytes.push(build.len() as u8);
             bytes.extend_from_slice(build);
         }
@@ -131,7 +131,7 @@ impl Hello {
     pub(super) fn body_bytes(prefix: [u8; PREFIX_BYTES]) -> Result<usize, HelloError> {
         match usize::from(u16::from_be_bytes(prefix)) {
             0 => Err(HelloError::Malformed),
-            bytes if bytes <= BODY_BYTES_MAX => Ok(bytes),
+            bytes if bytes <= MAX_BODY_BYTES => Ok(bytes),
             _ => Err(HelloError::Malformed),
         }
     }
@@ -140,14 +140,14 @@ impl Hello {
     /// version comes first: another version's frame is told from garbage.
     pub(super) fn decode(version: HelloVersion, mut body: &[u8]) -> Result<Self, HelloError> {
         let bytes = body.len();
-        if body.try_get_u8().map_err(|_| HelloError::Malformed)? != version.byte() {
-            return Err(HelloError::Version);
+        if body.try_get_u8().map_err(|_| HelloError::Malformed)? != version.to_wire() {
+            return Err(HelloError::UnknownVersion);
         }
-        let fits = match version {
-            HelloVersion::First => bytes == FIRST_BYTES,
-            HelloVersion::Announcing => bytes >= FIRST_BYTES + ANNOUNCEMENT_BYTES,
+        let is_valid_length = match version {
+            HelloVersion::V1 => bytes == V1_BODY_BYTES,
+            HelloVersion::V2 => bytes >= V1_BODY_BYTES + CAPABILITIES_BYTES,
         };
-        if !fits {
+        if !is_valid_length {
             return Err(HelloError::Malformed);
         }
         let mut cluster_id = [0; 16];
@@ -163,43 +163,43 @@ impl Hello {
         let mut token = [0; Token::BYTES];
         body.copy_to_slice(&mut token);
         let tripwire = (port != 0).then_some((port, Token::new(token)));
-        let announced = match version {
-            HelloVersion::First => Announcement::first(),
-            HelloVersion::Announcing => decode_announcement(body)?,
+        let capabilities = match version {
+            HelloVersion::V1 => Capabilities::v1(),
+            HelloVersion::V2 => decode_capabilities(body)?,
         };
-        Ok(Self { cluster_id, node, incarnation, kind, tripwire, announced })
+        Ok(Self { cluster_id, node, incarnation, kind, tripwire, capabilities })
     }
 }
 
 /// Reads an announcement whose fixed fields are there; what is behind it belongs to later releases.
-fn decode_announcement(mut body: &[u8]) -> Result<Announcement, HelloError> {
-    let protocols = Protocols { min: body.get_u16(), max: body.get_u16() };
-    let (features, boot) = (body.get_u64(), body.get_u64());
+fn decode_capabilities(mut body: &[u8]) -> Result<Capabilities, HelloError> {
+    let protocols = ProtocolRange { min: body.get_u16(), max: body.get_u16() };
+    let (features, boot_id) = (body.get_u64(), body.get_u64());
     let length = usize::from(body.get_u8());
     let build = body.get(..length).ok_or(HelloError::Malformed)?;
     let is_printable = build.iter().all(u8::is_ascii_graphic);
     if protocols.min == 0
         || protocols.min > protocols.max
-        || length > BUILD_BYTES_MAX
+        || length > MAX_BUILD_BYTES
         || !is_printable
     {
         return Err(HelloError::Malformed);
     }
     let build = String::from_utf8_lossy(build).into();
-    Ok(Announcement { protocols, features, boot, build })
+    Ok(Capabilities { protocols, features, boot_id, build })
 }
 
 /// Decodes `body` in every version; what is a frame encodes to the same again.
 #[cfg(any(test, fuzzing))]
 pub(crate) fn fuzz(body: &[u8]) {
-    for version in [HelloVersion::First, HelloVersion::Announcing] {
+    for version in [HelloVersion::V1, HelloVersion::V2] {
         let Ok(hello) = Hello::decode(version, body) else { continue };
         let bytes = hello.encode(version);
-        let (prefix, again) = bytes.split_at(PREFIX_BYTES);
-        assert_eq!(Hello::body_bytes([prefix[0], prefix[1]]), Ok(again.len()));
+        let (prefix, reencoded) = bytes.split_at(PREFIX_BYTES);
+        assert_eq!(Hello::body_bytes([prefix[0], prefix[1]]), Ok(reencoded.len()));
         // Behind it may be what later releases append.
-        assert!(again.len() <= body.len());
-        assert_eq!(Hello::decode(version, again), Ok(hello));
+        assert!(reencoded.len() <= body.len());
+        assert_eq!(Hello::decode(version, reencoded), Ok(hello));
     }
 }
 
@@ -209,24 +209,24 @@ pub(super) mod tests {
 
     use super::*;
 
-    const VERSIONS: [HelloVersion; 2] = [HelloVersion::First, HelloVersion::Announcing];
+    const VERSIONS: [HelloVersion; 2] = [HelloVersion::V1, HelloVersion::V2];
 
-    fn sample(announced: Announcement) -> Hello {
+    fn sample(capabilities: Capabilities) -> Hello {
         Hello {
             cluster_id: *b"0123456789abcdef",
             node: NodeId(258),
             incarnation: 3,
             kind: LinkKind::Bulk,
             tripwire: Some((4_433, Token::new([0xee; Token::BYTES]))),
-            announced,
+            capabilities,
         }
     }
 
-    fn announcement() -> Announcement {
-        Announcement {
-            protocols: Protocols { min: 1, max: 2 },
+    fn sample_capabilities() -> Capabilities {
+        Capabilities {
+            protocols: ProtocolRange { min: 1, max: 2 },
             features: 5,
-            boot: 0x0102_0304_0506_0708,
+            boot_id: 0x0102_0304_0506_0708,
             build: "0.1.0".into(),
         }
     }
@@ -237,13 +237,13 @@ pub(super) mod tests {
     /// The handshakes that are kept of each release.
     pub(crate) fn samples() -> [Sample; 2] {
         [
-            ("hello-first", sample(Announcement::first()).encode(HelloVersion::First), |bytes| {
+            ("hello-first", sample(Capabilities::v1()).encode(HelloVersion::V1), |bytes| {
                 let body = &bytes[PREFIX_BYTES..];
-                Hello::decode(HelloVersion::First, body) == Ok(sample(Announcement::first()))
+                Hello::decode(HelloVersion::V1, body) == Ok(sample(Capabilities::v1()))
             }),
-            ("hello", sample(announcement()).encode(HelloVersion::Announcing), |bytes| {
+            ("hello", sample(sample_capabilities()).encode(HelloVersion::V2), |bytes| {
                 let body = &bytes[PREFIX_BYTES..];
-                Hello::decode(HelloVersion::Announcing, body) == Ok(sample(announcement()))
+                Hello::decode(HelloVersion::V2, body) == Ok(sample(sample_capabilities()))
             }),
         ]
     }
@@ -253,59 +253,59 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn layout_is_as_documented() {
+    fn encoding_matches_documented_layout() {
         let token = "ee".repeat(32);
-        let first = hex(&sample(Announcement::first()).encode(HelloVersion::First));
+        let v1 = hex(&sample(Capabilities::v1()).encode(HelloVersion::V1));
         let body = format!("30313233343536373839616263646566010200000003011151{token}");
-        assert_eq!(first, format!("003a01{body}"));
-        let announcing = hex(&sample(announcement()).encode(HelloVersion::Announcing));
+        assert_eq!(v1, format!("003a01{body}"));
+        let v2 = hex(&sample(sample_capabilities()).encode(HelloVersion::V2));
         let tail = "000100020000000000000005010203040506070805302e312e30";
-        assert_eq!(announcing, format!("005402{body}{tail}"));
+        assert_eq!(v2, format!("005402{body}{tail}"));
     }
 
     #[test]
-    fn other_version_is_told_from_garbage() {
+    fn unknown_version_is_distinguished_from_malformed_hello() {
         for version in VERSIONS {
-            let mut bytes = sample(announcement()).encode(version);
+            let mut bytes = sample(sample_capabilities()).encode(version);
             bytes[PREFIX_BYTES] = 3;
             let decoded = Hello::decode(version, &bytes[PREFIX_BYTES..]);
-            assert_eq!(decoded, Err(HelloError::Version));
+            assert_eq!(decoded, Err(HelloError::UnknownVersion));
             assert_eq!(Hello::decode(version, &[]), Err(HelloError::Malformed));
-            let short = [version.byte(), 2, 3];
+            let short = [version.to_wire(), 2, 3];
             assert_eq!(Hello::decode(version, &short), Err(HelloError::Malformed));
         }
         assert_eq!(Hello::body_bytes([0, 0]), Err(HelloError::Malformed));
         assert_eq!(Hello::body_bytes([1, 1]), Err(HelloError::Malformed));
-        assert_eq!(Hello::body_bytes([1, 0]), Ok(BODY_BYTES_MAX));
+        assert_eq!(Hello::body_bytes([1, 0]), Ok(MAX_BODY_BYTES));
     }
 
     #[test]
-    fn what_later_releases_append_is_skipped() {
-        let mut bytes = sample(announcement()).encode(HelloVersion::Announcing);
+    fn trailing_bytes_are_ignored_only_in_v2() {
+        let mut bytes = sample(sample_capabilities()).encode(HelloVersion::V2);
         bytes.extend_from_slice(b"something new");
-        let decoded = Hello::decode(HelloVersion::Announcing, &bytes[PREFIX_BYTES..]);
-        assert_eq!(decoded, Ok(sample(announcement())));
-        let mut bytes = sample(Announcement::first()).encode(HelloVersion::First);
+        let decoded = Hello::decode(HelloVersion::V2, &bytes[PREFIX_BYTES..]);
+        assert_eq!(decoded, Ok(sample(sample_capabilities())));
+        let mut bytes = sample(Capabilities::v1()).encode(HelloVersion::V1);
         bytes.push(0);
-        let decoded = Hello::decode(HelloVersion::First, &bytes[PREFIX_BYTES..]);
+        let decoded = Hello::decode(HelloVersion::V1, &bytes[PREFIX_BYTES..]);
         assert_eq!(decoded, Err(HelloError::Malformed), "the first release has a fixed length");
     }
 
     #[test]
-    fn impossible_announcements_are_refused() {
-        let bytes = sample(announcement()).encode(HelloVersion::Announcing);
-        let at = PREFIX_BYTES + FIRST_BYTES;
+    fn invalid_capabilities_are_rejected() {
+        let bytes = sample(sample_capabilities()).encode(HelloVersion::V2);
+        let start = PREFIX_BYTES + V1_BODY_BYTES;
         for (offset, byte) in [(1, 0), (1, 3), (20, 33), (20, 200), (21, b'\n')] {
             let mut bytes = bytes.clone();
-            bytes[at + offset] = byte;
-            let decoded = Hello::decode(HelloVersion::Announcing, &bytes[PREFIX_BYTES..]);
+            bytes[start + offset] = byte;
+            let decoded = Hello::decode(HelloVersion::V2, &bytes[PREFIX_BYTES..]);
             assert_eq!(decoded, Err(HelloError::Malformed), "{byte} at {offset}");
         }
     }
 
     proptest! {
         #[test]
-        fn every_hello_survives_the_wire(
+        fn any_hello_round_trips(
             cluster_id in any::<[u8; 16]>(),
             node in any::<u16>(),
             incarnation in any::<u32>(),
@@ -313,25 +313,25 @@ pub(super) mod tests {
             tripwire in proptest::option::of((1u16.., any::<[u8; Token::BYTES]>())),
             protocols in (1u16..100, 0u16..100),
             features in any::<u64>(),
-            boot in any::<u64>(),
+            boot_id in any::<u64>(),
             build in "[!-~]{0,32}",
         ) {
-            let protocols = Protocols { min: protocols.0, max: protocols.0 + protocols.1 };
-            let announced = Announcement { protocols, features, boot, build: build.into() };
+            let protocols = ProtocolRange { min: protocols.0, max: protocols.0 + protocols.1 };
+            let capabilities = Capabilities { protocols, features, boot_id, build: build.into() };
             let mut hello = Hello {
                 cluster_id,
                 node: NodeId(node),
                 incarnation,
                 kind: if bulk { LinkKind::Bulk } else { LinkKind::Control },
                 tripwire: tripwire.map(|(port, token)| (port, Token::new(token))),
-                announced,
+                capabilities,
             };
-            for version in [HelloVersion::Announcing, HelloVersion::First] {
+            for version in [HelloVersion::V2, HelloVersion::V1] {
                 let bytes = hello.encode(version);
                 let (prefix, body) = bytes.split_at(PREFIX_BYTES);
                 prop_assert_eq!(Hello::body_bytes([prefix[0], prefix[1]]), Ok(body.len()));
-                if version == HelloVersion::First {
-                    hello.announced = Announcement::first();
+                if version == HelloVersion::V1 {
+                    hello.capabilities = Capabilities::v1();
                 }
                 prop_assert_eq!(Hello::decode(version, body), Ok(hello.clone()));
             }
@@ -342,7 +342,7 @@ pub(super) mod tests {
             for version in VERSIONS {
                 let _ = Hello::decode(version, &body);
                 let mut body = body.clone();
-                body.insert(0, version.byte());
+                body.insert(0, version.to_wire());
                 let _ = Hello::decode(version, &body);
             }
         }

@@ -19,21 +19,21 @@ use tokio::{
 
 use super::CloseCode;
 use crate::{
-    frame::{FrameHead, HEAD_BYTES},
+    frame::{FrameHeader, HEADER_BYTES},
     metrics::Metrics,
     network::Lane,
 };
 
 /// Payloads up to this size are copied behind their head into a shared buffer, larger ones are
 /// queued as they are. 4 KiB: copying that costs about what one more chunk costs in QUIC.
-const COPY_BYTES_MAX: usize = 4 * 1024;
+const MAX_COPY_BYTES: usize = 4 * 1024;
 
 /// How much the shared buffer grows at a time. 16 KiB: some hundred small frames.
-const TAIL_BYTES: usize = 16 * 1024;
+const TAIL_RESERVE_BYTES: usize = 16 * 1024;
 
 /// Why a frame was not queued; the payload comes back.
 #[derive(Debug)]
-pub(super) enum Rejected {
+pub(super) enum PushError {
     Full(Bytes),
     Closed,
 }
@@ -41,13 +41,13 @@ pub(super) enum Rejected {
 /// The queue of a lane.
 pub(super) struct LaneQueue {
     lane: Lane,
-    frames_max: usize,
-    bytes_max: usize,
+    max_frames: usize,
+    max_bytes: usize,
     state: Mutex<State>,
-    filled: Notify,
-    taken: Notify,
+    not_empty: Notify,
+    drained: Notify,
     /// Bytes of large frames that wait for room.
-    waiting: AtomicUsize,
+    blocked_bytes: AtomicUsize,
 }
 
 #[derive(Default)]
@@ -60,10 +60,10 @@ struct State {
 }
 
 impl LaneQueue {
-    pub(super) fn new(lane: Lane, frames_max: usize, bytes_max: usize) -> Self {
-        let (state, waiting) = (Mutex::default(), AtomicUsize::new(0));
-        let (filled, taken) = (Notify::new(), Notify::new());
-        Self { lane, frames_max, bytes_max, state, filled, taken, waiting }
+    pub(super) fn new(lane: Lane, max_frames: usize, max_bytes: usize) -> Self {
+        let (state, blocked_bytes) = (Mutex::default(), AtomicUsize::new(0));
+        let (not_empty, drained) = (Notify::new(), Notify::new());
+        Self { lane, max_frames, max_bytes, state, not_empty, drained, blocked_bytes }
     }
 
     pub(super) fn lane(&self) -> Lane {
@@ -74,25 +74,25 @@ impl LaneQueue {
     /// cannot block it for ever.
     pub(super) fn push(
         &self,
-        head: FrameHead,
+        header: FrameHeader,
         payload: Bytes,
         metrics: &Metrics,
-    ) -> Result<(), Rejected> {
-        let bytes = HEAD_BYTES + payload.len();
+    ) -> Result<(), PushError> {
+        let bytes = HEADER_BYTES + payload.len();
         let was_empty = {
             let mut state = self.state.lock();
             if state.closed {
-                return Err(Rejected::Closed);
+                return Err(PushError::Closed);
             }
-            let full = state.frames >= self.frames_max || state.bytes + bytes > self.bytes_max;
-            if full && state.frames > 0 {
-                return Err(Rejected::Full(payload));
+            let is_full = state.frames >= self.max_frames || state.bytes + bytes > self.max_bytes;
+            if is_full && state.frames > 0 {
+                return Err(PushError::Full(payload));
             }
-            if state.tail.capacity() - state.tail.len() < bytes.min(COPY_BYTES_MAX) {
-                state.tail.reserve(TAIL_BYTES);
+            if state.tail.capacity() - state.tail.len() < bytes.min(MAX_COPY_BYTES) {
+                state.tail.reserve(TAIL_RESERVE_BYTES);
             }
-            state.tail.extend_from_slice(&head.encode(payload.len()));
-            if payload.len() <= COPY_BYTES_MAX {
+            state.tail.extend_from_slice(&header.encode(payload.len()));
+            if payload.len() <= MAX_COPY_BYTES {
                 state.tail.extend_from_slice(&payload);
             } else {
                 let tail = state.tail.split().freeze();
@@ -105,7 +105,7 @@ impl LaneQueue {
         };
         metrics.lane_queue_frames(self.lane).increment(1.0);
         if was_empty {
-            self.filled.notify_one();
+            self.not_empty.notify_one();
         }
         Ok(())
     }
@@ -115,28 +115,28 @@ impl LaneQueue {
     /// that nobody can send in time. Small frames may always wait.
     pub(super) async fn push_until(
         &self,
-        head: FrameHead,
+        header: FrameHeader,
         mut payload: Bytes,
         deadline: Instant,
         metrics: &Metrics,
     ) -> bool {
-        match self.push(head, payload, metrics) {
-            Ok(()) | Err(Rejected::Closed) => return true,
-            Err(Rejected::Full(back)) => payload = back,
+        match self.push(header, payload, metrics) {
+            Ok(()) | Err(PushError::Closed) => return true,
+            Err(PushError::Full(returned)) => payload = returned,
         }
-        let bytes = if payload.len() > COPY_BYTES_MAX { payload.len() } else { 0 };
-        let waiting = Waiting(&self.waiting, bytes);
-        if waiting.0.fetch_add(bytes, Relaxed) + bytes > self.bytes_max && bytes > 0 {
+        let bytes = if payload.len() > MAX_COPY_BYTES { payload.len() } else { 0 };
+        let guard = BlockedBytesGuard(&self.blocked_bytes, bytes);
+        if guard.0.fetch_add(bytes, Relaxed) + bytes > self.max_bytes && bytes > 0 {
             return false;
         }
         loop {
-            let mut taken = std::pin::pin!(self.taken.notified());
-            taken.as_mut().enable();
-            match self.push(head, payload, metrics) {
-                Ok(()) | Err(Rejected::Closed) => return true,
-                Err(Rejected::Full(back)) => payload = back,
+            let mut drained = std::pin::pin!(self.drained.notified());
+            drained.as_mut().enable();
+            match self.push(header, payload, metrics) {
+                Ok(()) | Err(PushError::Closed) => return true,
+                Err(PushError::Full(returned)) => payload = returned,
             }
-            if timeout_at(deadline, taken).await.is_err() {
+            if timeout_at(deadline, drained).await.is_err() {
                 return true;
             }
         }
@@ -151,13 +151,13 @@ impl LaneQueue {
             dropped
         };
         metrics.lane_queue_frames(self.lane).decrement(dropped.frames as f64);
-        self.filled.notify_one();
-        self.taken.notify_waiters();
+        self.not_empty.notify_one();
+        self.drained.notify_waiters();
     }
 
     /// Waits for frames and takes all there are into `batch`, which must be empty. `None` once the
     /// queue is closed.
-    async fn take(&self, batch: &mut Vec<Bytes>, metrics: &Metrics) -> Option<usize> {
+    async fn next_batch(&self, batch: &mut Vec<Bytes>, metrics: &Metrics) -> Option<usize> {
         loop {
             {
                 let mut state = self.state.lock();
@@ -173,11 +173,11 @@ impl LaneQueue {
                     state.frames = 0;
                     let bytes = mem::take(&mut state.bytes);
                     drop(state);
-                    self.taken.notify_waiters();
+                    self.drained.notify_waiters();
                     return Some(bytes);
                 }
             }
-            self.filled.notified().await;
+            self.not_empty.notified().await;
             // Whoever filled the queue woke this task, which would run next: all that is ready to run
             // has its say first. What that costs is a turn of the scheduler; what it saves is packets
             // and system calls.
@@ -187,9 +187,9 @@ impl LaneQueue {
 }
 
 /// A frame that waits for room, and what it counts.
-struct Waiting<'a>(&'a AtomicUsize, usize);
+struct BlockedBytesGuard<'a>(&'a AtomicUsize, usize);
 
-impl Drop for Waiting<'_> {
+impl Drop for BlockedBytesGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(self.1, Relaxed);
     }
@@ -197,13 +197,13 @@ impl Drop for Waiting<'_> {
 
 /// Writes the lane until its queue is closed or its connection ends. The writers of a connection run
 /// in one task, so that what several lanes write in one turn shares packets.
-pub(super) async fn write(
+pub(super) async fn write_loop(
     queue: &LaneQueue,
     mut stream: SendStream,
     metrics: &Metrics,
 ) -> Option<CloseCode> {
     let mut batch = Vec::new();
-    while let Some(bytes) = queue.take(&mut batch, metrics).await {
+    while let Some(bytes) = queue.next_batch(&mut batch, metrics).await {
         metrics.sent_bytes(queue.lane).increment(bytes as u64);
         match stream.write_all_chunks(&mut batch).await {
             Ok(()) => batch.clear(),
@@ -221,12 +221,12 @@ mod tests {
     use super::*;
     use crate::frame::{FrameDecoder, FrameKind};
 
-    fn head(id: u64) -> FrameHead {
-        FrameHead { kind: FrameKind::Notice, id, deadline_ms: 0 }
+    fn header(id: u64) -> FrameHeader {
+        FrameHeader { kind: FrameKind::Notification, id, deadline_ms: 0 }
     }
 
-    fn push(queue: &LaneQueue, id: u64, bytes: usize) -> Result<(), Rejected> {
-        queue.push(head(id), Bytes::from(vec![id as u8; bytes]), &Metrics::new())
+    fn push(queue: &LaneQueue, id: u64, bytes: usize) -> Result<(), PushError> {
+        queue.push(header(id), Bytes::from(vec![id as u8; bytes]), &Metrics::new())
     }
 
     /// The ids of the frames in a batch.
@@ -235,93 +235,94 @@ mod tests {
         let mut ids = Vec::new();
         for chunk in batch {
             let mut chunk = chunk.clone();
-            while let Some(frame) = decoder.next(&mut chunk).unwrap() {
-                assert!(frame.payload.iter().all(|&byte| byte == frame.head.id as u8));
-                ids.push(frame.head.id);
+            while let Some(frame) = decoder.decode(&mut chunk).unwrap() {
+                assert!(frame.payload.iter().all(|&byte| byte == frame.header.id as u8));
+                ids.push(frame.header.id);
             }
         }
         ids
     }
 
     #[tokio::test]
-    async fn batch_holds_all_frames_in_order_whatever_their_size() {
+    async fn batch_preserves_frame_order_for_all_sizes() {
         let queue = LaneQueue::new(Lane::Urgent, 100, 1_000_000);
-        let sizes = [0, 10, COPY_BYTES_MAX, COPY_BYTES_MAX + 1, 5, 100_000, 100_000, 1];
+        let sizes = [0, 10, MAX_COPY_BYTES, MAX_COPY_BYTES + 1, 5, 100_000, 100_000, 1];
         for (id, bytes) in sizes.into_iter().enumerate() {
             push(&queue, id as u64, bytes).unwrap();
         }
         let mut batch = Vec::new();
-        let bytes = queue.take(&mut batch, &Metrics::new()).await.unwrap();
+        let bytes = queue.next_batch(&mut batch, &Metrics::new()).await.unwrap();
         assert_eq!(bytes, batch.iter().map(Bytes::len).sum::<usize>());
         assert_eq!(ids(&batch), (0..sizes.len() as u64).collect::<Vec<_>>());
     }
 
     #[tokio::test]
-    async fn full_queue_hands_the_payload_back_until_it_is_taken() {
+    async fn full_queue_returns_payload_until_drained() {
         let metrics = Metrics::new();
         let by_count = LaneQueue::new(Lane::Urgent, 2, 1_000);
-        let by_bytes = LaneQueue::new(Lane::Urgent, 100, 2 * (HEAD_BYTES + 10));
+        let by_bytes = LaneQueue::new(Lane::Urgent, 100, 2 * (HEADER_BYTES + 10));
         for queue in [by_count, by_bytes] {
             push(&queue, 1, 10).unwrap();
             push(&queue, 2, 10).unwrap();
-            let Err(Rejected::Full(payload)) = push(&queue, 3, 10) else { panic!("not full") };
+            let Err(PushError::Full(payload)) = push(&queue, 3, 10) else { panic!("not full") };
             assert_eq!(payload, vec![3; 10]);
             let mut batch = Vec::new();
-            queue.take(&mut batch, &metrics).await.unwrap();
+            queue.next_batch(&mut batch, &metrics).await.unwrap();
             push(&queue, 4, 10).unwrap();
         }
     }
 
     #[test]
-    fn empty_queue_takes_a_frame_over_its_limit() {
+    fn empty_queue_accepts_frame_over_byte_limit() {
         let queue = LaneQueue::new(Lane::Bulk, 10, 100);
         push(&queue, 1, 1_000).unwrap();
-        assert!(matches!(push(&queue, 2, 0), Err(Rejected::Full(_))));
+        assert!(matches!(push(&queue, 2, 0), Err(PushError::Full(_))));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn waiting_frame_is_queued_when_there_is_room_or_dropped_at_its_deadline() {
+    async fn blocked_frame_is_queued_after_drain_or_dropped_at_deadline() {
         let metrics = Metrics::new();
         let queue = LaneQueue::new(Lane::Urgent, 1, 1_000);
         push(&queue, 1, 1).unwrap();
         let deadline = Instant::now() + Duration::from_secs(1);
-        queue.push_until(head(2), Bytes::from_static(&[2]), deadline, &metrics).await;
+        queue.push_until(header(2), Bytes::from_static(&[2]), deadline, &metrics).await;
         assert_eq!(Instant::now(), deadline);
 
         let deadline = deadline + Duration::from_secs(1);
         let mut batch = Vec::new();
-        let (_, taken) = tokio::join!(
-            queue.push_until(head(3), Bytes::from_static(&[3]), deadline, &metrics),
-            queue.take(&mut batch, &metrics),
+        let (_, batch_bytes) = tokio::join!(
+            queue.push_until(header(3), Bytes::from_static(&[3]), deadline, &metrics),
+            queue.next_batch(&mut batch, &metrics),
         );
-        assert!(taken.is_some());
+        assert!(batch_bytes.is_some());
         assert_eq!(ids(&batch), [1]);
         batch.clear();
-        queue.take(&mut batch, &metrics).await.unwrap();
+        queue.next_batch(&mut batch, &metrics).await.unwrap();
         assert_eq!(ids(&batch), [3]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn no_more_waits_for_room_than_the_lane_holds() {
+    async fn blocked_large_frames_are_bounded_by_lane_capacity() {
         const LARGE: usize = 10_000;
         let metrics = Metrics::new();
         let queue = LaneQueue::new(Lane::Urgent, 100, 2 * LARGE);
-        let until = Instant::now() + Duration::from_secs(1);
-        let wait = |id, bytes| queue.push_until(head(id), vec![0; bytes].into(), until, &metrics);
+        let deadline = Instant::now() + Duration::from_secs(1);
+        let wait =
+            |id, bytes| queue.push_until(header(id), vec![0; bytes].into(), deadline, &metrics);
         assert!(wait(1, 2 * LARGE).await, "it is empty");
         let (first, second, third, small) =
             tokio::join!(wait(2, LARGE), wait(3, LARGE), wait(4, LARGE), wait(5, 10));
         assert_eq!((first, second, third, small), (true, true, false, true));
-        assert_eq!(queue.waiting.load(Relaxed), 0);
+        assert_eq!(queue.blocked_bytes.load(Relaxed), 0);
     }
 
     #[tokio::test]
-    async fn closed_queue_takes_and_gives_nothing() {
+    async fn closed_queue_rejects_pushes_and_yields_no_batch() {
         let metrics = Metrics::new();
         let queue = LaneQueue::new(Lane::Urgent, 10, 1_000);
         push(&queue, 1, 1).unwrap();
         queue.close(&metrics);
-        assert!(matches!(push(&queue, 2, 1), Err(Rejected::Closed)));
-        assert_eq!(queue.take(&mut Vec::new(), &metrics).await, None);
+        assert!(matches!(push(&queue, 2, 1), Err(PushError::Closed)));
+        assert_eq!(queue.next_batch(&mut Vec::new(), &metrics).await, None);
     }
 }

@@ -15,12 +15,12 @@ use tokio_util::sync::CancellationToken;
 use super::{
     CloseCode,
     hello::LinkKind,
-    lane::{self, LaneQueue, Rejected},
-    pending::{Pending, Reply},
-    reader::{self, Service},
+    lane::{self, LaneQueue, PushError},
+    pending::{PendingCalls, Reply},
+    reader::{self, InboundContext},
 };
 use crate::{
-    frame::{FrameHead, FrameKind},
+    frame::{FrameHeader, FrameKind},
     metrics::Metrics,
     network::{BoxFuture, CallError, Lane, NodeId, NotifyError, SHARED_LANES},
     protocol::PeerInfo,
@@ -42,7 +42,7 @@ pub(super) fn lane_count(kind: LinkKind) -> usize {
 }
 
 /// The connection that carries `lane`, and the index of the lane in it.
-pub(super) fn place(lane: Lane) -> (LinkKind, usize) {
+pub(super) fn locate_lane(lane: Lane) -> (LinkKind, usize) {
     match lane {
         Lane::Bulk => (LinkKind::Bulk, 0),
         control => (LinkKind::Control, usize::from(control.number())),
@@ -58,7 +58,7 @@ pub(super) fn lane_at(kind: LinkKind, index: usize) -> Lane {
 }
 
 /// The index of the lane that carries answers to requests of the lane at `index`.
-fn answer_index(kind: LinkKind, index: usize) -> usize {
+fn reply_lane_index(kind: LinkKind, index: usize) -> usize {
     match kind {
         LinkKind::Control => index,
         LinkKind::Bulk => 1,
@@ -72,20 +72,20 @@ pub(super) struct Link {
     pub(super) peer: NodeId,
     pub(super) kind: LinkKind,
     /// Ends with the connection.
-    pub(super) gone: CancellationToken,
+    pub(super) closed: CancellationToken,
     /// What the process at the other end said of itself.
     pub(super) info: PeerInfo,
     connection: Connection,
     lanes: Vec<LaneQueue>,
-    pub(super) pending: Pending,
+    pub(super) pending: PendingCalls,
     metrics: Arc<Metrics>,
 }
 
 /// How large a lane's queue may become.
 #[derive(Clone, Copy)]
 pub(super) struct LaneLimits {
-    pub(super) frames_max: usize,
-    pub(super) bytes_max: usize,
+    pub(super) max_frames: usize,
+    pub(super) max_bytes: usize,
 }
 
 impl Link {
@@ -99,17 +99,17 @@ impl Link {
         metrics: Arc<Metrics>,
     ) -> Self {
         let lanes = (0..lane_count(kind))
-            .map(|index| LaneQueue::new(lane_at(kind, index), limits.frames_max, limits.bytes_max))
+            .map(|index| LaneQueue::new(lane_at(kind, index), limits.max_frames, limits.max_bytes))
             .collect();
         Self {
             id,
             peer,
             kind,
-            gone: CancellationToken::new(),
+            closed: CancellationToken::new(),
             info,
             connection,
             lanes,
-            pending: Pending::default(),
+            pending: PendingCalls::default(),
             metrics,
         }
     }
@@ -121,7 +121,7 @@ impl Link {
             lane.close(&self.metrics);
         }
         self.pending.close();
-        self.gone.cancel();
+        self.closed.cancel();
     }
 
     /// The lanes, by index.
@@ -131,15 +131,15 @@ impl Link {
 
     /// The lane for replies to what came on the lane at `index`.
     pub(super) fn reply_lane(&self, index: usize) -> &LaneQueue {
-        &self.lanes[answer_index(self.kind, index)]
+        &self.lanes[reply_lane_index(self.kind, index)]
     }
 
     /// Queues a notice on the lane at `index`.
     pub(super) fn notify(&self, index: usize, payload: Bytes) -> Result<(), NotifyError> {
-        let head = FrameHead { kind: FrameKind::Notice, id: 0, deadline_ms: 0 };
-        self.lanes[index].push(head, payload, &self.metrics).map_err(|rejected| match rejected {
-            Rejected::Full(_) => NotifyError::Overloaded(self.peer),
-            Rejected::Closed => NotifyError::NotConnected(self.peer),
+        let header = FrameHeader { kind: FrameKind::Notification, id: 0, deadline_ms: 0 };
+        self.lanes[index].push(header, payload, &self.metrics).map_err(|error| match error {
+            PushError::Full(_) => NotifyError::Overloaded(self.peer),
+            PushError::Closed => NotifyError::NotConnected(self.peer),
         })
     }
 
@@ -152,28 +152,26 @@ impl Link {
         deadline: Instant,
     ) -> Result<BoxFuture<'static, Result<Bytes, CallError>>, CallError> {
         let peer = self.peer;
-        let (id, reply) = self.pending.begin().ok_or(CallError::NotConnected(peer))?;
-        let waiting = Waiting { link: self, id };
+        let (id, reply) = self.pending.register().ok_or(CallError::NotConnected(peer))?;
+        let guard = PendingCallGuard { link: self, id };
         let deadline_ms = deadline_ms(deadline.saturating_duration_since(now));
-        let head = FrameHead { kind: FrameKind::Request, id, deadline_ms };
-        let link = &waiting.link;
-        link.lanes[index].push(head, request, &link.metrics).map_err(
-            |rejected| match rejected {
-                Rejected::Full(_) => CallError::Overloaded(peer),
-                Rejected::Closed => CallError::NotConnected(peer),
-            },
-        )?;
+        let header = FrameHeader { kind: FrameKind::Request, id, deadline_ms };
+        let link = &guard.link;
+        link.lanes[index].push(header, request, &link.metrics).map_err(|error| match error {
+            PushError::Full(_) => CallError::Overloaded(peer),
+            PushError::Closed => CallError::NotConnected(peer),
+        })?;
         Ok(Box::pin(async move {
             let result = match timeout_at(deadline, reply).await {
-                Err(_) => Err(CallError::Deadline(peer)),
-                Ok(Err(_) | Ok(Reply::Failed)) => Err(CallError::Lost(peer)),
-                Ok(Ok(Reply::Answer(answer))) => Ok(answer),
-                Ok(Ok(Reply::Declined)) => Err(CallError::Refused(peer)),
+                Err(_) => Err(CallError::DeadlineExceeded(peer)),
+                Ok(Err(_) | Ok(Reply::Failed)) => Err(CallError::ConnectionLost(peer)),
+                Ok(Ok(Reply::Response(response))) => Ok(response),
+                Ok(Ok(Reply::Declined)) => Err(CallError::Rejected(peer)),
                 Ok(Ok(Reply::Busy)) => Err(CallError::Overloaded(peer)),
             };
-            let link = &waiting.link;
+            let link = &guard.link;
             let lane = link.lanes[index].lane();
-            link.metrics.call_ended(lane, now.elapsed().as_secs_f64(), &result);
+            link.metrics.record_call(lane, now.elapsed().as_secs_f64(), &result);
             result
         }))
     }
@@ -182,22 +180,22 @@ impl Link {
     pub(super) async fn run(
         self: &Arc<Self>,
         streams: Vec<(SendStream, RecvStream)>,
-        service: Service,
+        service: InboundContext,
     ) {
         let mut tasks = JoinSet::new();
         let service = Arc::new(service);
-        let mut sends = Vec::with_capacity(streams.len());
-        for (index, (send, receive)) in streams.into_iter().enumerate() {
-            sends.push(send);
+        let mut send_streams = Vec::with_capacity(streams.len());
+        for (index, (send, recv)) in streams.into_iter().enumerate() {
+            send_streams.push(send);
             let (link, service) = (Arc::clone(self), Arc::clone(&service));
-            tasks.spawn(async move { reader::read(&link, index, receive, &service).await });
+            tasks.spawn(async move { reader::read_loop(&link, index, recv, &service).await });
         }
-        tasks.spawn(Arc::clone(self).write(sends));
+        tasks.spawn(Arc::clone(self).write_lanes(send_streams));
         let link = Arc::clone(self);
         tasks.spawn(async move {
             // All lanes are open: one more stream is one too many.
             match link.connection.accept_bi().await {
-                Ok(_) => Some(CloseCode::StreamFlood),
+                Ok(_) => Some(CloseCode::TooManyStreams),
                 Err(_) => None,
             }
         });
@@ -230,10 +228,10 @@ impl Link {
     }
 
     /// Writes all lanes until the first of them ends.
-    async fn write(self: Arc<Self>, streams: Vec<SendStream>) -> Option<CloseCode> {
+    async fn write_lanes(self: Arc<Self>, streams: Vec<SendStream>) -> Option<CloseCode> {
         let lanes = self.lanes.iter().zip(streams);
         let mut writers: FuturesUnordered<_> =
-            lanes.map(|(lane, stream)| lane::write(lane, stream, &self.metrics)).collect();
+            lanes.map(|(lane, stream)| lane::write_loop(lane, stream, &self.metrics)).collect();
         writers.next().await.flatten()
     }
 }
@@ -244,13 +242,13 @@ fn deadline_ms(remaining: std::time::Duration) -> u32 {
 }
 
 /// Forgets the call when its caller does.
-struct Waiting {
+struct PendingCallGuard {
     link: Arc<Link>,
     id: u64,
 }
 
-impl Drop for Waiting {
+impl Drop for PendingCallGuard {
     fn drop(&mut self) {
-        self.link.pending.forget(self.id);
+        self.link.pending.cancel(self.id);
     }
 }

@@ -30,7 +30,7 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-pub use self::config::{BindError, CALLS_PER_PEER_MAX, Limits, QuicConfig};
+pub use self::config::{BindError, MAX_CALLS_PER_PEER, QuicConfig, QuicLimits};
 #[cfg(any(test, fuzzing))]
 pub(crate) use self::hello::fuzz as fuzz_hello;
 #[cfg(test)]
@@ -38,19 +38,19 @@ pub(crate) use self::hello::tests::samples as hello_samples;
 pub use self::probe::{ProbeError, probe};
 pub(crate) use self::{
     close::CloseCode,
-    config::{IDLE_TIMEOUT, LANE_FRAMES_MAX},
+    config::{IDLE_TIMEOUT, MAX_LANE_FRAMES},
 };
 use self::{
     handshake::HandshakeError,
     hello::{Hello, LinkKind},
     link::LaneLimits,
-    peer::{Input, Peer},
+    peer::{Peer, PeerCommand},
 };
 use crate::{
     identity::Identity,
     metrics::Metrics,
-    network::{BoxFuture, CallError, FRAME_BYTES_MAX, Handler, Lane, Network, NodeId, NotifyError},
-    protocol::{Announcement, PeerInfo},
+    network::{BoxFuture, CallError, Handler, Lane, MAX_FRAME_BYTES, Network, NodeId, NotifyError},
+    protocol::{Capabilities, PeerInfo},
     tripwire::{self, Token},
 };
 
@@ -60,13 +60,13 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How many sockets a node has open at most for so many others: the two that it listens on, a tripwire
 /// to each with the one that takes its place, and strangers who have not said yet who they are.
-pub const fn descriptors_max(peers: usize) -> usize {
-    2 + 2 * peers + tripwire::STRANGERS_MAX
+pub const fn max_file_descriptors(peers: usize) -> usize {
+    2 + 2 * peers + tripwire::MAX_PENDING_HANDSHAKES
 }
 
 /// Handshakes of strangers under way at once; more are refused. 64: several times the nodes that
 /// reconnect at the same time.
-const HANDSHAKES_MAX: usize = 64;
+const MAX_CONCURRENT_HANDSHAKES: usize = 64;
 
 /// How long a shutdown waits for the peers to hear of it.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -81,17 +81,17 @@ pub(crate) struct Shared {
     node: NodeId,
     cluster_id: [u8; 16],
     incarnation: u32,
-    limits: Limits,
-    announced: Announcement,
+    limits: QuicLimits,
+    capabilities: Capabilities,
     local_addr: SocketAddr,
     endpoint: Endpoint,
     /// How to dial.
-    client: RwLock<ClientConfig>,
+    client_config: RwLock<ClientConfig>,
     tripwires: Arc<tripwire::Listener>,
     peers: RwLock<BTreeMap<NodeId, Arc<Peer>>>,
     handler: watch::Sender<Option<Arc<dyn Handler>>>,
     /// Ends with the network.
-    stop: CancellationToken,
+    shutdown: CancellationToken,
     tasks: TaskTracker,
     /// For jitter.
     rng: Mutex<StdRng>,
@@ -102,9 +102,9 @@ impl QuicNetwork {
     /// Binds the UDP socket and, on the same port, the tripwire's TCP listener. Must be called
     /// within a tokio runtime, after the process's metrics recorder is installed.
     pub fn bind(config: QuicConfig) -> Result<Arc<Self>, BindError> {
-        config.identity.check(config.node, config.cluster_id)?;
-        let QuicConfig { identity, limits, announced, .. } = &config;
-        let settings = tls::settings(identity, limits, announced.protocols)?;
+        config.identity.verify_node(config.node, config.cluster_id)?;
+        let QuicConfig { identity, limits, capabilities, .. } = &config;
+        let settings = tls::build_configs(identity, limits, capabilities.protocols)?;
         let (udp, tripwires, local_addr) = socket::bind(config.listen, &config.limits)?;
         let endpoint = Endpoint::new(
             settings.endpoint,
@@ -118,21 +118,21 @@ impl QuicNetwork {
             cluster_id: config.cluster_id,
             incarnation: config.incarnation,
             limits: config.limits,
-            announced: config.announced,
+            capabilities: config.capabilities,
             local_addr,
             endpoint,
-            client: RwLock::new(settings.client),
+            client_config: RwLock::new(settings.client),
             tripwires: Arc::new(tripwires),
             peers: RwLock::default(),
             handler: watch::Sender::new(None),
-            stop: CancellationToken::new(),
+            shutdown: CancellationToken::new(),
             tasks: TaskTracker::new(),
             rng: Mutex::new(StdRng::from_os_rng()),
             metrics: Arc::new(Metrics::new()),
         });
         let tripwires = Arc::clone(&shared.tripwires);
-        shared.tasks.spawn(tripwires.run(shared.stop.clone()));
-        shared.tasks.spawn(accept_all(Arc::clone(&shared)));
+        shared.tasks.spawn(tripwires.run(shared.shutdown.clone()));
+        shared.tasks.spawn(accept_loop(Arc::clone(&shared)));
         Ok(Arc::new(Self { shared }))
     }
 
@@ -143,9 +143,9 @@ impl QuicNetwork {
     /// When it is not this node's, or cannot be used; the former one stays.
     pub fn renew_identity(&self, identity: &Identity) -> Result<(), BindError> {
         let shared = &self.shared;
-        identity.check(shared.node, shared.cluster_id)?;
-        let settings = tls::settings(identity, &shared.limits, shared.announced.protocols)?;
-        *shared.client.write() = settings.client;
+        identity.verify_node(shared.node, shared.cluster_id)?;
+        let settings = tls::build_configs(identity, &shared.limits, shared.capabilities.protocols)?;
+        *shared.client_config.write() = settings.client;
         shared.endpoint.set_server_config(Some(settings.server));
         Ok(())
     }
@@ -163,37 +163,37 @@ impl Drop for QuicNetwork {
 }
 
 impl Network for QuicNetwork {
-    fn local(&self) -> NodeId {
+    fn local_id(&self) -> NodeId {
         self.shared.node
     }
 
     fn serve(&self, handler: Arc<dyn Handler>) {
-        if !self.shared.stop.is_cancelled() {
-            let earlier = self.shared.handler.send_replace(Some(handler));
-            assert!(earlier.is_none(), "serve is called once");
+        if !self.shared.shutdown.is_cancelled() {
+            let previous = self.shared.handler.send_replace(Some(handler));
+            assert!(previous.is_none(), "serve is called once");
         }
     }
 
     fn set_peers(&self, peers: Vec<(NodeId, String)>) {
         let shared = &self.shared;
-        let mut wanted: BTreeMap<_, _> = peers.into_iter().collect();
-        wanted.remove(&shared.node);
+        let mut desired: BTreeMap<_, _> = peers.into_iter().collect();
+        desired.remove(&shared.node);
         let mut table = shared.peers.write();
-        if shared.stop.is_cancelled() {
+        if shared.shutdown.is_cancelled() {
             return;
         }
         table.retain(|node, peer| {
-            let stays = wanted.contains_key(node);
-            if !stays {
+            let is_retained = desired.contains_key(node);
+            if !is_retained {
                 peer.removed.cancel();
             }
-            stays
+            is_retained
         });
-        for (node, address) in wanted {
+        for (node, address) in desired {
             match table.get(&node) {
                 Some(peer) => peer.set_address(address),
                 None => {
-                    table.insert(node, shared.start_peer(node, address));
+                    table.insert(node, shared.spawn_peer(node, address));
                 }
             }
         }
@@ -215,15 +215,15 @@ impl Network for QuicNetwork {
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Bytes, CallError>> {
         let now = Instant::now();
-        self.shared.begin_call(to, lane, request, now, deadline).unwrap_or_else(|error| {
+        self.shared.start_call(to, lane, request, now, deadline).unwrap_or_else(|error| {
             let result = Err(error);
-            self.shared.metrics.call_ended(lane, 0.0, &result);
+            self.shared.metrics.record_call(lane, 0.0, &result);
             Box::pin(ready(result))
         })
     }
 
     fn notify(&self, to: NodeId, lane: Lane, payload: Bytes) -> Result<(), NotifyError> {
-        let sent = if payload.len() > FRAME_BYTES_MAX {
+        let sent = if payload.len() > MAX_FRAME_BYTES {
             Err(NotifyError::TooLarge)
         } else {
             match self.shared.peer(to).and_then(|peer| peer.link(lane)) {
@@ -232,7 +232,7 @@ impl Network for QuicNetwork {
             }
         };
         if sent.is_err() {
-            self.shared.metrics.notices_dropped.increment(1);
+            self.shared.metrics.notifications_dropped.increment(1);
         }
         sent
     }
@@ -241,11 +241,11 @@ impl Network for QuicNetwork {
         let shared = Arc::clone(&self.shared);
         shared.close();
         Box::pin(async move {
-            let ended = timeout(SHUTDOWN_TIMEOUT, async {
+            let closed = timeout(SHUTDOWN_TIMEOUT, async {
                 shared.tasks.wait().await;
                 shared.endpoint.wait_idle().await;
             });
-            if ended.await.is_err() {
+            if closed.await.is_err() {
                 tracing::debug!("peers may not have heard of the shutdown");
             }
         })
@@ -259,18 +259,18 @@ impl Shared {
 
     fn lane_limits(&self) -> LaneLimits {
         LaneLimits {
-            frames_max: self.limits.lane_frames_max,
-            bytes_max: self.limits.lane_bytes_max,
+            max_frames: self.limits.max_lane_frames,
+            max_bytes: self.limits.max_lane_bytes,
         }
     }
 
     fn hello(&self, kind: LinkKind, tripwire: Option<(u16, Token)>) -> Hello {
         let (cluster_id, node, incarnation) = (self.cluster_id, self.node, self.incarnation);
-        let announced = self.announced.clone();
-        Hello { cluster_id, node, incarnation, kind, tripwire, announced }
+        let capabilities = self.capabilities.clone();
+        Hello { cluster_id, node, incarnation, kind, tripwire, capabilities }
     }
 
-    fn begin_call(
+    fn start_call(
         &self,
         to: NodeId,
         lane: Lane,
@@ -279,11 +279,11 @@ impl Shared {
         deadline: Instant,
     ) -> Result<BoxFuture<'static, Result<Bytes, CallError>>, CallError> {
         let bytes = request.len();
-        if bytes > FRAME_BYTES_MAX {
+        if bytes > MAX_FRAME_BYTES {
             return Err(CallError::TooLarge { bytes });
         }
         if deadline <= now {
-            return Err(CallError::Deadline(to));
+            return Err(CallError::DeadlineExceeded(to));
         }
         let link = self.peer(to).and_then(|peer| peer.link(lane));
         let (link, index) = link.ok_or(CallError::NotConnected(to))?;
@@ -291,40 +291,40 @@ impl Shared {
     }
 
     /// Starts the tasks of a peer; they wait until the network serves.
-    fn start_peer(self: &Arc<Self>, node: NodeId, address: String) -> Arc<Peer> {
-        let removed = self.stop.child_token();
-        let (peer, inputs) = Peer::new(node, address, self.limits.calls_per_peer_max, removed);
-        let (shared, started) = (Arc::clone(self), Arc::clone(&peer));
+    fn spawn_peer(self: &Arc<Self>, node: NodeId, address: String) -> Arc<Peer> {
+        let removed = self.shutdown.child_token();
+        let (peer, commands) = Peer::new(node, address, self.limits.max_calls_per_peer, removed);
+        let (shared, task_peer) = (Arc::clone(self), Arc::clone(&peer));
         self.tasks.spawn(async move {
-            let Some(handler) = shared.serving(&started.removed).await else { return };
+            let Some(handler) = shared.wait_for_handler(&task_peer.removed).await else { return };
             if shared.node < node {
                 for kind in [LinkKind::Control, LinkKind::Bulk] {
-                    let (shared, peer) = (Arc::clone(&shared), Arc::clone(&started));
-                    shared.tasks.clone().spawn(peer::keep_dialling(shared, peer, kind));
+                    let (shared, peer) = (Arc::clone(&shared), Arc::clone(&task_peer));
+                    shared.tasks.clone().spawn(peer::dial_loop(shared, peer, kind));
                 }
             } else {
-                let (shared, peer) = (Arc::clone(&shared), Arc::clone(&started));
-                shared.tasks.clone().spawn(peer::keep_knocking(shared, peer));
+                let (shared, peer) = (Arc::clone(&shared), Arc::clone(&task_peer));
+                shared.tasks.clone().spawn(peer::dial_back_loop(shared, peer));
             }
-            peer::run(shared, started, inputs, handler).await;
+            peer::run(shared, task_peer, commands, handler).await;
         });
         peer
     }
 
     /// The handler, once there is one; `None` when `end` comes first.
-    async fn serving(&self, end: &CancellationToken) -> Option<Arc<dyn Handler>> {
+    async fn wait_for_handler(&self, cancel: &CancellationToken) -> Option<Arc<dyn Handler>> {
         let mut handler = self.handler.subscribe();
         // The end first: nothing is started after it.
         tokio::select! {
             biased;
-            () = end.cancelled() => None,
+            () = cancel.cancelled() => None,
             handler = handler.wait_for(Option::is_some) => handler.ok()?.clone(),
         }
     }
 
     fn close(&self) {
         let mut peers = self.peers.write();
-        self.stop.cancel();
+        self.shutdown.cancel();
         for peer in std::mem::take(&mut *peers).into_values() {
             peer.disconnect(CloseCode::Shutdown);
         }
@@ -337,12 +337,12 @@ impl Shared {
 }
 
 /// Takes in whoever comes to the door, until the network ends.
-async fn accept_all(shared: Arc<Shared>) {
-    let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+async fn accept_loop(shared: Arc<Shared>) {
+    let handshakes = Arc::new(Semaphore::new(MAX_CONCURRENT_HANDSHAKES));
     loop {
         let incoming = tokio::select! {
             biased;
-            () = shared.stop.cancelled() => return,
+            () = shared.shutdown.cancelled() => return,
             incoming = shared.endpoint.accept() => incoming,
         };
         let Some(incoming) = incoming else { return };
@@ -353,30 +353,30 @@ async fn accept_all(shared: Arc<Shared>) {
             continue;
         };
         // Under a flood, who comes must first show that its address is its own.
-        if handshakes.available_permits() < HANDSHAKES_MAX / 2
+        if handshakes.available_permits() < MAX_CONCURRENT_HANDSHAKES / 2
             && !incoming.remote_address_validated()
         {
             // It fails only for addresses that are validated.
             let _ = incoming.retry();
             continue;
         }
-        let shared_too = Arc::clone(&shared);
+        let task_shared = Arc::clone(&shared);
         shared.tasks.spawn(async move {
-            accept_one(&shared_too, incoming).await;
+            accept_connection(&task_shared, incoming).await;
             drop(permit);
         });
     }
 }
 
-async fn accept_one(shared: &Shared, incoming: Incoming) {
+async fn accept_connection(shared: &Shared, incoming: Incoming) {
     match handshake::accept(shared, incoming).await {
-        Ok((peer, established)) => peer.tell(Input::Up(established)).await,
+        Ok((peer, established)) => peer.send(PeerCommand::LinkUp(established)).await,
         // It has a certificate of ours, and yet does not belong here: somebody should look.
-        Err(HandshakeError::Refused(code)) => {
+        Err(HandshakeError::Rejected(code)) => {
             tracing::warn!(reason = code.reason(), "refused a connection");
         }
-        Err(HandshakeError::Protocol(disagreement)) => {
-            tracing::warn!(reason = %disagreement, "refused a connection");
+        Err(HandshakeError::Protocol(mismatch)) => {
+            tracing::warn!(reason = %mismatch, "refused a connection");
         }
         Err(error) => tracing::debug!(%error, "a stranger's handshake failed"),
     }

@@ -22,28 +22,28 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     CloseCode, HANDSHAKE_TIMEOUT, Shared,
-    close::is_disagreement,
-    handshake::{self, Established, HandshakeError, WireSource},
+    close::is_handshake_rejection,
+    handshake::{self, Established, HandshakeError, TripwireSource},
     hello::LinkKind,
-    link::{Link, place},
-    reader::Service,
+    link::{Link, locate_lane},
+    reader::InboundContext,
 };
 use crate::{
     backoff::Backoff,
     network::{Handler, Lane, NodeId, PeerEvent},
-    protocol::{Announcement, PeerInfo},
-    tripwire::{self, Ended},
+    protocol::{Capabilities, PeerInfo},
+    tripwire::{self, TripwireEnd},
 };
 
 /// Inputs waiting for a peer's actor. 16: each comes from a task that waits for room.
-const INPUTS_MAX: usize = 16;
+const COMMAND_QUEUE_CAPACITY: usize = 16;
 
 /// How long a tripwire is watched after its connection was closed by the peer: a process that
 /// shuts down closes both. 1 s: its exit may take that long.
-const WIRE_GRACE: Duration = Duration::from_secs(1);
+const TRIPWIRE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// After a knock that was heard, how long the peer has to dial: as long as that may take.
-const KNOCK_AGAIN: Duration = HANDSHAKE_TIMEOUT;
+const DIAL_BACK_INTERVAL: Duration = HANDSHAKE_TIMEOUT;
 
 /// One peer.
 pub(super) struct Peer {
@@ -53,18 +53,18 @@ pub(super) struct Peer {
     address: Mutex<String>,
     /// Tells who dials or knocks to begin anew at once: the peer is at another address, or has just
     /// shown that it is there.
-    hurry: Notify,
+    redial: Notify,
     incarnation: AtomicU32,
     control: RwLock<Option<Arc<Link>>>,
     bulk: RwLock<Option<Arc<Link>>>,
-    calls: Arc<Semaphore>,
-    inputs: mpsc::Sender<Input>,
+    call_permits: Arc<Semaphore>,
+    commands: mpsc::Sender<PeerCommand>,
 }
 
 /// What a peer's actor is told.
-pub(super) enum Input {
-    Up(Established),
-    Down(Arc<Link>),
+pub(super) enum PeerCommand {
+    LinkUp(Established),
+    LinkDown(Arc<Link>),
     /// The tripwire of the control connection with this id broke.
     TripwireBroken(u64),
 }
@@ -73,20 +73,20 @@ impl Peer {
     pub(super) fn new(
         node: NodeId,
         address: String,
-        calls_max: usize,
+        max_calls: usize,
         removed: CancellationToken,
-    ) -> (Arc<Self>, mpsc::Receiver<Input>) {
-        let (inputs, receiver) = mpsc::channel(INPUTS_MAX);
+    ) -> (Arc<Self>, mpsc::Receiver<PeerCommand>) {
+        let (commands, receiver) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
         let peer = Self {
             node,
             removed,
             address: Mutex::new(address),
-            hurry: Notify::new(),
+            redial: Notify::new(),
             incarnation: AtomicU32::new(0),
             control: RwLock::default(),
             bulk: RwLock::default(),
-            calls: Arc::new(Semaphore::new(calls_max)),
-            inputs,
+            call_permits: Arc::new(Semaphore::new(max_calls)),
+            commands,
         };
         (Arc::new(peer), receiver)
     }
@@ -96,13 +96,13 @@ impl Peer {
         let mut current = self.address.lock();
         if *current != address {
             *current = address;
-            self.hurry.notify_waiters();
+            self.redial.notify_waiters();
         }
     }
 
     /// The peer, which is dialled from here, is there and waits for it.
-    pub(super) fn knocked(&self) {
-        self.hurry.notify_waiters();
+    pub(super) fn on_dial_back_request(&self) {
+        self.redial.notify_waiters();
     }
 
     /// Whether a process may connect: of no older incarnation than one seen before, and no other
@@ -111,14 +111,14 @@ impl Peer {
     pub(super) fn admit(
         &self,
         incarnation: u32,
-        announced: &Announcement,
+        capabilities: &Capabilities,
     ) -> Result<(), CloseCode> {
-        if self.info().is_some_and(|known| known.is_other_process(announced)) {
-            return Err(CloseCode::Twin);
+        if self.info().is_some_and(|current| current.is_other_process(capabilities)) {
+            return Err(CloseCode::DuplicateIdentity);
         }
         match self.incarnation.fetch_max(incarnation, Ordering::Relaxed) <= incarnation {
             true => Ok(()),
-            false => Err(CloseCode::Incarnation),
+            false => Err(CloseCode::StaleIncarnation),
         }
     }
 
@@ -128,14 +128,14 @@ impl Peer {
     }
 
     /// Hands an event to the actor.
-    pub(super) async fn tell(&self, input: Input) {
+    pub(super) async fn send(&self, command: PeerCommand) {
         // The actor may have ended with the peer: then the connection in the input is dropped.
-        let _ = self.inputs.send(input).await;
+        let _ = self.commands.send(command).await;
     }
 
     /// The connection that carries `lane`, and the lane's index in it.
     pub(super) fn link(&self, lane: Lane) -> Option<(Arc<Link>, usize)> {
-        let (kind, index) = place(lane);
+        let (kind, index) = locate_lane(lane);
         Some((self.slot(kind).read().clone()?, index))
     }
 
@@ -164,36 +164,36 @@ impl Peer {
 pub(super) async fn run(
     shared: Arc<Shared>,
     peer: Arc<Peer>,
-    mut inputs: mpsc::Receiver<Input>,
+    mut commands: mpsc::Receiver<PeerCommand>,
     handler: Arc<dyn Handler>,
 ) {
     let mut actor =
-        Actor { shared: Arc::clone(&shared), peer: Arc::clone(&peer), handler, control_id: 0 };
+        PeerActor { shared: Arc::clone(&shared), peer: Arc::clone(&peer), handler, control_id: 0 };
     loop {
         // Removal first: nothing that comes after it matters.
-        let input = tokio::select! {
+        let command = tokio::select! {
             biased;
             () = peer.removed.cancelled() => break,
-            input = inputs.recv() => input,
+            command = commands.recv() => command,
         };
-        match input {
-            Some(Input::Up(established)) => actor.up(established),
-            Some(Input::Down(link)) => actor.down(&link),
-            Some(Input::TripwireBroken(id)) => actor.tripwire_broken(id),
+        match command {
+            Some(PeerCommand::LinkUp(established)) => actor.on_link_up(established),
+            Some(PeerCommand::LinkDown(link)) => actor.on_link_down(&link),
+            Some(PeerCommand::TripwireBroken(id)) => actor.on_tripwire_broken(id),
             None => break,
         }
     }
-    let code = match shared.stop.is_cancelled() {
+    let code = match shared.shutdown.is_cancelled() {
         true => CloseCode::Shutdown,
         false => CloseCode::NotAPeer,
     };
-    actor.take(LinkKind::Bulk, code);
-    if actor.take(LinkKind::Control, code) && code == CloseCode::NotAPeer {
-        actor.handler.peer(PeerEvent::Disconnected(peer.node));
+    actor.close_link(LinkKind::Bulk, code);
+    if actor.close_link(LinkKind::Control, code) && code == CloseCode::NotAPeer {
+        actor.handler.on_peer_event(PeerEvent::Disconnected(peer.node));
     }
 }
 
-struct Actor {
+struct PeerActor {
     shared: Arc<Shared>,
     peer: Arc<Peer>,
     handler: Arc<dyn Handler>,
@@ -201,10 +201,10 @@ struct Actor {
     control_id: u64,
 }
 
-impl Actor {
-    fn up(&mut self, established: Established) {
+impl PeerActor {
+    fn on_link_up(&mut self, established: Established) {
         static LINK_IDS: AtomicU64 = AtomicU64::new(1);
-        let Established { connection, kind, streams, info, wire } = established;
+        let Established { connection, kind, streams, info, tripwire_source } = established;
         let shared = &self.shared;
         let link = Arc::new(Link::new(
             LINK_IDS.fetch_add(1, Ordering::Relaxed),
@@ -215,13 +215,13 @@ impl Actor {
             shared.lane_limits(),
             Arc::clone(&shared.metrics),
         ));
-        let replaced = self.take(kind, CloseCode::Replaced);
+        let replaced = self.close_link(kind, CloseCode::Replaced);
         *self.peer.slot(kind).write() = Some(Arc::clone(&link));
         tracing::info!(
             peer = self.peer.node.0,
             connection = kind.name(),
             protocol = link.info.protocol,
-            build = &*link.info.announced.build,
+            build = &*link.info.capabilities.build,
             "connected to a peer"
         );
         match kind {
@@ -230,53 +230,55 @@ impl Actor {
                 shared.metrics.control_connects.increment(1);
                 shared.metrics.connected_peers.increment(1.0);
                 if replaced {
-                    self.handler.peer(PeerEvent::Disconnected(self.peer.node));
+                    self.handler.on_peer_event(PeerEvent::Disconnected(self.peer.node));
                 }
-                self.handler.peer(PeerEvent::Connected(self.peer.node));
+                self.handler.on_peer_event(PeerEvent::Connected(self.peer.node));
             }
             LinkKind::Bulk => shared.metrics.bulk_connects.increment(1),
         }
-        let service = Service {
+        let service = InboundContext {
             handler: Arc::clone(&self.handler),
-            calls: Arc::clone(&self.peer.calls),
+            call_permits: Arc::clone(&self.peer.call_permits),
             metrics: Arc::clone(&shared.metrics),
         };
-        let (peer, running) = (Arc::clone(&self.peer), Arc::clone(&link));
+        let (peer, task_link) = (Arc::clone(&self.peer), Arc::clone(&link));
         shared.tasks.spawn(async move {
-            running.run(streams, service).await;
-            peer.tell(Input::Down(running)).await;
+            task_link.run(streams, service).await;
+            peer.send(PeerCommand::LinkDown(task_link)).await;
         });
-        if let Some(wire) = wire {
+        if let Some(tripwire_source) = tripwire_source {
             let (shared, peer) = (Arc::clone(&self.shared), Arc::clone(&self.peer));
-            self.shared.tasks.spawn(guard(shared, peer, link, wire));
+            self.shared.tasks.spawn(monitor_tripwire(shared, peer, link, tripwire_source));
         }
     }
 
-    fn down(&mut self, link: &Arc<Link>) {
+    fn on_link_down(&mut self, link: &Arc<Link>) {
         let is_current =
             self.peer.slot(link.kind).read().as_ref().is_some_and(|current| current.id == link.id);
-        if is_current && self.take(link.kind, CloseCode::Internal) && link.kind == LinkKind::Control
+        if is_current
+            && self.close_link(link.kind, CloseCode::Internal)
+            && link.kind == LinkKind::Control
         {
-            self.handler.peer(PeerEvent::Disconnected(self.peer.node));
+            self.handler.on_peer_event(PeerEvent::Disconnected(self.peer.node));
         }
     }
 
-    fn tripwire_broken(&mut self, id: u64) {
+    fn on_tripwire_broken(&mut self, id: u64) {
         // A newer connection is with a newer process.
         if id != self.control_id {
             return;
         }
         tracing::warn!(peer = self.peer.node.0, "the process of a peer has ended");
         self.shared.metrics.tripwires_broken.increment(1);
-        self.handler.peer(PeerEvent::TripwireBroken(self.peer.node));
-        self.take(LinkKind::Bulk, CloseCode::ProcessEnded);
-        if self.take(LinkKind::Control, CloseCode::ProcessEnded) {
-            self.handler.peer(PeerEvent::Disconnected(self.peer.node));
+        self.handler.on_peer_event(PeerEvent::TripwireBroken(self.peer.node));
+        self.close_link(LinkKind::Bulk, CloseCode::ProcessExited);
+        if self.close_link(LinkKind::Control, CloseCode::ProcessExited) {
+            self.handler.on_peer_event(PeerEvent::Disconnected(self.peer.node));
         }
     }
 
     /// Takes a connection out and closes it; whether there was one.
-    fn take(&self, kind: LinkKind, code: CloseCode) -> bool {
+    fn close_link(&self, kind: LinkKind, code: CloseCode) -> bool {
         let Some(link) = self.peer.slot(kind).write().take() else { return false };
         link.close(code);
         if kind == LinkKind::Control {
@@ -287,85 +289,85 @@ impl Actor {
 }
 
 /// Keeps a connection of one kind to the peer up, from the side that dials.
-pub(super) async fn keep_dialling(shared: Arc<Shared>, peer: Arc<Peer>, kind: LinkKind) {
+pub(super) async fn dial_loop(shared: Arc<Shared>, peer: Arc<Peer>, kind: LinkKind) {
     let mut backoff = Backoff::default();
     while !peer.removed.is_cancelled() {
         let address = peer.address.lock().clone();
         let dial = handshake::dial(&shared, &peer, &address, kind);
         // The packets of an attempt that is given up may have come before there was anybody.
-        let Some(dialled) = unless_hurried(&peer, dial).await else { continue };
-        match dialled {
+        let Some(result) = run_until_redial(&peer, dial).await else { continue };
+        match result {
             Ok(established) => {
                 let connection = established.connection.clone();
-                let since = tokio::time::Instant::now();
-                peer.tell(Input::Up(established)).await;
+                let connected_at = tokio::time::Instant::now();
+                peer.send(PeerCommand::LinkUp(established)).await;
                 tokio::select! {
                     biased;
                     () = peer.removed.cancelled() => return,
                     _ = connection.closed() => {}
                 }
                 drop(connection);
-                backoff.lost_after(since.elapsed());
+                backoff.on_disconnect(connected_at.elapsed());
             }
             Err(error) => {
                 shared.metrics.dials_failed.increment(1);
-                report_failed_dial(&peer, kind, &error);
+                log_dial_failure(&peer, kind, &error);
             }
         }
-        let pause = backoff.next(&mut *shared.rng.lock());
-        unless_hurried(&peer, sleep(pause)).await;
+        let delay = backoff.next_delay(&mut *shared.rng.lock());
+        run_until_redial(&peer, sleep(delay)).await;
     }
 }
 
 /// Asks the peer, which is the one to dial, to do so now. While nobody was here it has come to try
 /// seldom, and an attempt into the void takes seconds.
-pub(super) async fn keep_knocking(shared: Arc<Shared>, peer: Arc<Peer>) {
+pub(super) async fn dial_back_loop(shared: Arc<Shared>, peer: Arc<Peer>) {
     let mut backoff = Backoff::default();
     while !peer.removed.is_cancelled() {
-        let standing = peer.control.read().clone();
-        let pause = if let Some(link) = standing {
+        let current_link = peer.control.read().clone();
+        let delay = if let Some(link) = current_link {
             tokio::select! {
                 biased;
                 () = peer.removed.cancelled() => return,
-                () = link.gone.cancelled() => {}
+                () = link.closed.cancelled() => {}
             }
             backoff = Backoff::default();
-            backoff.next(&mut *shared.rng.lock())
+            backoff.next_delay(&mut *shared.rng.lock())
         } else {
             let address = peer.address.lock().clone();
-            let knock = handshake::knock(&shared, &peer, &address);
-            let Some(heard) = unless_hurried(&peer, knock).await else { continue };
-            match heard {
-                Ok(()) => KNOCK_AGAIN,
+            let request = handshake::request_dial_back(&shared, &peer, &address);
+            let Some(result) = run_until_redial(&peer, request).await else { continue };
+            match result {
+                Ok(()) => DIAL_BACK_INTERVAL,
                 Err(error) => {
                     tracing::debug!(peer = peer.node.0, %error, "a knock was not heard");
-                    backoff.next(&mut *shared.rng.lock())
+                    backoff.next_delay(&mut *shared.rng.lock())
                 }
             }
         };
-        unless_hurried(&peer, sleep(pause)).await;
+        run_until_redial(&peer, sleep(delay)).await;
     }
 }
 
 /// What `step` comes to; `None` where there was reason to begin anew, or none to go on.
-async fn unless_hurried<T>(peer: &Peer, step: impl Future<Output = T>) -> Option<T> {
+async fn run_until_redial<T>(peer: &Peer, future: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         biased;
         () = peer.removed.cancelled() => None,
-        () = peer.hurry.notified() => None,
-        outcome = step => Some(outcome),
+        () = peer.redial.notified() => None,
+        outcome = future => Some(outcome),
     }
 }
 
 /// A peer that is down is no news; one that is up and does not agree with us is.
-fn report_failed_dial(peer: &Peer, kind: LinkKind, error: &HandshakeError) {
+fn log_dial_failure(peer: &Peer, kind: LinkKind, error: &HandshakeError) {
     let (node, connection) = (peer.node.0, kind.name());
-    let disagrees = match error {
-        HandshakeError::Refused(_) | HandshakeError::Protocol(_) => true,
-        HandshakeError::Connection(error) => is_disagreement(error),
+    let is_rejection = match error {
+        HandshakeError::Rejected(_) | HandshakeError::Protocol(_) => true,
+        HandshakeError::Connection(error) => is_handshake_rejection(error),
         _ => false,
     };
-    if disagrees {
+    if is_rejection {
         tracing::warn!(peer = node, connection, %error, "no connection to a peer");
     } else {
         tracing::debug!(peer = node, connection, %error, "no connection to a peer");
@@ -373,48 +375,53 @@ fn report_failed_dial(peer: &Peer, kind: LinkKind, error: &HandshakeError) {
 }
 
 /// Keeps the tripwire that belongs to a control connection, for as long as that stands.
-async fn guard(shared: Arc<Shared>, peer: Arc<Peer>, link: Arc<Link>, mut source: WireSource) {
+async fn monitor_tripwire(
+    shared: Arc<Shared>,
+    peer: Arc<Peer>,
+    link: Arc<Link>,
+    mut source: TripwireSource,
+) {
     let mut backoff = Backoff::default();
     loop {
         // The wire first: one that is there tells how the connection ended.
-        let laid = tokio::select! {
+        let connected = tokio::select! {
             biased;
-            laid = lay(&mut source, shared.local_addr) => laid,
-            () = link.gone.cancelled() => return,
+            connected = connect_tripwire(&mut source, shared.local_addr) => connected,
+            () = link.closed.cancelled() => return,
         };
-        if let Some(mut wire) = laid {
-            let ended = tokio::select! {
+        if let Some(mut stream) = connected {
+            let end = tokio::select! {
                 biased;
-                ended = tripwire::watch(&mut wire) => Some(ended),
-                () = link.gone.cancelled() => None,
+                end = tripwire::wait_for_close(&mut stream) => Some(end),
+                () = link.closed.cancelled() => None,
             };
-            let ended = match ended {
-                Some(ended) => ended,
-                None => wind_up(&shared, &mut wire).await,
+            let end = match end {
+                Some(end) => end,
+                None => close_tripwire(&shared, &mut stream).await,
             };
-            if ended == Ended::Broken {
-                peer.tell(Input::TripwireBroken(link.id)).await;
+            if end == TripwireEnd::Broken {
+                peer.send(PeerCommand::TripwireBroken(link.id)).await;
                 return;
             }
         }
-        if link.gone.is_cancelled() {
+        if link.closed.is_cancelled() {
             return;
         }
         tracing::debug!(peer = peer.node.0, "no tripwire to a peer");
-        let pause = backoff.next(&mut *shared.rng.lock());
+        let delay = backoff.next_delay(&mut *shared.rng.lock());
         tokio::select! {
             biased;
-            () = link.gone.cancelled() => return,
-            () = sleep(pause) => {}
+            () = link.closed.cancelled() => return,
+            () = sleep(delay) => {}
         }
     }
 }
 
-async fn lay(source: &mut WireSource, local: SocketAddr) -> Option<TcpStream> {
+async fn connect_tripwire(source: &mut TripwireSource, local: SocketAddr) -> Option<TcpStream> {
     match source {
-        WireSource::Accept(expectation) => expectation.wire().await,
-        WireSource::Dial(address, token, laid) => match laid.take() {
-            Some(wire) => Some(wire),
+        TripwireSource::Accept(registration) => registration.accept().await,
+        TripwireSource::Dial(address, token, connected) => match connected.take() {
+            Some(stream) => Some(stream),
             None => tripwire::dial(*address, local, token).await.ok(),
         },
     }
@@ -422,12 +429,14 @@ async fn lay(source: &mut WireSource, local: SocketAddr) -> Option<TcpStream> {
 
 /// The connection is gone and the wire stands: unless this process ends, the peer is told that it
 /// does not; and the peer's end may still be seen.
-async fn wind_up(shared: &Shared, wire: &mut TcpStream) -> Ended {
-    if shared.stop.is_cancelled() {
-        return Ended::Lost;
+async fn close_tripwire(shared: &Shared, stream: &mut TcpStream) -> TripwireEnd {
+    if shared.shutdown.is_cancelled() {
+        return TripwireEnd::Lost;
     }
-    tripwire::bye(wire).await;
-    timeout(WIRE_GRACE, tripwire::watch(wire)).await.unwrap_or(Ended::Lost)
+    tripwire::send_bye(stream).await;
+    timeout(TRIPWIRE_GRACE_PERIOD, tripwire::wait_for_close(stream))
+        .await
+        .unwrap_or(TripwireEnd::Lost)
 }
 
 #[cfg(test)]
@@ -441,31 +450,31 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_knock_ends_the_pause_between_dials() {
+    async fn dial_back_request_interrupts_backoff() {
         let peer = peer();
-        let pause = Duration::from_secs(2);
-        let began = Instant::now();
-        let (paused, ()) = tokio::join!(unless_hurried(&peer, sleep(pause)), async {
-            peer.knocked();
+        let delay = Duration::from_secs(2);
+        let start = Instant::now();
+        let (slept, ()) = tokio::join!(run_until_redial(&peer, sleep(delay)), async {
+            peer.on_dial_back_request();
         });
-        assert!(paused.is_none());
-        assert_eq!(began.elapsed(), Duration::ZERO);
-        assert!(unless_hurried(&peer, sleep(pause)).await.is_some(), "a knock counts once");
-        assert_eq!(began.elapsed(), pause);
+        assert!(slept.is_none());
+        assert_eq!(start.elapsed(), Duration::ZERO);
+        assert!(run_until_redial(&peer, sleep(delay)).await.is_some(), "a knock counts once");
+        assert_eq!(start.elapsed(), delay);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_knock_ends_an_attempt_that_nobody_answers() {
+    async fn dial_back_request_cancels_pending_dial() {
         let peer = peer();
-        let attempt = unless_hurried(&peer, std::future::pending::<()>());
-        let (dialled, ()) = tokio::join!(attempt, async { peer.knocked() });
-        assert!(dialled.is_none(), "the dialler begins anew");
+        let attempt = run_until_redial(&peer, std::future::pending::<()>());
+        let (result, ()) = tokio::join!(attempt, async { peer.on_dial_back_request() });
+        assert!(result.is_none(), "the dialler begins anew");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_removed_peer_is_not_waited_for() {
+    async fn peer_removal_cancels_pending_dial() {
         let peer = peer();
         peer.removed.cancel();
-        assert!(unless_hurried(&peer, std::future::pending::<()>()).await.is_none());
+        assert!(run_until_redial(&peer, std::future::pending::<()>()).await.is_none());
     }
 }

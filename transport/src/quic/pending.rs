@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 /// What came back.
 #[derive(Debug)]
 pub(super) enum Reply {
-    Answer(Bytes),
+    Response(Bytes),
     Declined,
     Busy,
     Failed,
@@ -17,7 +17,7 @@ pub(super) enum Reply {
 
 /// The table of calls under way. Bounded by the callers: each waits for its call.
 #[derive(Default)]
-pub(super) struct Pending {
+pub(super) struct PendingCalls {
     state: Mutex<State>,
 }
 
@@ -28,10 +28,10 @@ struct State {
     closed: bool,
 }
 
-impl Pending {
+impl PendingCalls {
     /// A new request id and where its reply will come; the receiver ends without a reply when the
     /// connection does. `None` when it has ended.
-    pub(super) fn begin(&self) -> Option<(u64, oneshot::Receiver<Reply>)> {
+    pub(super) fn register(&self) -> Option<(u64, oneshot::Receiver<Reply>)> {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.state.lock();
         if state.closed {
@@ -44,7 +44,7 @@ impl Pending {
     }
 
     /// Hands a reply to its caller. One that comes for nobody (late, twice, made up) is dropped.
-    pub(super) fn end(&self, id: u64, reply: Reply) {
+    pub(super) fn complete(&self, id: u64, reply: Reply) {
         let caller = self.state.lock().calls.remove(&id);
         if let Some(caller) = caller {
             // The caller may have given up in this instant.
@@ -53,7 +53,7 @@ impl Pending {
     }
 
     /// Forgets a call its caller no longer waits for.
-    pub(super) fn forget(&self, id: u64) {
+    pub(super) fn cancel(&self, id: u64) {
         self.state.lock().calls.remove(&id);
     }
 

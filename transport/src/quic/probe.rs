@@ -9,11 +9,13 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use quinn::{ConnectionError, Endpoint};
 use tokio::time::timeout;
 
-use super::{BindError, CloseCode, HANDSHAKE_TIMEOUT, Limits, close::is_disagreement, tls};
+use super::{
+    BindError, CloseCode, HANDSHAKE_TIMEOUT, QuicLimits, close::is_handshake_rejection, tls,
+};
 use crate::{
     identity::{Identity, node_dns_name},
     network::NodeId,
-    protocol::Announcement,
+    protocol::Capabilities,
 };
 
 /// Why a probe failed.
@@ -47,8 +49,8 @@ pub async fn probe(
     peer: NodeId,
     address: SocketAddr,
 ) -> Result<(), ProbeError> {
-    let protocols = Announcement::new(0, 0).protocols;
-    let client = tls::settings(identity, &Limits::default(), protocols)?.client;
+    let protocols = Capabilities::new(0, 0).protocols;
+    let client = tls::build_configs(identity, &QuicLimits::default(), protocols)?.client;
     let local = match address {
         SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
         SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
@@ -63,11 +65,11 @@ pub async fn probe(
         drop(connection.open_bi().await?);
         Ok(connection.closed().await)
     };
-    let ended = timeout(HANDSHAKE_TIMEOUT, exchange).await.map_err(|_| ProbeError::Timeout)?;
-    let (Ok(reason) | Err(reason)) = ended;
-    if CloseCode::BadHandshake.is_in(&reason) {
+    let result = timeout(HANDSHAKE_TIMEOUT, exchange).await.map_err(|_| ProbeError::Timeout)?;
+    let (Ok(reason) | Err(reason)) = result;
+    if CloseCode::BadHandshake.matches(&reason) {
         Ok(())
-    } else if is_disagreement(&reason) && !CloseCode::Shutdown.is_in(&reason) {
+    } else if is_handshake_rejection(&reason) && !CloseCode::Shutdown.matches(&reason) {
         Err(ProbeError::Rejected(reason))
     } else {
         Err(ProbeError::Unavailable(reason))

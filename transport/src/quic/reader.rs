@@ -19,37 +19,37 @@ use tokio::{
 use super::{CloseCode, link::Link, pending::Reply};
 use crate::{
     frame::{
-        Frame, FrameDecoder, FrameError, FrameHead, FrameKind, REFUSAL_BUSY, REFUSAL_DECLINED,
-        REFUSAL_FAILED,
+        Frame, FrameDecoder, FrameError, FrameHeader, FrameKind, REJECT_BUSY, REJECT_DECLINED,
+        REJECT_FAILED,
     },
     metrics::Metrics,
     network::{BoxFuture, Handler, Lane},
 };
 
 /// Chunks taken from QUIC at a time. 32: about one batch of received packets.
-const CHUNKS: usize = 32;
+const READ_BATCH_CHUNKS: usize = 32;
 
 /// A handler's answer on its way, a panic included.
-type Answering = CatchUnwind<AssertUnwindSafe<BoxFuture<'static, Option<Bytes>>>>;
+type ResponseFuture = CatchUnwind<AssertUnwindSafe<BoxFuture<'static, Option<Bytes>>>>;
 
 /// What answers a peer.
-pub(super) struct Service {
+pub(super) struct InboundContext {
     pub(super) handler: Arc<dyn Handler>,
     /// One permit per call being served for this peer, over all its connections.
-    pub(super) calls: Arc<Semaphore>,
+    pub(super) call_permits: Arc<Semaphore>,
     pub(super) metrics: Arc<Metrics>,
 }
 
 /// Reads the lane at `index` until its connection ends; the code is that of a violation.
-pub(super) async fn read(
+pub(super) async fn read_loop(
     link: &Arc<Link>,
     index: usize,
     mut stream: RecvStream,
-    service: &Service,
+    context: &InboundContext,
 ) -> Option<CloseCode> {
     let lane = link.lanes()[index].lane();
     let mut decoder = FrameDecoder::default();
-    let mut chunks: [Bytes; CHUNKS] = std::array::from_fn(|_| Bytes::new());
+    let mut chunks: [Bytes; READ_BATCH_CHUNKS] = std::array::from_fn(|_| Bytes::new());
     loop {
         let filled = match stream.read_chunks(&mut chunks).await {
             Ok(Some(filled)) => filled,
@@ -58,67 +58,81 @@ pub(super) async fn read(
         };
         for chunk in &mut chunks[..filled] {
             let mut chunk = std::mem::take(chunk);
-            service.metrics.received_bytes(lane).increment(chunk.len() as u64);
+            context.metrics.received_bytes(lane).increment(chunk.len() as u64);
             loop {
-                match decoder.next(&mut chunk) {
-                    Ok(Some(frame)) => take(link, index, lane, frame, service).await,
+                match decoder.decode(&mut chunk) {
+                    Ok(Some(frame)) => dispatch_frame(link, index, lane, frame, context).await,
                     Ok(None) => break,
-                    Err(FrameError::Length) => return Some(CloseCode::FrameLength),
-                    Err(FrameError::Version) => return Some(CloseCode::FrameVersion),
-                    Err(FrameError::Kind) => return Some(CloseCode::FrameKind),
+                    Err(FrameError::InvalidLength) => return Some(CloseCode::InvalidFrameLength),
+                    Err(FrameError::UnknownVersion) => return Some(CloseCode::UnknownFrameVersion),
+                    Err(FrameError::UnknownKind) => return Some(CloseCode::UnknownFrameKind),
                 }
             }
         }
     }
 }
 
-async fn take(link: &Arc<Link>, index: usize, lane: Lane, frame: Frame, service: &Service) {
-    match frame.head.kind {
-        FrameKind::Notice => {
-            let notify = || service.handler.notify(link.peer, lane, frame.payload);
+async fn dispatch_frame(
+    link: &Arc<Link>,
+    index: usize,
+    lane: Lane,
+    frame: Frame,
+    context: &InboundContext,
+) {
+    match frame.header.kind {
+        FrameKind::Notification => {
+            let notify = || context.handler.notify(link.peer, lane, frame.payload);
             if catch_unwind(AssertUnwindSafe(notify)).is_err() {
-                panicked(&service.metrics);
+                record_panic(&context.metrics);
             }
         }
-        FrameKind::Answer => link.pending.end(frame.head.id, Reply::Answer(frame.payload)),
-        FrameKind::Refusal => {
+        FrameKind::Response => {
+            link.pending.complete(frame.header.id, Reply::Response(frame.payload))
+        }
+        FrameKind::Rejection => {
             let reply = match frame.payload.first() {
-                Some(&REFUSAL_DECLINED) => Reply::Declined,
-                Some(&REFUSAL_BUSY) => Reply::Busy,
+                Some(&REJECT_DECLINED) => Reply::Declined,
+                Some(&REJECT_BUSY) => Reply::Busy,
                 // What a later version may say: all that is certain is that no answer comes.
                 _ => Reply::Failed,
             };
-            link.pending.end(frame.head.id, reply);
+            link.pending.complete(frame.header.id, reply);
         }
-        FrameKind::Request => serve(link, index, lane, frame, service).await,
+        FrameKind::Request => serve_call(link, index, lane, frame, context).await,
     }
 }
 
 /// Begins a call here, so that calls of a lane begin in order; one that does not end at once goes
 /// on in a task of its own.
-async fn serve(link: &Arc<Link>, index: usize, lane: Lane, frame: Frame, service: &Service) {
-    let FrameHead { id, deadline_ms, .. } = frame.head;
-    let Ok(permit) = Arc::clone(&service.calls).try_acquire_owned() else {
-        let (head, payload) = refusal(id, REFUSAL_BUSY);
+async fn serve_call(
+    link: &Arc<Link>,
+    index: usize,
+    lane: Lane,
+    frame: Frame,
+    context: &InboundContext,
+) {
+    let FrameHeader { id, deadline_ms, .. } = frame.header;
+    let Ok(permit) = Arc::clone(&context.call_permits).try_acquire_owned() else {
+        let (header, payload) = rejection_frame(id, REJECT_BUSY);
         // With a full queue too, the caller is left to its deadline.
-        let _ = link.reply_lane(index).push(head, payload, &service.metrics);
+        let _ = link.reply_lane(index).push(header, payload, &context.metrics);
         return;
     };
     let deadline = Instant::now() + Duration::from_millis(deadline_ms.into());
-    let handler = Arc::clone(&service.handler);
+    let handler = Arc::clone(&context.handler);
     let call = || handler.call(link.peer, lane, frame.payload, deadline);
-    let answer = catch_unwind(AssertUnwindSafe(call));
-    let answer = answer.unwrap_or_else(|panic| Box::pin(async { resume_unwind(panic) }));
-    let mut answer = AssertUnwindSafe(answer).catch_unwind();
-    let early = futures_util::poll!(&mut answer);
-    if let Poll::Ready(answer) = early {
-        let (head, payload) = reply(id, answer, &service.metrics);
-        match link.reply_lane(index).push(head, payload, &service.metrics) {
-            Ok(()) | Err(super::lane::Rejected::Closed) => {}
-            Err(super::lane::Rejected::Full(payload)) => {
-                let (link, metrics) = (Arc::clone(link), Arc::clone(&service.metrics));
+    let response = catch_unwind(AssertUnwindSafe(call));
+    let response = response.unwrap_or_else(|panic| Box::pin(async { resume_unwind(panic) }));
+    let mut response = AssertUnwindSafe(response).catch_unwind();
+    let first_poll = futures_util::poll!(&mut response);
+    if let Poll::Ready(response) = first_poll {
+        let (header, payload) = reply_frame(id, response, &context.metrics);
+        match link.reply_lane(index).push(header, payload, &context.metrics) {
+            Ok(()) | Err(super::lane::PushError::Closed) => {}
+            Err(super::lane::PushError::Full(payload)) => {
+                let (link, metrics) = (Arc::clone(link), Arc::clone(&context.metrics));
                 tokio::spawn(async move {
-                    answer_until(&link, index, (head, payload), deadline, &metrics).await;
+                    send_reply(&link, index, (header, payload), deadline, &metrics).await;
                     drop(permit);
                 });
             }
@@ -126,76 +140,76 @@ async fn serve(link: &Arc<Link>, index: usize, lane: Lane, frame: Frame, service
         return;
     }
     // Not the connection itself: a call that outlives it must not keep its socket open.
-    let (link, metrics) = (Arc::downgrade(link), Arc::clone(&service.metrics));
+    let (link, metrics) = (Arc::downgrade(link), Arc::clone(&context.metrics));
     metrics.served_calls.increment(1.0);
     tokio::spawn(async move {
-        finish(&link, index, id, answer, deadline, &metrics).await;
+        complete_call(&link, index, id, response, deadline, &metrics).await;
         metrics.served_calls.decrement(1.0);
         drop(permit);
     });
 }
 
-async fn finish(
+async fn complete_call(
     link: &Weak<Link>,
     index: usize,
     id: u64,
-    answer: Answering,
+    response: ResponseFuture,
     deadline: Instant,
     metrics: &Metrics,
 ) {
-    let Ok(answer) = timeout_at(deadline, answer).await else { return };
+    let Ok(response) = timeout_at(deadline, response).await else { return };
     let Some(link) = link.upgrade() else { return };
-    answer_until(&link, index, reply(id, answer, metrics), deadline, metrics).await;
+    send_reply(&link, index, reply_frame(id, response, metrics), deadline, metrics).await;
 }
 
 /// Ends a call once there is room for its answer. Where too many wait for that, its caller learns that none comes.
-async fn answer_until(
+async fn send_reply(
     link: &Link,
     index: usize,
-    (head, payload): (FrameHead, Bytes),
+    (header, payload): (FrameHeader, Bytes),
     deadline: Instant,
     metrics: &Metrics,
 ) {
     let lane = link.reply_lane(index);
-    if !lane.push_until(head, payload, deadline, metrics).await {
-        let (head, payload) = refusal(head.id, REFUSAL_FAILED);
-        lane.push_until(head, payload, deadline, metrics).await;
+    if !lane.push_until(header, payload, deadline, metrics).await {
+        let (header, payload) = rejection_frame(header.id, REJECT_FAILED);
+        lane.push_until(header, payload, deadline, metrics).await;
     }
 }
 
 /// The frame that ends a call. An answer over the limit cannot be sent: the handler broke its
 /// contract, and all its caller can learn is that none will come.
-fn reply(
+fn reply_frame(
     id: u64,
-    answer: Result<Option<Bytes>, Box<dyn Any + Send>>,
+    response: Result<Option<Bytes>, Box<dyn Any + Send>>,
     metrics: &Metrics,
-) -> (FrameHead, Bytes) {
-    let Ok(answer) = answer else {
-        panicked(metrics);
-        return refusal(id, REFUSAL_FAILED);
+) -> (FrameHeader, Bytes) {
+    let Ok(response) = response else {
+        record_panic(metrics);
+        return rejection_frame(id, REJECT_FAILED);
     };
-    match answer {
-        Some(payload) if payload.len() <= crate::network::FRAME_BYTES_MAX => {
-            (FrameHead { kind: FrameKind::Answer, id, deadline_ms: 0 }, payload)
+    match response {
+        Some(payload) if payload.len() <= crate::network::MAX_FRAME_BYTES => {
+            (FrameHeader { kind: FrameKind::Response, id, deadline_ms: 0 }, payload)
         }
         Some(payload) => {
             tracing::error!(bytes = payload.len(), "an answer exceeds the frame limit");
-            refusal(id, REFUSAL_FAILED)
+            rejection_frame(id, REJECT_FAILED)
         }
-        None => refusal(id, REFUSAL_DECLINED),
+        None => rejection_frame(id, REJECT_DECLINED),
     }
 }
 
-fn panicked(metrics: &Metrics) {
+fn record_panic(metrics: &Metrics) {
     metrics.handler_panics.increment(1);
     tracing::error!("serving a peer panicked; this is a defect");
 }
 
-fn refusal(id: u64, reason: u8) -> (FrameHead, Bytes) {
+fn rejection_frame(id: u64, reason: u8) -> (FrameHeader, Bytes) {
     let payload = Bytes::from_static(match reason {
-        REFUSAL_BUSY => &[REFUSAL_BUSY],
-        REFUSAL_FAILED => &[REFUSAL_FAILED],
-        _ => &[REFUSAL_DECLINED],
+        REJECT_BUSY => &[REJECT_BUSY],
+        REJECT_FAILED => &[REJECT_FAILED],
+        _ => &[REJECT_DECLINED],
     });
-    (FrameHead { kind: FrameKind::Refusal, id, deadline_ms: 0 }, payload)
+    (FrameHeader { kind: FrameKind::Rejection, id, deadline_ms: 0 }, payload)
 }

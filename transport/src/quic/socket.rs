@@ -7,16 +7,16 @@ use std::{
 
 use socket2::{Domain, Socket, Type};
 
-use super::{BindError, Limits};
+use super::{BindError, QuicLimits};
 use crate::tripwire;
 
 /// How often a free UDP port may turn out to be taken in TCP before we give up.
-const PORT_ATTEMPTS: u32 = 16;
+const MAX_BIND_ATTEMPTS: u32 = 16;
 
 /// Binds both sockets; must be called within a tokio runtime.
 pub(super) fn bind(
     listen: SocketAddr,
-    limits: &Limits,
+    limits: &QuicLimits,
 ) -> Result<(UdpSocket, tripwire::Listener, SocketAddr), BindError> {
     let mut attempts = 1;
     loop {
@@ -28,8 +28,8 @@ pub(super) fn bind(
         match tripwire::Listener::bind(local_addr) {
             Ok(tripwires) => return Ok((udp, tripwires, local_addr)),
             Err(source) => {
-                let taken = source.kind() == io::ErrorKind::AddrInUse;
-                if listen.port() != 0 || !taken || attempts == PORT_ATTEMPTS {
+                let is_in_use = source.kind() == io::ErrorKind::AddrInUse;
+                if listen.port() != 0 || !is_in_use || attempts == MAX_BIND_ATTEMPTS {
                     return Err(BindError::Socket { operation: "bind the TCP socket", source });
                 }
                 attempts += 1;
@@ -38,7 +38,7 @@ pub(super) fn bind(
     }
 }
 
-fn bind_udp(listen: SocketAddr, limits: &Limits) -> io::Result<UdpSocket> {
+fn bind_udp(listen: SocketAddr, limits: &QuicLimits) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(listen), Type::DGRAM, None)?;
     if listen.is_ipv6() && listen.ip().is_unspecified() {
         socket.set_only_v6(false)?;

@@ -17,49 +17,49 @@ use rustls::{
 };
 
 use super::{
-    BindError, Limits,
+    BindError, QuicLimits,
     hello::{HelloVersion, LinkKind},
     link,
 };
 use crate::{
     identity::Identity,
-    protocol::{PROTOCOL_ANNOUNCING, Protocols},
+    protocol::{PROTOCOL_WITH_CAPABILITIES, ProtocolRange},
 };
 
 /// What is negotiated in TLS: the version of the handshake frame, the newest first. Later protocols
 /// are announced in that frame and need no name here.
 const ALPN: [(&[u8], HelloVersion); 2] =
-    [(b"heliograph/2", HelloVersion::Announcing), (b"heliograph/1", HelloVersion::First)];
+    [(b"heliograph/2", HelloVersion::V2), (b"heliograph/1", HelloVersion::V1)];
 
 /// The names of the handshake frames that a process of these protocols speaks.
-fn alpn(protocols: Protocols) -> Vec<Vec<u8>> {
-    let spoken = ALPN.iter().filter(|(_, version)| match version {
-        HelloVersion::Announcing => protocols.max >= PROTOCOL_ANNOUNCING,
-        HelloVersion::First => protocols.min < PROTOCOL_ANNOUNCING,
+fn alpn_protocols(protocols: ProtocolRange) -> Vec<Vec<u8>> {
+    let supported = ALPN.iter().filter(|(_, version)| match version {
+        HelloVersion::V2 => protocols.max >= PROTOCOL_WITH_CAPABILITIES,
+        HelloVersion::V1 => protocols.min < PROTOCOL_WITH_CAPABILITIES,
     });
-    spoken.map(|(name, _)| name.to_vec()).collect()
+    supported.map(|(name, _)| name.to_vec()).collect()
 }
 
 /// The version of the handshake frame that TLS has negotiated on this connection.
-pub(super) fn negotiated(connection: &Connection) -> Option<HelloVersion> {
+pub(super) fn negotiated_version(connection: &Connection) -> Option<HelloVersion> {
     let data = connection.handshake_data()?.downcast::<HandshakeData>().ok()?;
     let name = data.protocol?;
-    ALPN.iter().find(|(known, _)| *known == name).map(|(_, version)| *version)
+    ALPN.iter().find(|(protocol, _)| *protocol == name).map(|(_, version)| *version)
 }
 
 /// The largest UDP payload to send and take. 6,550 bytes: quinn hands the kernel up to ten datagrams
 /// in one call, and what such a call may carry is bounded like a single datagram. Where it is more, the
 /// kernel refuses all ten, quinn takes that for a loss, and a connection with much to say says nothing
 /// any more. Path discovery settles on what the way carries.
-const UDP_PAYLOAD_BYTES_MAX: u16 = 6_550;
+const MAX_UDP_PAYLOAD_BYTES: u16 = 6_550;
 
 /// Datagrams that quinn sends in one call at most (its `MAX_TRANSMIT_SEGMENTS`).
-const SEGMENTS_MAX: usize = 10;
+const MAX_GSO_SEGMENTS: usize = 10;
 
 /// What one call may carry: a datagram of IPv4 without its headers.
-const CALL_BYTES_MAX: usize = 65_535 - 20 - 8;
+const MAX_GSO_BATCH_BYTES: usize = 65_535 - 20 - 8;
 
-const _: () = assert!(UDP_PAYLOAD_BYTES_MAX as usize * SEGMENTS_MAX <= CALL_BYTES_MAX);
+const _: () = assert!(MAX_UDP_PAYLOAD_BYTES as usize * MAX_GSO_SEGMENTS <= MAX_GSO_BATCH_BYTES);
 
 /// What the round trip is taken for before the first measurement. 20 ms: a lost first packet in a
 /// data centre is repeated in 60 ms instead of a second.
@@ -71,11 +71,11 @@ const INITIAL_WINDOW_BYTES: u64 = 256 * 1024;
 
 /// How many packets the peer may take in before it acknowledges. 10: with coalesced frames most
 /// acknowledgements ride on answers anyway, and each one alone costs a system call.
-const ACK_PACKETS: u32 = 10;
+const ACK_ELICITING_THRESHOLD: u32 = 10;
 
 /// How long the peer may sit on an acknowledgement. 5 ms: below it retransmission would be slow
 /// to notice a loss.
-const ACK_DELAY: Duration = Duration::from_millis(5);
+const MAX_ACK_DELAY: Duration = Duration::from_millis(5);
 
 /// How much one lane may have under way unread. 8 MiB: two of the largest frames.
 const LANE_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
@@ -87,10 +87,10 @@ const CONNECTION_WINDOW_BYTES: u32 = 32 * 1024 * 1024;
 const SEND_WINDOW_BYTES: u64 = 16 * 1024 * 1024;
 
 /// Handshakes of strangers QUIC holds before they are looked at.
-const INCOMING_MAX: usize = 256;
+const MAX_INCOMING: usize = 256;
 
 /// The endpoint's settings: server and client side.
-pub(super) struct Settings {
+pub(super) struct EndpointConfigs {
     pub(super) endpoint: EndpointConfig,
     pub(super) server: ServerConfig,
     pub(super) client: ClientConfig,
@@ -98,19 +98,19 @@ pub(super) struct Settings {
 
 /// Makes the settings for an identity. The provider is always named: what else the process installs
 /// as its default does not matter.
-pub(super) fn settings(
+pub(super) fn build_configs(
     identity: &Identity,
-    limits: &Limits,
-    protocols: Protocols,
-) -> Result<Settings, BindError> {
-    let names = alpn(protocols);
+    limits: &QuicLimits,
+    protocols: ProtocolRange,
+) -> Result<EndpointConfigs, BindError> {
+    let names = alpn_protocols(protocols);
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut roots = RootCertStore::empty();
     for root in &identity.roots {
         roots.add(root.clone())?;
     }
     let roots = Arc::new(roots);
-    let transport = Arc::new(transport(limits)?);
+    let transport = Arc::new(transport_config(limits)?);
 
     let mut server = server_crypto(identity, Arc::clone(&roots), Arc::clone(&provider))?;
     server.alpn_protocols.clone_from(&names);
@@ -118,7 +118,7 @@ pub(super) fn settings(
     let mut server = ServerConfig::with_crypto(Arc::new(server));
     server.transport_config(Arc::clone(&transport));
     server.migration(false);
-    server.max_incoming(INCOMING_MAX);
+    server.max_incoming(MAX_INCOMING);
 
     let mut client = client_crypto(identity, roots, provider)?;
     client.alpn_protocols = names;
@@ -128,9 +128,9 @@ pub(super) fn settings(
 
     let mut endpoint = EndpointConfig::default();
     endpoint
-        .max_udp_payload_size(UDP_PAYLOAD_BYTES_MAX)
+        .max_udp_payload_size(MAX_UDP_PAYLOAD_BYTES)
         .expect("the constant is within the protocol's range");
-    Ok(Settings { endpoint, server, client })
+    Ok(EndpointConfigs { endpoint, server, client })
 }
 
 fn server_crypto(
@@ -165,12 +165,13 @@ fn client_crypto(
     Ok(config)
 }
 
-fn transport(limits: &Limits) -> Result<TransportConfig, BindError> {
+fn transport_config(limits: &QuicLimits) -> Result<TransportConfig, BindError> {
     let idle = IdleTimeout::try_from(limits.idle_timeout).map_err(|_| BindError::IdleTimeout)?;
     let mut acks = AckFrequencyConfig::default();
-    acks.ack_eliciting_threshold(VarInt::from_u32(ACK_PACKETS)).max_ack_delay(Some(ACK_DELAY));
+    acks.ack_eliciting_threshold(VarInt::from_u32(ACK_ELICITING_THRESHOLD))
+        .max_ack_delay(Some(MAX_ACK_DELAY));
     let mut mtu = MtuDiscoveryConfig::default();
-    mtu.upper_bound(UDP_PAYLOAD_BYTES_MAX);
+    mtu.upper_bound(MAX_UDP_PAYLOAD_BYTES);
     let mut congestion = CubicConfig::default();
     congestion.initial_window(INITIAL_WINDOW_BYTES);
     // The handshake's stream, the lanes of a control connection (the larger of the two kinds), and

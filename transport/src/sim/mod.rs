@@ -27,30 +27,30 @@ use tokio::sync::Notify;
 
 pub use self::network::SimNetwork;
 use self::state::State;
-use crate::{network::NodeId, protocol::Announcement};
+use crate::{network::NodeId, protocol::Capabilities};
 
 /// How the simulated network behaves when nothing is broken.
 #[derive(Clone, Debug)]
 pub struct SimConfig {
     /// The shortest one-way delay.
-    pub delay_min: Duration,
+    pub min_delay: Duration,
     /// The longest ordinary one-way delay; delays are uniform between the two.
-    pub delay_max: Duration,
+    pub max_delay: Duration,
     /// How likely a packet takes a much longer way, 0 to 1.
     pub spike_probability: f64,
     /// The longest delay of such a packet.
-    pub spike_max: Duration,
-    /// How likely a transmission is lost, 0 to 1: it is repeated after `retransmit_after`, doubled
+    pub max_spike_delay: Duration,
+    /// How likely a transmission is lost, 0 to 1: it is repeated after `retransmit_timeout`, doubled
     /// each time, and what is behind it on the lane waits.
     pub loss_probability: f64,
     /// When a lost transmission is repeated.
-    pub retransmit_after: Duration,
+    pub retransmit_timeout: Duration,
     /// When a side that hears nothing gives a connection up.
     pub idle_timeout: Duration,
     /// Frames that may be on their way on one lane; more are [`crate::CallError::Overloaded`].
-    pub lane_frames_max: usize,
+    pub max_lane_frames: usize,
     /// Calls of one peer that a node serves at once.
-    pub calls_per_peer_max: usize,
+    pub max_calls_per_peer: usize,
 }
 
 impl Default for SimConfig {
@@ -58,15 +58,15 @@ impl Default for SimConfig {
     /// a thousand lost.
     fn default() -> Self {
         Self {
-            delay_min: Duration::from_micros(100),
-            delay_max: Duration::from_millis(2),
+            min_delay: Duration::from_micros(100),
+            max_delay: Duration::from_millis(2),
             spike_probability: 0.01,
-            spike_max: Duration::from_millis(40),
+            max_spike_delay: Duration::from_millis(40),
             loss_probability: 0.001,
-            retransmit_after: Duration::from_millis(20),
+            retransmit_timeout: Duration::from_millis(20),
             idle_timeout: crate::quic::IDLE_TIMEOUT,
-            lane_frames_max: crate::quic::LANE_FRAMES_MAX,
-            calls_per_peer_max: crate::quic::CALLS_PER_PEER_MAX,
+            max_lane_frames: crate::quic::MAX_LANE_FRAMES,
+            max_calls_per_peer: crate::quic::MAX_CALLS_PER_PEER,
         }
     }
 }
@@ -80,13 +80,13 @@ pub(crate) struct Inner {
 
 impl Inner {
     /// Changes the state, then lets the pump look at what is due.
-    fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let (result, dead) = {
+    fn update<T>(&self, f: impl FnOnce(&mut State) -> T) -> T {
+        let (result, dead_handlers) = {
             let mut state = self.state.lock();
-            (change(&mut state), std::mem::take(&mut state.dead))
+            (f(&mut state), std::mem::take(&mut state.dead_handlers))
         };
         // Without the lock: what a handler owns may use the network while it is dropped.
-        drop(dead);
+        drop(dead_handlers);
         self.wake.notify_one();
         result
     }
@@ -120,26 +120,26 @@ impl SimFabric {
     }
 
     /// A process of node `id`. One that still lives under this id crashes first.
-    pub fn node(&self, id: NodeId) -> Arc<SimNetwork> {
+    pub fn start_node(&self, id: NodeId) -> Arc<SimNetwork> {
         // Nobody's boot: what is random comes from outside.
-        self.node_announcing(id, Announcement::new(0, 0))
+        self.start_node_with(id, Capabilities::new(0, 0))
     }
 
     /// A process of node `id` that says this of itself: of another release, say.
-    pub fn node_announcing(&self, id: NodeId, announced: Announcement) -> Arc<SimNetwork> {
-        let life = self.inner.change(|state| state.start_node(id, announced));
-        Arc::new(SimNetwork::new(id, life, Arc::clone(&self.inner)))
+    pub fn start_node_with(&self, id: NodeId, capabilities: Capabilities) -> Arc<SimNetwork> {
+        let generation = self.inner.update(|state| state.start_node(id, capabilities));
+        Arc::new(SimNetwork::new(id, generation, Arc::clone(&self.inner)))
     }
 
     /// Ends the process of node `id` as `kill -9` would: its calls end, what it serves stops, its
     /// peers' tripwires break. Its [`SimNetwork`] is dead from then on.
     pub fn crash(&self, id: NodeId) {
-        self.inner.change(|state| state.crash(id));
+        self.inner.update(|state| state.crash(id));
     }
 
     /// Cuts both ways between two nodes.
     pub fn partition(&self, a: NodeId, b: NodeId) {
-        self.inner.change(|state| {
+        self.inner.update(|state| {
             state.block(a, b);
             state.block(b, a);
         });
@@ -147,35 +147,35 @@ impl SimFabric {
 
     /// Cuts the way from one node to another; the way back stays.
     pub fn partition_one_way(&self, from: NodeId, to: NodeId) {
-        self.inner.change(|state| state.block(from, to));
+        self.inner.update(|state| state.block(from, to));
     }
 
     /// Cuts a node off from all others, also from those that start later.
     pub fn isolate(&self, id: NodeId) {
-        self.inner.change(|state| state.isolate(id));
+        self.inner.update(|state| state.isolate(id));
     }
 
     /// Mends everything.
     pub fn heal(&self) {
-        self.inner.change(State::heal);
+        self.inner.update(State::heal);
     }
 
     /// Mends both ways between two nodes.
     pub fn heal_between(&self, a: NodeId, b: NodeId) {
-        self.inner.change(|state| {
+        self.inner.update(|state| {
             state.unblock(a, b);
             state.unblock(b, a);
         });
     }
 
     /// Changes how the network behaves, for packets sent from now on.
-    pub fn reconfigure(&self, change: impl FnOnce(&mut SimConfig)) {
-        self.inner.change(|state| change(&mut state.config));
+    pub fn reconfigure(&self, update: impl FnOnce(&mut SimConfig)) {
+        self.inner.update(|state| update(&mut state.config));
     }
 
     /// A number that is equal for two runs as long as the same things happened in the same order:
     /// for tests that a run can be repeated from its seed.
-    pub fn trace(&self) -> u64 {
-        self.inner.state.lock().trace()
+    pub fn trace_hash(&self) -> u64 {
+        self.inner.state.lock().trace_hash()
     }
 }

@@ -7,10 +7,10 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{
     Inner,
-    state::{Packet, Rejected, Reply},
+    state::{Packet, Reply, SendError},
 };
 use crate::{
-    network::{BoxFuture, CallError, FRAME_BYTES_MAX, Handler, Lane, Network, NodeId, NotifyError},
+    network::{BoxFuture, CallError, Handler, Lane, MAX_FRAME_BYTES, Network, NodeId, NotifyError},
     protocol::PeerInfo,
 };
 
@@ -18,36 +18,36 @@ use crate::{
 /// then it is connected to nobody. Dropping it shuts it down.
 pub struct SimNetwork {
     id: NodeId,
-    life: u64,
+    generation: u64,
     inner: Arc<Inner>,
 }
 
 impl SimNetwork {
-    pub(super) fn new(id: NodeId, life: u64, inner: Arc<Inner>) -> Self {
-        Self { id, life, inner }
+    pub(super) fn new(id: NodeId, generation: u64, inner: Arc<Inner>) -> Self {
+        Self { id, generation, inner }
     }
 }
 
 impl Network for SimNetwork {
-    fn local(&self) -> NodeId {
+    fn local_id(&self) -> NodeId {
         self.id
     }
 
     fn serve(&self, handler: Arc<dyn Handler>) {
-        self.inner.change(|state| state.serve(self.id, self.life, handler));
+        self.inner.update(|state| state.serve(self.id, self.generation, handler));
     }
 
     fn set_peers(&self, peers: Vec<(NodeId, String)>) {
         let peers = peers.into_iter().map(|(peer, _)| peer).filter(|&peer| peer != self.id);
-        self.inner.change(|state| state.set_peers(self.id, self.life, peers.collect()));
+        self.inner.update(|state| state.set_peers(self.id, self.generation, peers.collect()));
     }
 
     fn is_connected(&self, peer: NodeId) -> bool {
-        self.inner.state.lock().is_connected(self.id, self.life, peer)
+        self.inner.state.lock().is_connected(self.id, self.generation, peer)
     }
 
     fn peer_info(&self, peer: NodeId) -> Option<PeerInfo> {
-        self.inner.state.lock().peer_info(self.id, self.life, peer)
+        self.inner.state.lock().peer_info(self.id, self.generation, peer)
     }
 
     fn call(
@@ -58,70 +58,71 @@ impl Network for SimNetwork {
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Bytes, CallError>> {
         let bytes = request.len();
-        if bytes > FRAME_BYTES_MAX {
+        if bytes > MAX_FRAME_BYTES {
             return Box::pin(ready(Err(CallError::TooLarge { bytes })));
         }
         let remaining = deadline.saturating_duration_since(Instant::now());
         if remaining.is_zero() {
-            return Box::pin(ready(Err(CallError::Deadline(to))));
+            return Box::pin(ready(Err(CallError::DeadlineExceeded(to))));
         }
-        let sent = self
-            .inner
-            .change(|state| state.request((self.id, self.life), to, lane, request, remaining));
-        let (call, answer) = match sent {
+        let sent = self.inner.update(|state| {
+            state.send_request((self.id, self.generation), to, lane, request, remaining)
+        });
+        let (call, response) = match sent {
             Ok(sent) => sent,
-            Err(Rejected::NotConnected) => {
+            Err(SendError::NotConnected) => {
                 return Box::pin(ready(Err(CallError::NotConnected(to))));
             }
-            Err(Rejected::Full) => return Box::pin(ready(Err(CallError::Overloaded(to)))),
+            Err(SendError::Full) => return Box::pin(ready(Err(CallError::Overloaded(to)))),
         };
-        let waiting = Waiting { inner: Arc::clone(&self.inner), id: self.id, to, call };
+        let guard = PendingCallGuard { inner: Arc::clone(&self.inner), id: self.id, to, call };
         Box::pin(async move {
-            let _waiting = waiting;
-            match timeout_at(deadline, answer).await {
-                Err(_) => Err(CallError::Deadline(to)),
-                Ok(Err(_) | Ok(Reply::Failed)) => Err(CallError::Lost(to)),
-                Ok(Ok(Reply::Answer(answer))) => Ok(answer),
-                Ok(Ok(Reply::Declined)) => Err(CallError::Refused(to)),
+            let _guard = guard;
+            match timeout_at(deadline, response).await {
+                Err(_) => Err(CallError::DeadlineExceeded(to)),
+                Ok(Err(_) | Ok(Reply::Failed)) => Err(CallError::ConnectionLost(to)),
+                Ok(Ok(Reply::Response(response))) => Ok(response),
+                Ok(Ok(Reply::Declined)) => Err(CallError::Rejected(to)),
                 Ok(Ok(Reply::Busy)) => Err(CallError::Overloaded(to)),
             }
         })
     }
 
     fn notify(&self, to: NodeId, lane: Lane, payload: Bytes) -> Result<(), NotifyError> {
-        if payload.len() > FRAME_BYTES_MAX {
+        if payload.len() > MAX_FRAME_BYTES {
             return Err(NotifyError::TooLarge);
         }
-        let packet = Packet::Notice(payload);
-        let sent = self.inner.change(|state| state.send((self.id, self.life), to, lane, packet));
-        sent.map_err(|rejected| match rejected {
-            Rejected::NotConnected => NotifyError::NotConnected(to),
-            Rejected::Full => NotifyError::Overloaded(to),
+        let packet = Packet::Notification(payload);
+        let sent =
+            self.inner.update(|state| state.send((self.id, self.generation), to, lane, packet));
+        sent.map_err(|error| match error {
+            SendError::NotConnected => NotifyError::NotConnected(to),
+            SendError::Full => NotifyError::Overloaded(to),
         })
     }
 
     fn shutdown(&self) -> BoxFuture<'static, ()> {
-        self.inner.change(|state| state.stop(self.id, self.life));
+        self.inner.update(|state| state.stop(self.id, self.generation));
         Box::pin(ready(()))
     }
 }
 
 impl Drop for SimNetwork {
     fn drop(&mut self) {
-        self.inner.change(|state| state.stop(self.id, self.life));
+        self.inner.update(|state| state.stop(self.id, self.generation));
     }
 }
 
 /// Forgets the call when its caller does.
-struct Waiting {
+struct PendingCallGuard {
     inner: Arc<Inner>,
     id: NodeId,
     to: NodeId,
     call: u64,
 }
 
-impl Drop for Waiting {
+impl Drop for PendingCallGuard {
     fn drop(&mut self) {
-        self.inner.state.lock().forget(self.id, self.to, self.call);
+        self.inner.state.lock().cancel_call(self.id, self.to, self.call);
     }
 }

@@ -16,15 +16,15 @@ use tokio::{
 
 use super::{
     Inner,
-    state::{Action, Reply, Served},
+    state::{Action, InboundCall, Reply},
 };
-use crate::network::{BoxFuture, FRAME_BYTES_MAX};
+use crate::network::{BoxFuture, MAX_FRAME_BYTES};
 
 /// Runs until the last [`super::SimFabric`] and [`super::SimNetwork`] are gone.
 pub(super) async fn run(inner: Weak<Inner>, wake: Arc<Notify>) {
     loop {
         let due = match inner.upgrade() {
-            Some(inner) => catch_up(&inner).await,
+            Some(inner) => process_due_events(&inner).await,
             None => return,
         };
         match due {
@@ -45,7 +45,7 @@ pub(super) async fn run(inner: Weak<Inner>, wake: Arc<Notify>) {
 }
 
 /// Does all that is due and returns when the next thing is.
-async fn catch_up(inner: &Arc<Inner>) -> Option<Instant> {
+async fn process_due_events(inner: &Arc<Inner>) -> Option<Instant> {
     loop {
         let action = {
             let mut state = inner.state.lock();
@@ -58,25 +58,25 @@ async fn catch_up(inner: &Arc<Inner>) -> Option<Instant> {
                 }
             }
         };
-        perform(inner, action).await;
+        execute(inner, action).await;
     }
 }
 
-async fn perform(inner: &Arc<Inner>, action: Action) {
+async fn execute(inner: &Arc<Inner>, action: Action) {
     match action {
-        Action::Peer { to, event } if !to.alive.is_cancelled() => to.handler.peer(event),
+        Action::Peer { to, event } if !to.alive.is_cancelled() => to.handler.on_peer_event(event),
         Action::Notify { to, from, lane, payload } if !to.alive.is_cancelled() => {
             to.handler.notify(from, lane, payload);
         }
         Action::Call { to, call, lane, request, deadline } if !to.alive.is_cancelled() => {
-            let mut answer = to.handler.call(call.from, lane, request, deadline);
+            let mut response = to.handler.call(call.from, lane, request, deadline);
             // Begun here, so that calls of a lane begin in order.
-            match futures_util::poll!(&mut answer) {
-                Poll::Ready(answer) => finish(inner, call, Some(answer)),
+            match futures_util::poll!(&mut response) {
+                Poll::Ready(response) => complete_call(inner, call, Some(response)),
                 Poll::Pending => {
                     let inner = Arc::downgrade(inner);
                     tokio::spawn(to.alive.run_until_cancelled_owned(async move {
-                        serve(inner, call, answer, deadline).await;
+                        serve_call(inner, call, response, deadline).await;
                     }));
                 }
             }
@@ -86,26 +86,28 @@ async fn perform(inner: &Arc<Inner>, action: Action) {
     }
 }
 
-async fn serve(
+async fn serve_call(
     inner: Weak<Inner>,
-    call: Served,
-    answer: BoxFuture<'static, Option<Bytes>>,
+    call: InboundCall,
+    response: BoxFuture<'static, Option<Bytes>>,
     deadline: Instant,
 ) {
-    let answer = timeout_at(deadline, answer).await.ok();
+    let response = timeout_at(deadline, response).await.ok();
     if let Some(inner) = inner.upgrade() {
-        finish(&inner, call, answer);
+        complete_call(&inner, call, response);
     }
 }
 
 /// `None`: the deadline passed; `Some(None)`: the handler declined.
-fn finish(inner: &Arc<Inner>, call: Served, answer: Option<Option<Bytes>>) {
-    inner.change(|state| match answer {
-        Some(Some(answer)) if answer.len() > FRAME_BYTES_MAX => state.reply(call, Reply::Failed),
-        Some(Some(answer)) => state.reply(call, Reply::Answer(answer)),
+fn complete_call(inner: &Arc<Inner>, call: InboundCall, response: Option<Option<Bytes>>) {
+    inner.update(|state| match response {
+        Some(Some(response)) if response.len() > MAX_FRAME_BYTES => {
+            state.reply(call, Reply::Failed)
+        }
+        Some(Some(response)) => state.reply(call, Reply::Response(response)),
         Some(None) => state.reply(call, Reply::Declined),
         None => {
-            state.abandon(call);
+            state.release_call(call);
         }
     });
 }

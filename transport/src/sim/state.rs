@@ -18,15 +18,15 @@ use super::SimConfig;
 use crate::{
     backoff::Backoff,
     network::{Handler, Lane, NodeId, PeerEvent},
-    protocol::{Announcement, PeerInfo},
+    protocol::{Capabilities, PeerInfo},
 };
 
 /// How often one transmission is lost at most: keeps a delay bounded at any loss probability.
-const LOSSES_MAX: u32 = 6;
+const MAX_RETRANSMISSIONS: u32 = 6;
 
 /// How a call ends that did not end with its connection.
 pub(crate) enum Reply {
-    Answer(Bytes),
+    Response(Bytes),
     Declined,
     Busy,
     Failed,
@@ -36,14 +36,14 @@ pub(crate) enum Reply {
 pub(crate) enum Packet {
     Request { id: u64, remaining: Duration, payload: Bytes },
     Reply { id: u64, reply: Reply },
-    Notice(Bytes),
+    Notification(Bytes),
 }
 
 /// What the pump does without the lock.
 pub(crate) enum Action {
     Peer { to: Process, event: PeerEvent },
     Notify { to: Process, from: NodeId, lane: Lane, payload: Bytes },
-    Call { to: Process, call: Served, lane: Lane, request: Bytes, deadline: Instant },
+    Call { to: Process, call: InboundCall, lane: Lane, request: Bytes, deadline: Instant },
 }
 
 /// The handler of a living process. `alive` ends with the process.
@@ -55,7 +55,7 @@ pub(crate) struct Process {
 
 /// A call being served: where its reply goes.
 #[derive(Clone, Copy)]
-pub(crate) struct Served {
+pub(crate) struct InboundCall {
     pub(crate) local: NodeId,
     pub(crate) from: NodeId,
     pub(super) connection: u64,
@@ -64,7 +64,7 @@ pub(crate) struct Served {
 }
 
 /// Why a frame was not taken.
-pub(crate) enum Rejected {
+pub(crate) enum SendError {
     NotConnected,
     Full,
 }
@@ -73,27 +73,27 @@ pub(crate) enum Rejected {
 pub(super) type StreamKey = (NodeId, NodeId, u8);
 
 pub(super) struct Node {
-    pub(super) life: u64,
+    pub(super) generation: u64,
     pub(super) alive: CancellationToken,
     pub(super) handler: Option<Arc<dyn Handler>>,
     pub(super) peers: BTreeSet<NodeId>,
-    pub(super) announced: Announcement,
+    pub(super) capabilities: Capabilities,
 }
 
 /// One node's side of a connection.
-pub(super) struct Side {
+pub(super) struct ConnectionHalf {
     pub(super) connection: u64,
-    pub(super) since: Instant,
+    pub(super) connected_at: Instant,
     /// What is known of the other side.
     pub(super) info: PeerInfo,
     /// Nothing sent on it arrives earlier.
     pub(super) not_before: Instant,
     pub(super) calls: BTreeMap<u64, oneshot::Sender<Reply>>,
-    pub(super) served: usize,
+    pub(super) inbound_calls: usize,
 }
 
 pub(super) struct InFlight {
-    pub(super) ready: Instant,
+    pub(super) arrives_at: Instant,
     pub(super) connection: u64,
     pub(super) packet: Packet,
 }
@@ -103,22 +103,22 @@ pub(super) enum Event {
     /// The first frame of a stream may have arrived.
     Stream(StreamKey),
     /// The lower node tries to reach the higher one.
-    Dial { low: NodeId, high: NodeId, life: u64 },
+    Dial { low: NodeId, high: NodeId, generation: u64 },
     /// The answer to a handshake reaches the dialler.
-    Welcomed { low: NodeId, high: NodeId, lives: (u64, u64), connection: u64 },
+    ServerHello { low: NodeId, high: NodeId, generations: (u64, u64), connection: u64 },
     /// The dialler's first lane frames reach the acceptor.
     Accepted { low: NodeId, high: NodeId, connection: u64 },
     /// `local` has heard nothing for the idle timeout, if the way from `peer` is cut since then.
-    Starved { local: NodeId, peer: NodeId, cut: Instant },
+    PartitionTimeout { local: NodeId, peer: NodeId, blocked_at: Instant },
     /// `local` has heard nothing for the idle timeout, since the other side is gone.
-    Silent { local: NodeId, peer: NodeId, connection: u64 },
-    /// The other side closed; its process ended, if `Ending::Process`.
-    Closed { local: NodeId, peer: NodeId, connection: u64, ending: Ending },
+    IdleTimeout { local: NodeId, peer: NodeId, connection: u64 },
+    /// The other side closed; its process ended, if `CloseCause::ProcessExit`.
+    Closed { local: NodeId, peer: NodeId, connection: u64, cause: CloseCause },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ending {
-    Process,
+pub(super) enum CloseCause {
+    ProcessExit,
     Connection,
 }
 
@@ -126,13 +126,13 @@ pub(crate) struct State {
     pub(crate) config: SimConfig,
     pub(crate) actions: VecDeque<Action>,
     /// Handlers of ended processes, to be dropped without the lock.
-    pub(crate) dead: Vec<Arc<dyn Handler>>,
+    pub(crate) dead_handlers: Vec<Arc<dyn Handler>>,
     pub(super) rng: StdRng,
     pub(super) nodes: BTreeMap<NodeId, Node>,
-    pub(super) sides: BTreeMap<(NodeId, NodeId), Side>,
+    pub(super) connections: BTreeMap<(NodeId, NodeId), ConnectionHalf>,
     pub(super) streams: BTreeMap<StreamKey, VecDeque<InFlight>>,
     /// Ways that are cut, and since when.
-    cut: BTreeMap<(NodeId, NodeId), Instant>,
+    blocked: BTreeMap<(NodeId, NodeId), Instant>,
     isolated: BTreeSet<NodeId>,
     /// Pairs (low, high) with a dial under way.
     pub(super) dialing: BTreeMap<(NodeId, NodeId), u64>,
@@ -141,7 +141,7 @@ pub(crate) struct State {
     /// Source of lives, connections, call ids and event numbers: never the same twice.
     counter: u64,
     start: Instant,
-    pub(super) trace: std::hash::DefaultHasher,
+    pub(super) trace_hash: std::hash::DefaultHasher,
 }
 
 impl State {
@@ -149,12 +149,12 @@ impl State {
         Self {
             config,
             actions: VecDeque::new(),
-            dead: Vec::new(),
+            dead_handlers: Vec::new(),
             rng: StdRng::seed_from_u64(seed),
             nodes: BTreeMap::new(),
-            sides: BTreeMap::new(),
+            connections: BTreeMap::new(),
             streams: BTreeMap::new(),
-            cut: BTreeMap::new(),
+            blocked: BTreeMap::new(),
             isolated: BTreeSet::new(),
             dialing: BTreeMap::new(),
             backoffs: BTreeMap::new(),
@@ -162,39 +162,39 @@ impl State {
             counter: 0,
             start: Instant::now(),
             // Fixed keys: the same in every run.
-            trace: std::hash::DefaultHasher::new(),
+            trace_hash: std::hash::DefaultHasher::new(),
         }
     }
 
-    pub(crate) fn trace(&self) -> u64 {
-        self.trace.finish()
+    pub(crate) fn trace_hash(&self) -> u64 {
+        self.trace_hash.finish()
     }
 
-    pub(super) fn count(&mut self) -> u64 {
+    pub(super) fn next_id(&mut self) -> u64 {
         self.counter += 1;
         self.counter
     }
 
     pub(super) fn schedule(&mut self, at: Instant, event: Event) {
-        let number = self.count();
-        self.events.insert((at, number), event);
+        let seq = self.next_id();
+        self.events.insert((at, seq), event);
     }
 
-    pub(super) fn delay(&mut self) -> Duration {
+    pub(super) fn sample_delay(&mut self) -> Duration {
         let config = &self.config;
-        let mut delay = self.rng.random_range(config.delay_min..=config.delay_max);
+        let mut delay = self.rng.random_range(config.min_delay..=config.max_delay);
         if self.rng.random_bool(config.spike_probability) {
-            delay = self.rng.random_range(delay..=config.spike_max.max(delay));
+            delay = self.rng.random_range(delay..=config.max_spike_delay.max(delay));
         }
         let mut losses = 0;
-        while losses < LOSSES_MAX && self.rng.random_bool(config.loss_probability) {
-            delay += config.retransmit_after * 2u32.pow(losses);
+        while losses < MAX_RETRANSMISSIONS && self.rng.random_bool(config.loss_probability) {
+            delay += config.retransmit_timeout * 2u32.pow(losses);
             losses += 1;
         }
         delay
     }
 
-    pub(crate) fn start_node(&mut self, id: NodeId, announced: Announcement) -> u64 {
+    pub(crate) fn start_node(&mut self, id: NodeId, capabilities: Capabilities) -> u64 {
         self.crash(id);
         for other in self.isolated.clone() {
             if other != id {
@@ -203,60 +203,63 @@ impl State {
             }
         }
         self.backoffs.retain(|(low, _), _| *low != id);
-        let life = self.count();
+        let generation = self.next_id();
         let alive = CancellationToken::new();
         let peers = BTreeSet::new();
-        self.nodes.insert(id, Node { life, alive, handler: None, peers, announced });
-        life
+        self.nodes.insert(id, Node { generation, alive, handler: None, peers, capabilities });
+        generation
     }
 
     pub(crate) fn crash(&mut self, id: NodeId) {
         if let Some(node) = self.nodes.remove(&id) {
             node.alive.cancel();
-            self.dead.extend(node.handler);
-            self.drop_all_sides(id);
+            self.dead_handlers.extend(node.handler);
+            self.close_all_connections(id);
         }
     }
 
     /// Ends the process `life` of `id`, if it still lives.
-    pub(crate) fn stop(&mut self, id: NodeId, life: u64) {
-        if self.living(id, life).is_some() {
+    pub(crate) fn stop(&mut self, id: NodeId, generation: u64) {
+        if self.live_node(id, generation).is_some() {
             self.crash(id);
         }
     }
 
-    fn drop_all_sides(&mut self, id: NodeId) {
-        let peers: Vec<_> =
-            self.sides.range((id, NodeId(0))..=(id, NodeId(u16::MAX))).map(|(k, _)| k.1).collect();
+    fn close_all_connections(&mut self, id: NodeId) {
+        let peers: Vec<_> = self
+            .connections
+            .range((id, NodeId(0))..=(id, NodeId(u16::MAX)))
+            .map(|(k, _)| k.1)
+            .collect();
         for peer in peers {
-            self.close(id, peer, Ending::Process);
+            self.close(id, peer, CloseCause::ProcessExit);
         }
     }
 
-    fn living(&mut self, id: NodeId, life: u64) -> Option<&mut Node> {
-        self.nodes.get_mut(&id).filter(|node| node.life == life)
+    fn live_node(&mut self, id: NodeId, generation: u64) -> Option<&mut Node> {
+        self.nodes.get_mut(&id).filter(|node| node.generation == generation)
     }
 
-    pub(crate) fn serve(&mut self, id: NodeId, life: u64, handler: Arc<dyn Handler>) {
-        let Some(node) = self.living(id, life) else { return };
+    pub(crate) fn serve(&mut self, id: NodeId, generation: u64, handler: Arc<dyn Handler>) {
+        let Some(node) = self.live_node(id, generation) else { return };
         assert!(node.handler.is_none(), "serve is called once");
         node.handler = Some(handler);
         self.dial_missing(id);
     }
 
-    pub(crate) fn set_peers(&mut self, id: NodeId, life: u64, peers: BTreeSet<NodeId>) {
-        let Some(node) = self.living(id, life) else { return };
+    pub(crate) fn set_peers(&mut self, id: NodeId, generation: u64, peers: BTreeSet<NodeId>) {
+        let Some(node) = self.live_node(id, generation) else { return };
         let removed: Vec<_> = node.peers.difference(&peers).copied().collect();
         node.peers = peers;
         for peer in removed {
-            if self.close(id, peer, Ending::Connection) {
-                self.tell(id, PeerEvent::Disconnected(peer));
+            if self.close(id, peer, CloseCause::Connection) {
+                self.emit_peer_event(id, PeerEvent::Disconnected(peer));
             }
         }
         self.dial_missing(id);
     }
 
-    pub(super) fn tell(&mut self, id: NodeId, event: PeerEvent) {
+    pub(super) fn emit_peer_event(&mut self, id: NodeId, event: PeerEvent) {
         let Some(node) = self.nodes.get(&id) else { return };
         if let Some(handler) = &node.handler {
             let to = Process { handler: Arc::clone(handler), alive: node.alive.clone() };
@@ -265,13 +268,16 @@ impl State {
     }
 
     pub(crate) fn block(&mut self, from: NodeId, to: NodeId) {
-        if from == to || self.cut.contains_key(&(from, to)) {
+        if from == to || self.blocked.contains_key(&(from, to)) {
             return;
         }
         let now = Instant::now();
-        self.cut.insert((from, to), now);
+        self.blocked.insert((from, to), now);
         let timeout = self.config.idle_timeout;
-        self.schedule(now + timeout, Event::Starved { local: to, peer: from, cut: now });
+        self.schedule(
+            now + timeout,
+            Event::PartitionTimeout { local: to, peer: from, blocked_at: now },
+        );
     }
 
     pub(crate) fn isolate(&mut self, id: NodeId) {
@@ -285,47 +291,50 @@ impl State {
 
     pub(crate) fn heal(&mut self) {
         self.isolated.clear();
-        let ways: Vec<_> = self.cut.keys().copied().collect();
-        for (from, to) in ways {
+        let paths: Vec<_> = self.blocked.keys().copied().collect();
+        for (from, to) in paths {
             self.unblock(from, to);
         }
     }
 
     pub(crate) fn unblock(&mut self, from: NodeId, to: NodeId) {
-        if self.cut.remove(&(from, to)).is_none() {
+        if self.blocked.remove(&(from, to)).is_none() {
             return;
         }
         // What the partition swallowed is repeated, as long as its sender still tries.
-        let connection = self.sides.get(&(from, to)).map(|side| side.connection);
+        let connection = self.connections.get(&(from, to)).map(|conn| conn.connection);
         let keys: Vec<_> =
             self.streams.range((from, to, 0)..=(from, to, u8::MAX)).map(|(key, _)| *key).collect();
         for key in keys {
-            let pause = self.config.retransmit_after + self.delay();
-            let ready = Instant::now() + pause;
+            let delay = self.config.retransmit_timeout + self.sample_delay();
+            let arrives_at = Instant::now() + delay;
             let stream = self.streams.get_mut(&key).expect("the key was just read");
             stream.retain(|frame| Some(frame.connection) == connection);
             if let Some(first) = stream.front_mut() {
-                first.ready = first.ready.max(ready);
-                let at = first.ready;
+                first.arrives_at = first.arrives_at.max(arrives_at);
+                let at = first.arrives_at;
                 self.schedule(at, Event::Stream(key));
             }
         }
     }
 
-    pub(super) fn is_cut(&self, from: NodeId, to: NodeId) -> bool {
-        self.cut.contains_key(&(from, to))
+    pub(super) fn is_blocked(&self, from: NodeId, to: NodeId) -> bool {
+        self.blocked.contains_key(&(from, to))
     }
 
     /// What node `id` knows of `peer`.
-    pub(crate) fn peer_info(&self, id: NodeId, life: u64, peer: NodeId) -> Option<PeerInfo> {
-        let side = self.sides.get(&(id, peer))?;
-        self.nodes.get(&id).is_some_and(|node| node.life == life).then(|| side.info.clone())
+    pub(crate) fn peer_info(&self, id: NodeId, generation: u64, peer: NodeId) -> Option<PeerInfo> {
+        let conn = self.connections.get(&(id, peer))?;
+        self.nodes
+            .get(&id)
+            .is_some_and(|node| node.generation == generation)
+            .then(|| conn.info.clone())
     }
 
     /// What node `local` would know of `peer` once they are connected; none if they cannot agree.
-    pub(super) fn agree(&self, local: NodeId, peer: NodeId) -> Option<PeerInfo> {
-        let (ours, theirs) = (self.nodes.get(&local)?, self.nodes.get(&peer)?);
-        PeerInfo::agree(&ours.announced, theirs.announced.clone()).ok()
+    pub(super) fn negotiate(&self, local: NodeId, peer: NodeId) -> Option<PeerInfo> {
+        let (local_node, peer_node) = (self.nodes.get(&local)?, self.nodes.get(&peer)?);
+        PeerInfo::negotiate(&local_node.capabilities, peer_node.capabilities.clone()).ok()
     }
 
     /// When something is due next.
@@ -339,30 +348,31 @@ impl State {
         if entry.key().0 > now {
             return false;
         }
-        let (at, number) = *entry.key();
-        let after = at - self.start;
-        tracing::trace!(number, ?after, event = ?entry.get(), "a step of the simulated network");
-        self.trace.write_u64(number);
-        self.trace.write_u128(after.as_nanos());
+        let (at, seq) = *entry.key();
+        let elapsed = at - self.start;
+        tracing::trace!(seq, ?elapsed, event = ?entry.get(), "a step of the simulated network");
+        self.trace_hash.write_u64(seq);
+        self.trace_hash.write_u128(elapsed.as_nanos());
         match entry.remove() {
-            Event::Stream(key) => self.arrive(key, now),
-            Event::Dial { low, high, life } => self.dial(low, high, life),
-            Event::Welcomed { low, high, lives, connection } => {
-                self.welcomed(low, high, lives, connection);
+            Event::Stream(key) => self.on_arrival(key, now),
+            Event::Dial { low, high, generation } => self.on_dial(low, high, generation),
+            Event::ServerHello { low, high, generations, connection } => {
+                self.on_server_hello(low, high, generations, connection);
             }
-            Event::Accepted { low, high, connection } => self.accepted(low, high, connection),
-            Event::Starved { local, peer, cut } => {
-                if self.cut.get(&(peer, local)) == Some(&cut) {
-                    self.time_out(local, peer);
+            Event::Accepted { low, high, connection } => self.on_accepted(low, high, connection),
+            Event::PartitionTimeout { local, peer, blocked_at } => {
+                if self.blocked.get(&(peer, local)) == Some(&blocked_at) {
+                    self.on_idle_timeout(local, peer);
                 }
             }
-            Event::Silent { local, peer, connection } => {
-                if self.sides.get(&(local, peer)).is_some_and(|s| s.connection == connection) {
-                    self.time_out(local, peer);
+            Event::IdleTimeout { local, peer, connection } => {
+                if self.connections.get(&(local, peer)).is_some_and(|s| s.connection == connection)
+                {
+                    self.on_idle_timeout(local, peer);
                 }
             }
-            Event::Closed { local, peer, connection, ending } => {
-                self.closed(local, peer, connection, ending);
+            Event::Closed { local, peer, connection, cause } => {
+                self.on_closed(local, peer, connection, cause);
             }
         }
         true

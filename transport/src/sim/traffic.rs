@@ -6,124 +6,131 @@ use bytes::Bytes;
 use tokio::{sync::oneshot, time::Instant};
 
 use super::state::{
-    Action, Event, InFlight, Packet, Process, Rejected, Reply, Served, State, StreamKey,
+    Action, Event, InFlight, InboundCall, Packet, Process, Reply, SendError, State, StreamKey,
 };
 use crate::network::{Lane, NodeId};
 
 impl State {
-    pub(crate) fn is_connected(&self, id: NodeId, life: u64, peer: NodeId) -> bool {
-        self.nodes.get(&id).is_some_and(|node| node.life == life)
-            && self.sides.contains_key(&(id, peer))
+    pub(crate) fn is_connected(&self, id: NodeId, generation: u64, peer: NodeId) -> bool {
+        self.nodes.get(&id).is_some_and(|node| node.generation == generation)
+            && self.connections.contains_key(&(id, peer))
     }
 
     /// Puts a request on its way; the receiver ends with the reply or with the connection.
-    pub(crate) fn request(
+    pub(crate) fn send_request(
         &mut self,
-        (id, life): (NodeId, u64),
+        (id, generation): (NodeId, u64),
         to: NodeId,
         lane: Lane,
         payload: Bytes,
         remaining: Duration,
-    ) -> Result<(u64, oneshot::Receiver<Reply>), Rejected> {
-        let call = self.count();
-        self.send((id, life), to, lane, Packet::Request { id: call, remaining, payload })?;
+    ) -> Result<(u64, oneshot::Receiver<Reply>), SendError> {
+        let call = self.next_id();
+        self.send((id, generation), to, lane, Packet::Request { id: call, remaining, payload })?;
         let (sender, receiver) = oneshot::channel();
-        let side = self.sides.get_mut(&(id, to)).expect("a frame was just sent on it");
-        side.calls.insert(call, sender);
+        let conn = self.connections.get_mut(&(id, to)).expect("a frame was just sent on it");
+        conn.calls.insert(call, sender);
         Ok((call, receiver))
     }
 
-    pub(crate) fn forget(&mut self, id: NodeId, to: NodeId, call: u64) {
-        if let Some(side) = self.sides.get_mut(&(id, to)) {
-            side.calls.remove(&call);
+    pub(crate) fn cancel_call(&mut self, id: NodeId, to: NodeId, call: u64) {
+        if let Some(conn) = self.connections.get_mut(&(id, to)) {
+            conn.calls.remove(&call);
         }
     }
 
     pub(crate) fn send(
         &mut self,
-        (id, life): (NodeId, u64),
+        (id, generation): (NodeId, u64),
         to: NodeId,
         lane: Lane,
         packet: Packet,
-    ) -> Result<(), Rejected> {
-        if !self.is_connected(id, life, to) {
-            return Err(Rejected::NotConnected);
+    ) -> Result<(), SendError> {
+        if !self.is_connected(id, generation, to) {
+            return Err(SendError::NotConnected);
         }
         let key = (id, to, lane.number());
         let depth = self.streams.get(&key).map_or(0, VecDeque::len);
-        if depth >= self.config.lane_frames_max {
-            return Err(Rejected::Full);
+        if depth >= self.config.max_lane_frames {
+            return Err(SendError::Full);
         }
-        self.put(key, packet);
+        self.enqueue(key, packet);
         Ok(())
     }
 
     /// Ends a served call. Replies are bounded by the calls a peer may have under way.
-    pub(crate) fn reply(&mut self, call: Served, reply: Reply) {
-        if self.abandon(call) {
+    pub(crate) fn reply(&mut self, call: InboundCall, reply: Reply) {
+        if self.release_call(call) {
             let packet = Packet::Reply { id: call.id, reply };
-            self.put((call.local, call.from, call.stream), packet);
+            self.enqueue((call.local, call.from, call.stream), packet);
         }
     }
 
-    fn put(&mut self, key: StreamKey, packet: Packet) {
-        let ready = Instant::now() + self.delay();
-        let side = &self.sides[&(key.0, key.1)];
-        let (connection, ready) = (side.connection, ready.max(side.not_before));
+    fn enqueue(&mut self, key: StreamKey, packet: Packet) {
+        let arrives_at = Instant::now() + self.sample_delay();
+        let conn = &self.connections[&(key.0, key.1)];
+        let (connection, arrives_at) = (conn.connection, arrives_at.max(conn.not_before));
         let stream = self.streams.entry(key).or_default();
-        let ready = stream.back().map_or(ready, |last| last.ready.max(ready));
-        stream.push_back(InFlight { ready, connection, packet });
-        self.schedule(ready, Event::Stream(key));
+        let arrives_at = stream.back().map_or(arrives_at, |last| last.arrives_at.max(arrives_at));
+        stream.push_back(InFlight { arrives_at, connection, packet });
+        self.schedule(arrives_at, Event::Stream(key));
     }
 
-    pub(super) fn arrive(&mut self, key: StreamKey, now: Instant) {
-        let (from, to, number) = key;
-        if self.is_cut(from, to) {
+    pub(super) fn on_arrival(&mut self, key: StreamKey, now: Instant) {
+        let (from, to, lane_number) = key;
+        if self.is_blocked(from, to) {
             return;
         }
         let Some(stream) = self.streams.get_mut(&key) else { return };
-        if stream.front().is_none_or(|frame| frame.ready > now) {
+        if stream.front().is_none_or(|frame| frame.arrives_at > now) {
             return;
         }
         let frame = stream.pop_front().expect("checked above");
-        self.deliver(from, to, number, frame, now);
+        self.deliver(from, to, lane_number, frame, now);
         // Frames that were ready behind a late one have lost their own event's turn.
-        if self.streams[&key].front().is_some_and(|frame| frame.ready <= now) {
+        if self.streams[&key].front().is_some_and(|frame| frame.arrives_at <= now) {
             self.schedule(now, Event::Stream(key));
         }
     }
 
-    fn deliver(&mut self, from: NodeId, to: NodeId, number: u8, frame: InFlight, now: Instant) {
+    fn deliver(
+        &mut self,
+        from: NodeId,
+        to: NodeId,
+        lane_number: u8,
+        frame: InFlight,
+        now: Instant,
+    ) {
         let Some(node) = self.nodes.get(&to) else { return };
         let Some(handler) = &node.handler else { return };
         let process = Process { handler: Arc::clone(handler), alive: node.alive.clone() };
-        let lane = Lane::from_number(number);
-        let Some(side) = self.sides.get_mut(&(to, from)) else { return };
-        if side.connection != frame.connection {
+        let lane = Lane::from_number(lane_number);
+        let Some(conn) = self.connections.get_mut(&(to, from)) else { return };
+        if conn.connection != frame.connection {
             return;
         }
-        if let Packet::Notice(bytes)
+        if let Packet::Notification(bytes)
         | Packet::Request { payload: bytes, .. }
-        | Packet::Reply { reply: Reply::Answer(bytes), .. } = &frame.packet
+        | Packet::Reply { reply: Reply::Response(bytes), .. } = &frame.packet
         {
-            self.trace.write(bytes);
+            self.trace_hash.write(bytes);
         }
         match frame.packet {
-            Packet::Notice(payload) => {
+            Packet::Notification(payload) => {
                 self.actions.push_back(Action::Notify { to: process, from, lane, payload });
             }
             Packet::Reply { id, reply } => {
-                if let Some(caller) = side.calls.remove(&id) {
+                if let Some(caller) = conn.calls.remove(&id) {
                     // The caller may have given up in this instant.
                     let _ = caller.send(reply);
                 }
             }
             Packet::Request { id, remaining, payload } => {
-                let connection = side.connection;
-                side.served += 1;
-                let busy = side.served > self.config.calls_per_peer_max;
-                let call = Served { local: to, from, connection, id, stream: number };
-                if busy {
+                let connection = conn.connection;
+                conn.inbound_calls += 1;
+                let is_busy = conn.inbound_calls > self.config.max_calls_per_peer;
+                let call = InboundCall { local: to, from, connection, id, stream: lane_number };
+                if is_busy {
                     self.reply(call, Reply::Busy);
                     return;
                 }
@@ -135,10 +142,10 @@ impl State {
     }
 
     /// Ends a served call without a reply: its deadline passed. False if its connection is gone.
-    pub(crate) fn abandon(&mut self, call: Served) -> bool {
-        match self.sides.get_mut(&(call.local, call.from)) {
-            Some(side) if side.connection == call.connection => {
-                side.served -= 1;
+    pub(crate) fn release_call(&mut self, call: InboundCall) -> bool {
+        match self.connections.get_mut(&(call.local, call.from)) {
+            Some(conn) if conn.connection == call.connection => {
+                conn.inbound_calls -= 1;
                 true
             }
             _ => false,

@@ -4,12 +4,11 @@
 use std::time::Duration;
 
 use crate::support::{
-    Harness, PATIENCE, QuicHarness, Seen,
-    certs::Authority,
-    expect,
-    harness::{CLUSTER, Node},
-    patient,
+    Harness, Observed, QuicHarness, TEST_TIMEOUT,
+    certs::TestCa,
+    harness::{CLUSTER, TestNode},
     raw::{RawHello, RawPeer},
+    test_deadline, wait_for,
 };
 use bytes::Bytes;
 use heliograph_transport::{Lane, NodeId, PeerEvent, identity::node_dns_name};
@@ -24,256 +23,268 @@ use tokio::{
 /// The node under attack, an honest peer of it, and the id the attacker's certificate is of.
 const TARGET: NodeId = NodeId(3);
 const HONEST: u16 = 2;
-const HOSTILE: u16 = 1;
+const ATTACKER: u16 = 1;
 /// A peer that the target dials.
-const KNOCKING: u16 = 4;
+const DIALED_PEER: u16 = 4;
 
-struct Scene {
+struct Fixture {
     harness: QuicHarness,
-    target: Node,
-    honest: Node,
+    target: TestNode,
+    honest: TestNode,
 }
 
-impl Scene {
+impl Fixture {
     async fn new() -> Self {
         let mut harness = QuicHarness::new(1_000);
-        let mut target = harness.node(TARGET.0, &[]);
-        let honest = harness.node(HONEST, &[TARGET.0]);
-        let nowhere = "127.0.0.1:9";
+        let mut target = harness.start_node(TARGET.0, &[]);
+        let honest = harness.start_node(HONEST, &[TARGET.0]);
+        let unreachable_address = "127.0.0.1:9";
         target.network.set_peers(vec![
             (honest.id, harness.address(honest.id)),
-            (NodeId(HOSTILE), nowhere.to_owned()),
-            (NodeId(KNOCKING), nowhere.to_owned()),
+            (NodeId(ATTACKER), unreachable_address.to_owned()),
+            (NodeId(DIALED_PEER), unreachable_address.to_owned()),
         ]);
-        target.event(PeerEvent::Connected(honest.id)).await;
+        target.wait_for_event(PeerEvent::Connected(honest.id)).await;
         Self { harness, target, honest }
     }
 
     /// Connects with the certificate of node `id`.
-    async fn raw(&self, id: u16) -> RawPeer {
-        let own = self.harness.authority().node(NodeId(id), CLUSTER);
-        RawPeer::connect(&own, Some(&own), TARGET, self.harness.socket_address(TARGET))
+    async fn connect_raw(&self, id: u16) -> RawPeer {
+        let identity = self.harness.ca().issue_for_node(NodeId(id), CLUSTER);
+        RawPeer::connect(&identity, Some(&identity), TARGET, self.harness.socket_address(TARGET))
             .await
             .unwrap()
     }
 
     /// How a handshake of the second version is refused: the code and what it says.
-    async fn refusal_saying(&self, id: u16, hello: &[u8]) -> (u64, String) {
-        let own = self.harness.authority().node(NodeId(id), CLUSTER);
+    async fn rejection_with_reason(&self, id: u16, hello: &[u8]) -> (u64, String) {
+        let identity = self.harness.ca().issue_for_node(NodeId(id), CLUSTER);
         let address = self.harness.socket_address(TARGET);
-        let raw = RawPeer::connect_speaking(b"heliograph/2", &own, Some(&own), TARGET, address);
+        let raw = RawPeer::connect_with_alpn(
+            b"heliograph/2",
+            &identity,
+            Some(&identity),
+            TARGET,
+            address,
+        );
         let raw = raw.await.unwrap();
-        let _welcome = raw.greet(hello).await;
+        let _server_hello = raw.send_hello(hello).await;
         raw.closed().await
     }
 
     /// The code with which a handshake is refused.
-    async fn refusal(&self, id: u16, hello: &[u8]) -> u64 {
-        let raw = self.raw(id).await;
-        let _welcome = raw.greet(hello).await;
+    async fn rejection_code(&self, id: u16, hello: &[u8]) -> u64 {
+        let raw = self.connect_raw(id).await;
+        let _server_hello = raw.send_hello(hello).await;
         raw.close_code().await
     }
 
     /// The honest peer is still served, on the connection it had.
-    async fn unharmed(&mut self) {
+    async fn assert_honest_peer_unaffected(&mut self) {
         let request = Bytes::from_static(b"still there");
         for lane in [Lane::Urgent, Lane::Shared(1)] {
-            let answer = self.honest.network.call(TARGET, lane, request.clone(), patient()).await;
-            assert_eq!(answer.unwrap(), request);
+            let response =
+                self.honest.network.call(TARGET, lane, request.clone(), test_deadline()).await;
+            assert_eq!(response.unwrap(), request);
         }
-        let lost = Seen::Peer(PeerEvent::Disconnected(TARGET));
-        while let Ok(seen) = self.honest.seen.try_recv() {
-            assert_ne!(seen, lost);
+        let disconnected = Observed::Peer(PeerEvent::Disconnected(TARGET));
+        while let Ok(observed) = self.honest.observed.try_recv() {
+            assert_ne!(observed, disconnected);
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn handshake_that_does_not_fit_is_refused_with_its_reason() {
-    let mut scene = Scene::new().await;
-    let right = RawHello::of(HOSTILE);
+async fn invalid_hello_is_rejected_with_close_code() {
+    let mut fixture = Fixture::new().await;
+    let valid = RawHello::new(ATTACKER);
     let cases = [
-        ("version", HOSTILE, RawHello { version: 2, ..right }.bytes(), 16),
-        ("cluster", HOSTILE, RawHello { cluster_id: [0; 16], ..right }.bytes(), 17),
-        ("claimed id", HOSTILE, RawHello::of(HONEST).bytes(), 18),
-        ("knock", KNOCKING, RawHello::of(KNOCKING).bytes(), 20),
-        ("direction", 5, RawHello::of(5).bytes(), 20),
-        ("own id", TARGET.0, RawHello::of(TARGET.0).bytes(), 20),
-        ("not a peer", 0, RawHello::of(0).bytes(), 2),
-        ("empty", HOSTILE, vec![0, 0], 21),
-        ("too long", HOSTILE, vec![0xff, 0xff], 21),
-        ("wrong length", HOSTILE, vec![0, 2, 1, 1], 21),
+        ("version", ATTACKER, RawHello { version: 2, ..valid }.encode(), 16),
+        ("cluster", ATTACKER, RawHello { cluster_id: [0; 16], ..valid }.encode(), 17),
+        ("claimed id", ATTACKER, RawHello::new(HONEST).encode(), 18),
+        ("knock", DIALED_PEER, RawHello::new(DIALED_PEER).encode(), 20),
+        ("direction", 5, RawHello::new(5).encode(), 20),
+        ("own id", TARGET.0, RawHello::new(TARGET.0).encode(), 20),
+        ("not a peer", 0, RawHello::new(0).encode(), 2),
+        ("empty", ATTACKER, vec![0, 0], 21),
+        ("too long", ATTACKER, vec![0xff, 0xff], 21),
+        ("wrong length", ATTACKER, vec![0, 2, 1, 1], 21),
     ];
     for (name, id, hello, code) in cases {
-        assert_eq!(scene.refusal(id, &hello).await, code, "{name}");
+        assert_eq!(fixture.rejection_code(id, &hello).await, code, "{name}");
     }
-    scene.unharmed().await;
+    fixture.assert_honest_peer_unaffected().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn announcement_that_does_not_fit_is_refused_with_its_reason() {
-    let mut scene = Scene::new().await;
-    let hello = RawHello { version: 2, ..RawHello::of(HOSTILE) };
-    let (code, reason) = scene.refusal_saying(HOSTILE, &hello.announcing(7, 9, 1)).await;
+async fn invalid_capabilities_are_rejected_with_close_code() {
+    let mut fixture = Fixture::new().await;
+    let hello = RawHello { version: 2, ..RawHello::new(ATTACKER) };
+    let (code, reason) = fixture.rejection_with_reason(ATTACKER, &hello.encode_v2(7, 9, 1)).await;
     assert_eq!(code, 23);
     assert!(reason.contains("1 to 2") && reason.contains("7 to 9"), "both ranges: {reason}");
-    let twin = RawHello { version: 2, ..RawHello::of(HONEST) };
-    let (code, reason) = scene.refusal_saying(HONEST, &twin.announcing(1, 2, u64::MAX)).await;
+    let duplicate = RawHello { version: 2, ..RawHello::new(HONEST) };
+    let (code, reason) =
+        fixture.rejection_with_reason(HONEST, &duplicate.encode_v2(1, 2, u64::MAX)).await;
     assert_eq!(code, 24, "{reason}");
     for (name, hello) in [
-        ("no announcement", hello.bytes()),
-        ("first version", RawHello { version: 1, ..hello }.bytes()),
-        ("upside down", hello.announcing(2, 1, 1)),
+        ("no announcement", hello.encode()),
+        ("first version", RawHello { version: 1, ..hello }.encode()),
+        ("upside down", hello.encode_v2(2, 1, 1)),
     ] {
-        let (code, _) = scene.refusal_saying(HOSTILE, &hello).await;
+        let (code, _) = fixture.rejection_with_reason(ATTACKER, &hello).await;
         assert!([16, 21].contains(&code), "{name}: {code}");
     }
-    scene.unharmed().await;
+    fixture.assert_honest_peer_unaffected().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn older_incarnation_is_refused() {
-    let scene = Scene::new().await;
-    let newer = RawHello { incarnation: 5, ..RawHello::of(HOSTILE) };
+async fn older_incarnation_is_rejected() {
+    let fixture = Fixture::new().await;
+    let newer = RawHello { incarnation: 5, ..RawHello::new(ATTACKER) };
     let mut bytes = [0; 60];
-    let raw = scene.raw(HOSTILE).await;
-    raw.greet(&newer.bytes()).await.read_exact(&mut bytes).await.unwrap();
+    let raw = fixture.connect_raw(ATTACKER).await;
+    raw.send_hello(&newer.encode()).await.read_exact(&mut bytes).await.unwrap();
     let older = RawHello { incarnation: 4, ..newer };
-    assert_eq!(scene.refusal(HOSTILE, &older.bytes()).await, 19);
+    assert_eq!(fixture.rejection_code(ATTACKER, &older.encode()).await, 19);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn certificate_that_proves_nothing_is_refused() {
-    let mut scene = Scene::new().await;
-    let address = scene.harness.socket_address(TARGET);
-    let roots = scene.harness.authority().node(NodeId(HOSTILE), CLUSTER);
-    let foreign = Authority::new().node(NodeId(HOSTILE), CLUSTER);
-    for own in [None, Some(&foreign)] {
-        let error = match RawPeer::connect(&roots, own, TARGET, address).await {
+async fn missing_untrusted_or_misnamed_certificate_is_rejected() {
+    let mut fixture = Fixture::new().await;
+    let address = fixture.harness.socket_address(TARGET);
+    let roots = fixture.harness.ca().issue_for_node(NodeId(ATTACKER), CLUSTER);
+    let foreign = TestCa::new().issue_for_node(NodeId(ATTACKER), CLUSTER);
+    for identity in [None, Some(&foreign)] {
+        let error = match RawPeer::connect(&roots, identity, TARGET, address).await {
             Err(error) => error,
             // In TLS 1.3 the client is done before the server has looked at its certificate.
-            Ok(raw) => timeout(PATIENCE, raw.connection.closed()).await.unwrap(),
+            Ok(raw) => timeout(TEST_TIMEOUT, raw.connection.closed()).await.unwrap(),
         };
         assert!(matches!(error, ConnectionError::ConnectionClosed(_)), "{error:?}");
     }
     let names = [
         vec!["n1.example.org".to_owned()],
-        vec![node_dns_name(NodeId(HOSTILE), [9; 16])],
-        vec![node_dns_name(NodeId(HOSTILE), CLUSTER), node_dns_name(NodeId(HONEST), CLUSTER)],
+        vec![node_dns_name(NodeId(ATTACKER), [9; 16])],
+        vec![node_dns_name(NodeId(ATTACKER), CLUSTER), node_dns_name(NodeId(HONEST), CLUSTER)],
     ];
     for names in names {
-        let own = scene.harness.authority().named(names);
-        let raw = RawPeer::connect(&roots, Some(&own), TARGET, address).await.unwrap();
+        let identity = fixture.harness.ca().issue(names);
+        let raw = RawPeer::connect(&roots, Some(&identity), TARGET, address).await.unwrap();
         assert_eq!(raw.close_code().await, 18);
     }
-    scene.unharmed().await;
+    fixture.assert_honest_peer_unaffected().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dialled_node_must_be_the_one_meant() {
+async fn dial_to_wrong_node_does_not_connect() {
     let mut harness = QuicHarness::new(10);
-    let mut one = harness.node(1, &[]);
-    let _two = harness.node(2, &[1]);
+    let mut one = harness.start_node(1, &[]);
+    let _two = harness.start_node(2, &[1]);
     // Node 3 is said to be where node 2 is.
     one.network.set_peers(vec![(NodeId(3), harness.address(NodeId(2)))]);
-    let connected = timeout(Duration::from_millis(500), one.seen.recv()).await;
+    let connected = timeout(Duration::from_millis(500), one.observed.recv()).await;
     assert!(connected.is_err(), "{connected:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn silent_stranger_is_closed_after_the_handshake_timeout() {
-    let mut scene = Scene::new().await;
-    let raw = scene.raw(HOSTILE).await;
+async fn silent_client_is_closed_after_handshake_timeout() {
+    let mut fixture = Fixture::new().await;
+    let raw = fixture.connect_raw(ATTACKER).await;
     assert_eq!(raw.close_code().await, 22);
-    scene.unharmed().await;
+    fixture.assert_honest_peer_unaffected().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn broken_frames_close_the_connection_with_their_reason() {
-    let mut scene = Scene::new().await;
-    let head = |length: u32, version: u8, kind: u8| {
+async fn malformed_frame_closes_connection_with_close_code() {
+    let mut fixture = Fixture::new().await;
+    let header = |length: u32, version: u8, kind: u8| {
         let mut bytes = length.to_be_bytes().to_vec();
         bytes.extend([version, kind]);
         bytes.extend([0; 12]);
         bytes
     };
     let cases = [
-        ("oversized", head(14 + 4 * 1024 * 1024 + 1, 1, 3), 32),
-        ("huge", head(u32::MAX, 1, 3), 32),
-        ("too short", head(13, 1, 3), 32),
-        ("version", head(14, 2, 3), 33),
-        ("kind", head(14, 1, 4), 34),
+        ("oversized", header(14 + 4 * 1024 * 1024 + 1, 1, 3), 32),
+        ("huge", header(u32::MAX, 1, 3), 32),
+        ("too short", header(13, 1, 3), 32),
+        ("version", header(14, 2, 3), 33),
+        ("kind", header(14, 1, 4), 34),
     ];
     for (name, bytes, code) in cases {
-        let raw = scene.raw(HOSTILE).await;
-        let mut lanes = raw.establish(HOSTILE).await;
-        scene.target.event(PeerEvent::Connected(NodeId(HOSTILE))).await;
+        let raw = fixture.connect_raw(ATTACKER).await;
+        let mut lanes = raw.establish(ATTACKER).await;
+        fixture.target.wait_for_event(PeerEvent::Connected(NodeId(ATTACKER))).await;
         lanes[3].0.write_all(&bytes).await.unwrap();
         assert_eq!(raw.close_code().await, code, "{name}");
-        scene.target.event(PeerEvent::Disconnected(NodeId(HOSTILE))).await;
+        fixture.target.wait_for_event(PeerEvent::Disconnected(NodeId(ATTACKER))).await;
     }
-    scene.unharmed().await;
+    fixture.assert_honest_peer_unaffected().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ended_lane_and_surplus_stream_close_the_connection() {
-    let mut scene = Scene::new().await;
-    let raw = scene.raw(HOSTILE).await;
-    let mut lanes = raw.establish(HOSTILE).await;
+async fn finished_lane_or_extra_stream_closes_connection() {
+    let mut fixture = Fixture::new().await;
+    let raw = fixture.connect_raw(ATTACKER).await;
+    let mut lanes = raw.establish(ATTACKER).await;
     lanes[2].0.finish().unwrap();
     assert_eq!(raw.close_code().await, 35);
 
-    let raw = scene.raw(HOSTILE).await;
-    let _lanes = raw.establish(HOSTILE).await;
-    let mut surplus = Vec::new();
+    let raw = fixture.connect_raw(ATTACKER).await;
+    let _lanes = raw.establish(ATTACKER).await;
+    let mut extra_streams = Vec::new();
     let flood = async {
-        while let Ok((mut send, receive)) = raw.connection.open_bi().await {
+        while let Ok((mut send, recv)) = raw.connection.open_bi().await {
             if send.write_all(b"more").await.is_err() {
                 break;
             }
-            surplus.push((send, receive));
+            extra_streams.push((send, recv));
         }
     };
-    timeout(PATIENCE, flood).await.expect("the flood is stopped");
+    timeout(TEST_TIMEOUT, flood).await.expect("the flood is stopped");
     assert_eq!(raw.close_code().await, 36);
-    scene.unharmed().await;
+    fixture.assert_honest_peer_unaffected().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn newer_connection_replaces_the_older() {
-    let mut scene = Scene::new().await;
-    let first = scene.raw(HOSTILE).await;
-    let _lanes = first.establish(HOSTILE).await;
-    scene.target.event(PeerEvent::Connected(NodeId(HOSTILE))).await;
-    let second = scene.raw(HOSTILE).await;
-    let _more_lanes = second.establish(HOSTILE).await;
+async fn new_connection_replaces_old_connection() {
+    let mut fixture = Fixture::new().await;
+    let first = fixture.connect_raw(ATTACKER).await;
+    let _lanes = first.establish(ATTACKER).await;
+    fixture.target.wait_for_event(PeerEvent::Connected(NodeId(ATTACKER))).await;
+    let second = fixture.connect_raw(ATTACKER).await;
+    let _more_lanes = second.establish(ATTACKER).await;
     assert_eq!(first.close_code().await, 1);
-    for event in [PeerEvent::Disconnected(NodeId(HOSTILE)), PeerEvent::Connected(NodeId(HOSTILE))] {
-        let seen = expect(&mut scene.target.seen, |seen| matches!(seen, Seen::Peer(_))).await;
-        assert_eq!(seen, Seen::Peer(event));
+    for event in [PeerEvent::Disconnected(NodeId(ATTACKER)), PeerEvent::Connected(NodeId(ATTACKER))]
+    {
+        let observed = wait_for(&mut fixture.target.observed, |observed| {
+            matches!(observed, Observed::Peer(_))
+        })
+        .await;
+        assert_eq!(observed, Observed::Peer(event));
     }
     assert!(second.connection.close_reason().is_none());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn garbage_of_any_kind_harms_nobody_else() {
-    let mut scene = Scene::new().await;
+async fn random_garbage_does_not_affect_other_peers() {
+    let mut fixture = Fixture::new().await;
     let seed: u64 = 0x5eed;
     let mut rng = StdRng::seed_from_u64(seed);
     for round in 0..40 {
-        let raw = scene.raw(HOSTILE).await;
+        let raw = fixture.connect_raw(ATTACKER).await;
         if rng.random_bool(0.3) {
-            let mut hello = RawHello::of(HOSTILE).bytes();
+            let mut hello = RawHello::new(ATTACKER).encode();
             // Not the incarnation: who holds the certificate may shut its own past out.
-            let place = rng.random_range(0..hello.len() - 4);
-            let place = if place < 21 { place } else { place + 4 };
-            hello[place] ^= rng.random_range(1..=255u8);
-            let mut welcome = raw.greet(&hello).await;
+            let offset = rng.random_range(0..hello.len() - 4);
+            let offset = if offset < 21 { offset } else { offset + 4 };
+            hello[offset] ^= rng.random_range(1..=255u8);
+            let mut server_hello = raw.send_hello(&hello).await;
             // Refused, welcomed, or left to the timeout: the next round must not care.
-            let _ = timeout(Duration::from_millis(50), welcome.read_to_end(1_000)).await;
+            let _ = timeout(Duration::from_millis(50), server_hello.read_to_end(1_000)).await;
             continue;
         }
-        let mut lanes = raw.establish(HOSTILE).await;
+        let mut lanes = raw.establish(ATTACKER).await;
         for _ in 0..rng.random_range(1..20) {
             let lane = rng.random_range(0..lanes.len());
             let mut bytes = vec![0; rng.random_range(1..3_000)];
@@ -297,33 +308,33 @@ async fn garbage_of_any_kind_harms_nobody_else() {
             let code = close.error_code.into_inner();
             assert!((32..48).contains(&code), "seed {seed} round {round}: {code}");
         }
-        scene.unharmed().await;
+        fixture.assert_honest_peer_unaffected().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_at_the_tripwire_are_dropped() {
-    let mut scene = Scene::new().await;
-    let address = scene.harness.socket_address(TARGET);
+async fn unauthenticated_tripwire_connections_are_dropped() {
+    let mut fixture = Fixture::new().await;
+    let address = fixture.harness.socket_address(TARGET);
     let mut garbage = TcpStream::connect(address).await.unwrap();
     garbage.write_all(&[0x16; 37]).await.unwrap();
     let mut unknown_token = TcpStream::connect(address).await.unwrap();
-    let mut greeting = b"HGTW\x01".to_vec();
-    greeting.extend([0; 32]);
-    unknown_token.write_all(&greeting).await.unwrap();
+    let mut hello = b"HGTW\x01".to_vec();
+    hello.extend([0; 32]);
+    unknown_token.write_all(&hello).await.unwrap();
     let mut silent = Vec::new();
     for _ in 0..100 {
         silent.push(TcpStream::connect(address).await.unwrap());
     }
     silent.extend([garbage, unknown_token]);
-    for mut stranger in silent {
-        let ended = timeout(PATIENCE, stranger.read_u8()).await.expect("it is dropped");
-        assert!(ended.is_err());
+    for mut stream in silent {
+        let result = timeout(TEST_TIMEOUT, stream.read_u8()).await.expect("it is dropped");
+        assert!(result.is_err());
     }
     // And a peer that comes when they are gone gets its wire: its end is seen there.
-    let late = scene.harness.node(HOSTILE, &[TARGET.0]);
-    scene.target.event(PeerEvent::Connected(late.id)).await;
+    let late = fixture.harness.start_node(ATTACKER, &[TARGET.0]);
+    fixture.target.wait_for_event(PeerEvent::Connected(late.id)).await;
     late.network.shutdown().await;
-    scene.target.event(PeerEvent::TripwireBroken(late.id)).await;
-    scene.unharmed().await;
+    fixture.target.wait_for_event(PeerEvent::TripwireBroken(late.id)).await;
+    fixture.assert_honest_peer_unaffected().await;
 }

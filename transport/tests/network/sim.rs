@@ -3,9 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::support::{
-    Harness, Seen, SimHarness, expect,
-    harness::{Node, pair},
-    patient,
+    Harness, Observed, SimHarness,
+    harness::{TestNode, connected_pair},
+    test_deadline, wait_for,
 };
 use bytes::Bytes;
 use heliograph_transport::{
@@ -24,153 +24,161 @@ fn bytes(text: &'static str) -> Bytes {
     Bytes::from_static(text.as_bytes())
 }
 
-async fn first_event(node: &mut Node) -> PeerEvent {
-    match expect(&mut node.seen, |seen| matches!(seen, Seen::Peer(_))).await {
-        Seen::Peer(event) => event,
+async fn next_peer_event(node: &mut TestNode) -> PeerEvent {
+    match wait_for(&mut node.observed, |observed| matches!(observed, Observed::Peer(_))).await {
+        Observed::Peer(event) => event,
         _ => unreachable!("only events match"),
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn short_partition_delays_frames_and_loses_none() {
+async fn short_partition_delays_frames_without_loss() {
     let mut harness = SimHarness::new(1_000);
-    let (one, mut two) = pair(&mut harness).await;
+    let (one, mut two) = connected_pair(&mut harness).await;
     harness.fabric.partition(ONE, TWO);
-    let cut = Instant::now();
+    let partitioned_at = Instant::now();
     for number in 0..100u8 {
         one.network.notify(TWO, Lane::Urgent, vec![number].into()).unwrap();
     }
-    let call = tokio::spawn(one.network.call(TWO, Lane::Urgent, bytes("late"), patient()));
+    let call = tokio::spawn(one.network.call(TWO, Lane::Urgent, bytes("late"), test_deadline()));
     sleep(Duration::from_secs(3)).await;
     assert!(!call.is_finished());
     assert!(one.network.is_connected(TWO) && two.network.is_connected(ONE));
     harness.fabric.heal();
     assert_eq!(call.await.unwrap().unwrap(), bytes("late"));
-    assert!(cut.elapsed() > Duration::from_secs(3));
+    assert!(partitioned_at.elapsed() > Duration::from_secs(3));
     for number in 0..100u8 {
-        let notice = expect(&mut two.seen, |seen| matches!(seen, Seen::Notice(..))).await;
-        assert_eq!(notice, Seen::Notice(ONE, Lane::Urgent, vec![number].into()));
+        let notification =
+            wait_for(&mut two.observed, |observed| matches!(observed, Observed::Notification(..)))
+                .await;
+        assert_eq!(notification, Observed::Notification(ONE, Lane::Urgent, vec![number].into()));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn long_partition_disconnects_without_breaking_tripwires_and_mends() {
+async fn long_partition_disconnects_without_tripwire_and_reconnects_after_heal() {
     let mut harness = SimHarness::new(1_000);
-    let (mut one, mut two) = pair(&mut harness).await;
+    let (mut one, mut two) = connected_pair(&mut harness).await;
     harness.fabric.partition(ONE, TWO);
-    let call = one.network.call(TWO, Lane::Urgent, bytes("lost"), patient());
-    assert_eq!(first_event(&mut one).await, PeerEvent::Disconnected(TWO));
-    assert_eq!(first_event(&mut two).await, PeerEvent::Disconnected(ONE));
-    assert!(matches!(call.await, Err(CallError::Lost(TWO))));
-    let notice = one.network.notify(TWO, Lane::Urgent, bytes("no"));
-    assert_eq!(notice, Err(NotifyError::NotConnected(TWO)));
+    let call = one.network.call(TWO, Lane::Urgent, bytes("lost"), test_deadline());
+    assert_eq!(next_peer_event(&mut one).await, PeerEvent::Disconnected(TWO));
+    assert_eq!(next_peer_event(&mut two).await, PeerEvent::Disconnected(ONE));
+    assert!(matches!(call.await, Err(CallError::ConnectionLost(TWO))));
+    let notification = one.network.notify(TWO, Lane::Urgent, bytes("no"));
+    assert_eq!(notification, Err(NotifyError::NotConnected(TWO)));
     harness.fabric.heal();
-    assert_eq!(first_event(&mut one).await, PeerEvent::Connected(TWO));
-    assert_eq!(first_event(&mut two).await, PeerEvent::Connected(ONE));
-    one.network.call(TWO, Lane::Urgent, bytes("again"), patient()).await.unwrap();
+    assert_eq!(next_peer_event(&mut one).await, PeerEvent::Connected(TWO));
+    assert_eq!(next_peer_event(&mut two).await, PeerEvent::Connected(ONE));
+    one.network.call(TWO, Lane::Urgent, bytes("again"), test_deadline()).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_way_partition_lets_the_other_way_pass() {
+async fn one_way_partition_allows_reverse_traffic() {
     let mut harness = SimHarness::new(1_000);
-    let (mut one, mut two) = pair(&mut harness).await;
+    let (mut one, mut two) = connected_pair(&mut harness).await;
     harness.fabric.partition_one_way(ONE, TWO);
     two.network.notify(ONE, Lane::Urgent, bytes("passes")).unwrap();
-    expect(&mut one.seen, |seen| *seen == Seen::Notice(TWO, Lane::Urgent, bytes("passes"))).await;
+    wait_for(&mut one.observed, |observed| {
+        *observed == Observed::Notification(TWO, Lane::Urgent, bytes("passes"))
+    })
+    .await;
     one.network.notify(TWO, Lane::Urgent, bytes("stays")).unwrap();
     // Node 2 hears nothing and gives up first; node 1 hears nothing from then on.
-    assert_eq!(first_event(&mut two).await, PeerEvent::Disconnected(ONE));
+    assert_eq!(next_peer_event(&mut two).await, PeerEvent::Disconnected(ONE));
     assert!(one.network.is_connected(TWO));
-    assert_eq!(first_event(&mut one).await, PeerEvent::Disconnected(TWO));
-    assert!(two.seen.try_recv().is_err());
+    assert_eq!(next_peer_event(&mut one).await, PeerEvent::Disconnected(TWO));
+    assert!(two.observed.try_recv().is_err());
 }
 
 #[tokio::test(start_paused = true)]
-async fn crash_breaks_tripwires_ends_calls_and_drops_what_was_served() {
+async fn crash_breaks_tripwires_and_cancels_calls() {
     let mut harness = SimHarness::new(1_000);
-    let (mut one, mut two) = pair(&mut harness).await;
-    let lost = one.network.call(TWO, Lane::Urgent, bytes("wait"), patient());
-    let own = two.network.call(ONE, Lane::Urgent, bytes("wait"), patient());
-    expect(&mut two.seen, |seen| matches!(seen, Seen::Call(..))).await;
-    let crashed = Instant::now();
+    let (mut one, mut two) = connected_pair(&mut harness).await;
+    let lost = one.network.call(TWO, Lane::Urgent, bytes("wait"), test_deadline());
+    let outbound = two.network.call(ONE, Lane::Urgent, bytes("wait"), test_deadline());
+    wait_for(&mut two.observed, |observed| matches!(observed, Observed::Call(..))).await;
+    let crashed_at = Instant::now();
     harness.fabric.crash(TWO);
-    assert_eq!(first_event(&mut one).await, PeerEvent::TripwireBroken(TWO));
-    assert_eq!(first_event(&mut one).await, PeerEvent::Disconnected(TWO));
-    assert!(crashed.elapsed() < Duration::from_secs(1));
-    assert!(matches!(lost.await, Err(CallError::Lost(TWO))));
-    assert!(matches!(own.await, Err(CallError::Lost(ONE))));
-    expect(&mut two.seen, |seen| *seen == Seen::Dropped(bytes("wait"))).await;
-    let dead = two.network.call(ONE, Lane::Urgent, bytes("dead"), patient()).await;
+    assert_eq!(next_peer_event(&mut one).await, PeerEvent::TripwireBroken(TWO));
+    assert_eq!(next_peer_event(&mut one).await, PeerEvent::Disconnected(TWO));
+    assert!(crashed_at.elapsed() < Duration::from_secs(1));
+    assert!(matches!(lost.await, Err(CallError::ConnectionLost(TWO))));
+    assert!(matches!(outbound.await, Err(CallError::ConnectionLost(ONE))));
+    wait_for(&mut two.observed, |observed| *observed == Observed::Dropped(bytes("wait"))).await;
+    let dead = two.network.call(ONE, Lane::Urgent, bytes("dead"), test_deadline()).await;
     assert!(matches!(dead, Err(CallError::NotConnected(ONE))));
 
-    let mut again = harness.node(2, &[1]);
-    assert_eq!(first_event(&mut one).await, PeerEvent::Connected(TWO));
-    assert_eq!(first_event(&mut again).await, PeerEvent::Connected(ONE));
+    let mut restarted = harness.start_node(2, &[1]);
+    assert_eq!(next_peer_event(&mut one).await, PeerEvent::Connected(TWO));
+    assert_eq!(next_peer_event(&mut restarted).await, PeerEvent::Connected(ONE));
     // The former life stays dead, and its end does not touch the new one.
     two.network.shutdown().await;
     two.network.set_peers(Vec::new());
-    again.network.call(ONE, Lane::Urgent, bytes("alive"), patient()).await.unwrap();
+    restarted.network.call(ONE, Lane::Urgent, bytes("alive"), test_deadline()).await.unwrap();
     assert!(!two.network.is_connected(ONE));
 }
 
 #[tokio::test(start_paused = true)]
-async fn crash_behind_a_partition_breaks_no_tripwire() {
+async fn crash_behind_partition_does_not_break_tripwire() {
     let mut harness = SimHarness::new(1_000);
-    let (mut one, _two) = pair(&mut harness).await;
+    let (mut one, _two) = connected_pair(&mut harness).await;
     harness.fabric.isolate(TWO);
     harness.fabric.crash(TWO);
-    let again = harness.node(2, &[1]);
-    assert_eq!(first_event(&mut one).await, PeerEvent::Disconnected(TWO));
+    let restarted = harness.start_node(2, &[1]);
+    assert_eq!(next_peer_event(&mut one).await, PeerEvent::Disconnected(TWO));
     sleep(Duration::from_secs(20)).await;
-    assert!(one.seen.try_recv().is_err(), "isolation outlives the process");
+    assert!(one.observed.try_recv().is_err(), "isolation outlives the process");
     harness.fabric.heal();
-    assert_eq!(first_event(&mut one).await, PeerEvent::Connected(TWO));
-    drop(again);
+    assert_eq!(next_peer_event(&mut one).await, PeerEvent::Connected(TWO));
+    drop(restarted);
 }
 
 #[tokio::test(start_paused = true)]
-async fn lane_is_full_at_its_limit_and_has_room_again() {
-    let config = SimConfig { lane_frames_max: 10, ..SimConfig::default() };
+async fn full_lane_rejects_frames_until_drained() {
+    let config = SimConfig { max_lane_frames: 10, ..SimConfig::default() };
     let mut harness = SimHarness { fabric: SimFabric::with_config(1, config) };
-    let (one, mut two) = pair(&mut harness).await;
+    let (one, mut two) = connected_pair(&mut harness).await;
     harness.fabric.partition(ONE, TWO);
     for _ in 0..10 {
         one.network.notify(TWO, Lane::Urgent, bytes("fits")).unwrap();
     }
-    let notice = one.network.notify(TWO, Lane::Urgent, bytes("too many"));
-    assert_eq!(notice, Err(NotifyError::Overloaded(TWO)));
-    let call = one.network.call(TWO, Lane::Urgent, bytes("too many"), patient()).await;
+    let notification = one.network.notify(TWO, Lane::Urgent, bytes("too many"));
+    assert_eq!(notification, Err(NotifyError::Overloaded(TWO)));
+    let call = one.network.call(TWO, Lane::Urgent, bytes("too many"), test_deadline()).await;
     assert!(matches!(call, Err(CallError::Overloaded(TWO))));
     one.network.notify(TWO, Lane::Shared(0), bytes("other lane")).unwrap();
     harness.fabric.heal_between(ONE, TWO);
     for _ in 0..11 {
-        expect(&mut two.seen, |seen| matches!(seen, Seen::Notice(..))).await;
+        wait_for(&mut two.observed, |observed| matches!(observed, Observed::Notification(..)))
+            .await;
     }
-    one.network.call(TWO, Lane::Urgent, bytes("room"), patient()).await.unwrap();
+    one.network.call(TWO, Lane::Urgent, bytes("room"), test_deadline()).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn lost_packets_delay_and_keep_the_order() {
+async fn packet_loss_delays_frames_and_preserves_order() {
     let mut harness = SimHarness::new(1_000);
-    let (one, mut two) = pair(&mut harness).await;
+    let (one, mut two) = connected_pair(&mut harness).await;
     harness.fabric.reconfigure(|config| config.loss_probability = 0.5);
-    let begin = Instant::now();
+    let start = Instant::now();
     for number in 0..200u8 {
         one.network.notify(TWO, Lane::Bulk, vec![number].into()).unwrap();
     }
     for number in 0..200u8 {
-        let notice = expect(&mut two.seen, |seen| matches!(seen, Seen::Notice(..))).await;
-        assert_eq!(notice, Seen::Notice(ONE, Lane::Bulk, vec![number].into()));
+        let notification =
+            wait_for(&mut two.observed, |observed| matches!(observed, Observed::Notification(..)))
+                .await;
+        assert_eq!(notification, Observed::Notification(ONE, Lane::Bulk, vec![number].into()));
     }
-    assert!(begin.elapsed() > SimConfig::default().retransmit_after);
+    assert!(start.elapsed() > SimConfig::default().retransmit_timeout);
 }
 
 /// Three nodes, random traffic, random faults: what every node saw, and the fabric's trace.
-async fn storm(seed: u64) -> (Vec<Vec<String>>, u64) {
+async fn run_random_faults(seed: u64) -> (Vec<Vec<String>>, u64) {
     let mut harness = SimHarness { fabric: SimFabric::new(seed) };
     let mut rng = StdRng::seed_from_u64(seed);
     let ids = [1, 2, 3];
-    let mut nodes: Vec<Node> = ids.iter().map(|&id| harness.node(id, &ids)).collect();
+    let mut nodes: Vec<TestNode> = ids.iter().map(|&id| harness.start_node(id, &ids)).collect();
     let mut logs = vec![Vec::new(); ids.len()];
     let mut calls = Vec::new();
     for step in 0..300u32 {
@@ -181,7 +189,8 @@ async fn storm(seed: u64) -> (Vec<Vec<String>>, u64) {
             4..=6 => harness.fabric.heal(),
             7 => {
                 harness.fabric.crash(nodes[from].id);
-                let mut dead = std::mem::replace(&mut nodes[from], harness.node(ids[from], &ids));
+                let mut dead =
+                    std::mem::replace(&mut nodes[from], harness.start_node(ids[from], &ids));
                 drain(&mut dead, &mut logs[from]);
                 logs[from].push(CRASHED.to_owned());
             }
@@ -206,29 +215,30 @@ async fn storm(seed: u64) -> (Vec<Vec<String>>, u64) {
     for (node, log) in nodes.iter_mut().zip(&mut logs) {
         drain(node, log);
     }
-    (logs, harness.fabric.trace())
+    (logs, harness.fabric.trace_hash())
 }
 
-fn drain(node: &mut Node, log: &mut Vec<String>) {
-    while let Ok(seen) = node.seen.try_recv() {
-        log.push(format!("{seen:?}"));
+fn drain(node: &mut TestNode, log: &mut Vec<String>) {
+    while let Ok(observed) = node.observed.try_recv() {
+        log.push(format!("{observed:?}"));
     }
 }
 
-fn storm_in_its_own_runtime(seed: u64) -> (Vec<Vec<String>>, u64) {
+fn run_random_faults_in_new_runtime(seed: u64) -> (Vec<Vec<String>>, u64) {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
         .build()
         .unwrap();
-    runtime.block_on(storm(seed))
+    runtime.block_on(run_random_faults(seed))
 }
 
 #[test]
-fn same_seed_gives_the_same_run_and_another_seed_another() {
+fn run_is_determined_by_seed() {
     let mut traces = Vec::new();
     for seed in 0..20 {
-        let (first, second) = (storm_in_its_own_runtime(seed), storm_in_its_own_runtime(seed));
+        let (first, second) =
+            (run_random_faults_in_new_runtime(seed), run_random_faults_in_new_runtime(seed));
         assert_eq!(first, second, "seed {seed}");
         traces.push(first.1);
     }
@@ -238,23 +248,23 @@ fn same_seed_gives_the_same_run_and_another_seed_another() {
 }
 
 #[test]
-fn events_of_a_peer_alternate_in_any_storm() {
+fn connect_and_disconnect_events_alternate_under_random_faults() {
     for seed in 100..160 {
-        let (logs, _) = storm_in_its_own_runtime(seed);
+        let (logs, _) = run_random_faults_in_new_runtime(seed);
         for log in logs {
             for peer in [1, 2, 3] {
                 let connected = format!("Peer(Connected(n{peer}))");
                 let disconnected = format!("Peer(Disconnected(n{peer}))");
-                let mut stands = false;
+                let mut is_connected = false;
                 for line in &log {
                     if line == CRASHED {
-                        stands = false;
+                        is_connected = false;
                     } else if *line == connected {
-                        assert!(!stands, "seed {seed}: {log:?}");
-                        stands = true;
+                        assert!(!is_connected, "seed {seed}: {log:?}");
+                        is_connected = true;
                     } else if *line == disconnected {
-                        assert!(stands, "seed {seed}: {log:?}");
-                        stands = false;
+                        assert!(is_connected, "seed {seed}: {log:?}");
+                        is_connected = false;
                     }
                 }
             }
@@ -263,9 +273,9 @@ fn events_of_a_peer_alternate_in_any_storm() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fabric_ends_its_task_when_all_is_dropped() {
+async fn event_loop_exits_when_last_handle_is_dropped() {
     let fabric = SimFabric::new(3);
-    let network: Arc<dyn Network> = fabric.node(ONE);
+    let network: Arc<dyn Network> = fabric.start_node(ONE);
     let metrics = tokio::runtime::Handle::current().metrics();
     assert_eq!(metrics.num_alive_tasks(), 1);
     drop((fabric, network));
@@ -274,9 +284,9 @@ async fn fabric_ends_its_task_when_all_is_dropped() {
 }
 
 /// A handler that owns its network and uses it while it is dropped.
-struct Owner(std::sync::OnceLock<Arc<dyn Network>>);
+struct NetworkOwner(std::sync::OnceLock<Arc<dyn Network>>);
 
-impl heliograph_transport::Handler for Owner {
+impl heliograph_transport::Handler for NetworkOwner {
     fn call(
         self: Arc<Self>,
         _from: NodeId,
@@ -289,10 +299,10 @@ impl heliograph_transport::Handler for Owner {
 
     fn notify(&self, _from: NodeId, _lane: Lane, _payload: Bytes) {}
 
-    fn peer(&self, _event: PeerEvent) {}
+    fn on_peer_event(&self, _event: PeerEvent) {}
 }
 
-impl Drop for Owner {
+impl Drop for NetworkOwner {
     fn drop(&mut self) {
         if let Some(network) = self.0.get() {
             assert!(!network.is_connected(TWO));
@@ -301,15 +311,15 @@ impl Drop for Owner {
 }
 
 #[tokio::test(start_paused = true)]
-async fn crash_lets_go_of_a_handler_that_owns_its_network() {
+async fn crash_releases_handler_that_owns_its_network() {
     let fabric = SimFabric::new(4);
-    let network: Arc<dyn Network> = fabric.node(ONE);
-    let owner = Arc::new(Owner(std::sync::OnceLock::new()));
+    let network: Arc<dyn Network> = fabric.start_node(ONE);
+    let owner = Arc::new(NetworkOwner(std::sync::OnceLock::new()));
     assert!(owner.0.set(Arc::clone(&network)).is_ok());
-    let watched = Arc::downgrade(&owner);
+    let weak = Arc::downgrade(&owner);
     network.serve(owner);
     drop(network);
-    assert!(watched.upgrade().is_some());
+    assert!(weak.upgrade().is_some());
     fabric.crash(ONE);
-    assert!(watched.upgrade().is_none());
+    assert!(weak.upgrade().is_none());
 }

@@ -7,7 +7,7 @@ pub mod harness;
 pub mod raw;
 
 pub use self::{
-    handler::{Seen, TestHandler, expect},
+    handler::{Observed, TestHandler, wait_for},
     harness::{Harness, QuicHarness, SimHarness},
 };
 
@@ -16,9 +16,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long anything may take in a test. Far above what it takes: reached only in failure.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A deadline that is not the point of the test.
-pub fn patient() -> Instant {
-    Instant::now() + PATIENCE
+pub fn test_deadline() -> Instant {
+    Instant::now() + TEST_TIMEOUT
 }

@@ -9,29 +9,29 @@ use std::{
 };
 
 use crate::support::{
-    Harness, QuicHarness, Seen, TestHandler, expect,
-    harness::{CLUSTER, Node},
-    patient,
+    Harness, Observed, QuicHarness, TestHandler,
+    harness::{CLUSTER, TestNode},
+    test_deadline, wait_for,
 };
 use bytes::Bytes;
 use heliograph_transport::{
-    Announcement, CallError, Identity, Lane, Limits, Network, NodeId, PeerEvent, QuicConfig,
+    CallError, Capabilities, Identity, Lane, Network, NodeId, PeerEvent, QuicConfig, QuicLimits,
     QuicNetwork, identity::node_dns_name,
 };
 use tokio::time::Instant;
 
 /// The id of the node in the child process, and where its peer is: set by the parent.
-const NODE: &str = "TRIPWIRE_NODE";
-const PEER: &str = "TRIPWIRE_PEER";
-const PEM: &str = "TRIPWIRE_PEM";
+const NODE_ENV: &str = "TRIPWIRE_NODE";
+const PEER_ENV: &str = "TRIPWIRE_PEER";
+const PEM_ENV: &str = "TRIPWIRE_PEM";
 
 /// Far above the milliseconds it takes, far below QUIC's idle timeout of 5 s.
-const SOON: Duration = Duration::from_secs(2);
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Kills the child also when the test fails.
-struct Process(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Process {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         // It may be dead already.
         let _ = self.0.kill();
@@ -40,14 +40,14 @@ impl Drop for Process {
 }
 
 /// Starts node `id` in a process of its own; the port it listens on.
-fn spawn(id: u16, peer: &Node, harness: &QuicHarness) -> (Process, u16) {
+fn spawn_node(id: u16, peer: &TestNode, harness: &QuicHarness) -> (KillOnDrop, u16) {
     let names = vec![node_dns_name(NodeId(id), CLUSTER)];
-    let pem = harness.authority().named_pem(names).join("|");
+    let pem = harness.ca().issue_pem(names).join("|");
     let mut child = Command::new(env::current_exe().unwrap())
         .args(["--exact", "tripwire::node_in_a_child_process", "--ignored", "--nocapture"])
-        .env(NODE, id.to_string())
-        .env(PEER, format!("{} {}", peer.id, harness.address(peer.id)))
-        .env(PEM, pem)
+        .env(NODE_ENV, id.to_string())
+        .env(PEER_ENV, format!("{} {}", peer.id, harness.address(peer.id)))
+        .env(PEM_ENV, pem)
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
@@ -56,50 +56,55 @@ fn spawn(id: u16, peer: &Node, harness: &QuicHarness) -> (Process, u16) {
         .map_while(Result::ok)
         .find_map(|line| line.split_once("port=").map(|(_, port)| port.parse().unwrap()))
         .expect("the child says its port");
-    (Process(child), port)
+    (KillOnDrop(child), port)
 }
 
-async fn killed_process_is_missed(parent: u16, child: u16) {
+async fn assert_kill_is_detected(parent: u16, child: u16) {
     let mut harness = QuicHarness::new(10);
-    let mut node = harness.node(parent, &[]);
-    let (mut process, port) = spawn(child, &node, &harness);
+    let mut node = harness.start_node(parent, &[]);
+    let (mut process, port) = spawn_node(child, &node, &harness);
     node.network.set_peers(vec![(NodeId(child), format!("127.0.0.1:{port}"))]);
-    node.event(PeerEvent::Connected(NodeId(child))).await;
+    node.wait_for_event(PeerEvent::Connected(NodeId(child))).await;
     // Its answer shows that both sides stand.
-    let call = |word: &'static str| {
-        let request = Bytes::from_static(word.as_bytes());
-        node.network.call(NodeId(child), Lane::Urgent, request, patient())
+    let call = |payload: &'static str| {
+        let request = Bytes::from_static(payload.as_bytes());
+        node.network.call(NodeId(child), Lane::Urgent, request, test_deadline())
     };
     call("ping").await.unwrap();
-    let under_way = tokio::spawn(call("wait"));
+    let in_flight = tokio::spawn(call("wait"));
 
     process.0.kill().unwrap();
-    let killed = Instant::now();
+    let killed_at = Instant::now();
     for event in [PeerEvent::TripwireBroken(NodeId(child)), PeerEvent::Disconnected(NodeId(child))]
     {
-        let seen = expect(&mut node.seen, |seen| matches!(seen, Seen::Peer(_))).await;
-        assert_eq!(seen, Seen::Peer(event));
-        assert!(killed.elapsed() < SOON, "{event:?} after {:?}", killed.elapsed());
+        let observed =
+            wait_for(&mut node.observed, |observed| matches!(observed, Observed::Peer(_))).await;
+        assert_eq!(observed, Observed::Peer(event));
+        assert!(
+            killed_at.elapsed() < DETECTION_TIMEOUT,
+            "{event:?} after {:?}",
+            killed_at.elapsed()
+        );
     }
-    assert!(matches!(under_way.await.unwrap(), Err(CallError::Lost(_))));
-    assert!(killed.elapsed() < SOON);
+    assert!(matches!(in_flight.await.unwrap(), Err(CallError::ConnectionLost(_))));
+    assert!(killed_at.elapsed() < DETECTION_TIMEOUT);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn killed_process_is_missed_by_the_side_that_dialled() {
-    killed_process_is_missed(1, 2).await;
+async fn dialer_detects_killed_process() {
+    assert_kill_is_detected(1, 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn killed_process_is_missed_by_the_side_that_accepted() {
-    killed_process_is_missed(2, 1).await;
+async fn acceptor_detects_killed_process() {
+    assert_kill_is_detected(2, 1).await;
 }
 
 #[tokio::test]
 #[ignore = "not a test: the tests above run it as their victim"]
 async fn node_in_a_child_process() {
-    let Ok(id) = env::var(NODE) else { return };
-    let pem = env::var(PEM).unwrap();
+    let Ok(id) = env::var(NODE_ENV) else { return };
+    let pem = env::var(PEM_ENV).unwrap();
     let [chain, key, roots]: [&str; 3] = pem.split('|').collect::<Vec<_>>().try_into().unwrap();
     let network = QuicNetwork::bind(QuicConfig {
         node: NodeId(id.parse().unwrap()),
@@ -107,20 +112,20 @@ async fn node_in_a_child_process() {
         incarnation: 1,
         listen: "127.0.0.1:0".parse().unwrap(),
         identity: Identity::from_pem(chain.as_bytes(), key.as_bytes(), roots.as_bytes()).unwrap(),
-        limits: Limits::default(),
-        announced: Announcement::new(u64::from(std::process::id()), 0),
+        limits: QuicLimits::default(),
+        capabilities: Capabilities::new(u64::from(std::process::id()), 0),
     })
     .unwrap();
-    let (handler, mut seen) = TestHandler::new();
+    let (handler, mut observed) = TestHandler::new();
     network.serve(Arc::clone(&handler) as _);
-    let peer = env::var(PEER).unwrap();
+    let peer = env::var(PEER_ENV).unwrap();
     let (peer, address) = peer.split_once(' ').unwrap();
     network.set_peers(vec![(NodeId(peer.parse().unwrap()), address.to_owned())]);
     println!("\nport={}", network.local_addr().port());
     std::io::stdout().flush().unwrap();
     // Until it is killed, or orphaned: then its peer's tripwire ends it.
-    while let Some(seen) = seen.recv().await {
-        if matches!(seen, Seen::Peer(PeerEvent::TripwireBroken(_))) {
+    while let Some(observed) = observed.recv().await {
+        if matches!(observed, Observed::Peer(PeerEvent::TripwireBroken(_))) {
             return;
         }
     }

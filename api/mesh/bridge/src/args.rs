@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Parser, builder::BoolishValueParser};
 
-use crate::{radio::Port, relay::Address};
+use crate::{radio::RadioPort, relay::RelayUrl};
 
 /// Carries what a Meshtastic radio says over its cable to a Heliograph relay, and back.
 ///
@@ -19,7 +19,7 @@ use crate::{radio::Port, relay::Address};
 pub struct Args {
     /// Where the radio is: a serial port, or the address of one with a network, whose port is 4403
     #[arg(long, value_name = "PORT", env = "HELIOGRAPH_RADIO")]
-    pub(crate) radio: Port,
+    pub(crate) radio: RadioPort,
     /// A node of the relay, e.g. wss://relay.example.org; several, separated by commas, are tried one after the other
     #[arg(
         long,
@@ -28,7 +28,7 @@ pub struct Args {
         value_delimiter = ',',
         required = true
     )]
-    pub(crate) relay: Vec<Address>,
+    pub(crate) relay: Vec<RelayUrl>,
     /// A file with the password that `heliograph mesh gateway add` gave
     #[arg(long, value_name = "FILE", env = "HELIOGRAPH_PASSWORD_FILE")]
     pub(crate) password_file: PathBuf,
@@ -62,7 +62,7 @@ pub struct Args {
 mod tests {
     use super::*;
 
-    const LINE: [&str; 5] = [
+    const ARGV: [&str; 5] = [
         "heliograph-bridge",
         "--radio=/dev/ttyUSB0",
         "--relay=wss://a,ws://b",
@@ -71,28 +71,28 @@ mod tests {
     ];
 
     #[test]
-    fn several_relays_are_named_at_once() {
-        let args = Args::try_parse_from(&LINE[..4]).unwrap();
-        let relays: Vec<_> = args.relay.iter().map(Address::to_string).collect();
+    fn relay_flag_accepts_comma_separated_urls() {
+        let args = Args::try_parse_from(&ARGV[..4]).unwrap();
+        let relays: Vec<_> = args.relay.iter().map(RelayUrl::to_string).collect();
         assert_eq!(relays, ["wss://a/mqtt", "ws://b/mqtt"]);
     }
 
     #[test]
-    fn nothing_is_in_clear_unless_somebody_says_so() {
-        assert!(!Args::try_parse_from(&LINE[..4]).unwrap().in_clear);
-        let mut line = LINE;
-        line[4] = "--in-clear";
-        assert!(Args::try_parse_from(line).unwrap().in_clear);
+    fn plaintext_mode_is_off_by_default() {
+        assert!(!Args::try_parse_from(&ARGV[..4]).unwrap().in_clear);
+        let mut argv = ARGV;
+        argv[4] = "--in-clear";
+        assert!(Args::try_parse_from(argv).unwrap().in_clear);
     }
 
     #[test]
-    fn a_wrong_line_says_what_is_right() {
-        let error = |line: &[&str]| Args::try_parse_from(line).unwrap_err().to_string();
-        assert!(error(&["heliograph-bridge"]).contains("--radio <PORT>"));
-        let mut line = LINE;
-        line[4] = "--relay=mqtt://a";
-        assert!(error(&line).contains("a relay is named like wss://relay.example.org"));
-        line[4] = "--backlog-mib=0";
-        assert!(error(&line).contains("1..=64"));
+    fn invalid_arguments_produce_helpful_errors() {
+        let parse_error = |argv: &[&str]| Args::try_parse_from(argv).unwrap_err().to_string();
+        assert!(parse_error(&["heliograph-bridge"]).contains("--radio <PORT>"));
+        let mut argv = ARGV;
+        argv[4] = "--relay=mqtt://a";
+        assert!(parse_error(&argv).contains("a relay is named like wss://relay.example.org"));
+        argv[4] = "--backlog-mib=0";
+        assert!(parse_error(&argv).contains("1..=64"));
     }
 }

@@ -5,41 +5,41 @@ use std::{fmt::Display, time::Duration};
 use tokio::time::Instant;
 
 /// Between two lines that say the same.
-const SAY_AGAIN_AFTER: Duration = Duration::from_secs(60 * 60);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
 /// See the module.
 #[derive(Default)]
-pub(crate) struct Complaint {
-    said: Option<(String, Instant)>,
-    left_out: u64,
+pub(crate) struct ThrottledLog {
+    last: Option<(String, Instant)>,
+    suppressed: u64,
 }
 
-impl Complaint {
+impl ThrottledLog {
     /// Logs what is wrong, unless it was the same before.
-    pub(crate) fn tell(&mut self, what: impl Display) {
-        if let Some((what, left_out)) = self.weigh(what.to_string(), Instant::now()) {
-            match left_out {
-                0 => tracing::warn!("{what}"),
-                _ => tracing::warn!(left_out, "{what}"),
+    pub(crate) fn warn(&mut self, message: impl Display) {
+        if let Some((message, suppressed)) = self.throttle(message.to_string(), Instant::now()) {
+            match suppressed {
+                0 => tracing::warn!("{message}"),
+                _ => tracing::warn!(suppressed, "{message}"),
             }
         }
     }
 
     /// What to log, with the number of lines that were left out since the last one.
-    fn weigh(&mut self, what: String, now: Instant) -> Option<(String, u64)> {
-        if let Some((said, at)) = &self.said
-            && *said == what
-            && now < *at + SAY_AGAIN_AFTER
+    fn throttle(&mut self, message: String, now: Instant) -> Option<(String, u64)> {
+        if let Some((last_message, logged_at)) = &self.last
+            && *last_message == message
+            && now < *logged_at + REPEAT_INTERVAL
         {
-            self.left_out += 1;
+            self.suppressed += 1;
             return None;
         }
-        self.said = Some((what.clone(), now));
-        Some((what, std::mem::take(&mut self.left_out)))
+        self.last = Some((message.clone(), now));
+        Some((message, std::mem::take(&mut self.suppressed)))
     }
 
     /// All is well again: the next one is news.
-    pub(crate) fn is_over(&mut self) {
+    pub(crate) fn reset(&mut self) {
         *self = Self::default();
     }
 }
@@ -49,15 +49,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_is_said_once_an_hour() {
-        let mut complaint = Complaint::default();
+    fn repeated_message_is_logged_once_per_hour() {
+        let mut log = ThrottledLog::default();
         let now = Instant::now();
-        let mut weigh =
-            |what: &str, now| complaint.weigh(what.into(), now).map(|(_, left_out)| left_out);
-        assert_eq!([weigh("a", now), weigh("a", now), weigh("a", now)], [Some(0), None, None]);
-        assert_eq!(weigh("a", now + SAY_AGAIN_AFTER), Some(2));
-        assert_eq!(weigh("b", now + SAY_AGAIN_AFTER), Some(0));
-        complaint.is_over();
-        assert_eq!(complaint.weigh("b".into(), now), Some(("b".into(), 0)));
+        let mut throttle = |message: &str, now| {
+            log.throttle(message.into(), now).map(|(_, suppressed)| suppressed)
+        };
+        assert_eq!(
+            [throttle("a", now), throttle("a", now), throttle("a", now)],
+            [Some(0), None, None]
+        );
+        assert_eq!(throttle("a", now + REPEAT_INTERVAL), Some(2));
+        assert_eq!(throttle("b", now + REPEAT_INTERVAL), Some(0));
+        log.reset();
+        assert_eq!(log.throttle("b".into(), now), Some(("b".into(), 0)));
     }
 }

@@ -21,14 +21,14 @@ mod texts;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use args::Args;
-pub use bridge::{Error, run};
-pub use relay::AuthorityError;
+pub use bridge::{BridgeError, run};
+pub use relay::CaFileError;
 
 /// What carries bytes both ways.
 pub(crate) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
-fn random() -> u32 {
+fn random_u32() -> u32 {
     getrandom::u32().expect("the operating system gives randomness")
 }

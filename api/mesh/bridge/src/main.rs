@@ -7,13 +7,13 @@ use std::{
 };
 
 use clap::Parser as _;
-use heliograph_bridge::{Args, Error, run};
+use heliograph_bridge::{Args, BridgeError, run};
 use tokio::signal::unix::{SignalKind, signal};
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    log();
-    match bridge(args) {
+    init_logging();
+    match run_bridge(args) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!("{error}");
@@ -22,30 +22,30 @@ fn main() -> ExitCode {
     }
 }
 
-fn bridge(args: Args) -> Result<(), Error> {
+fn run_bridge(args: Args) -> Result<(), BridgeError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let outcome = runtime.block_on(async {
+    let result = runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
-        let told_to_end = async move {
+        let shutdown = async move {
             tokio::select! {
                 biased; // either will do
                 _ = terminate.recv() => {}
                 _ = interrupt.recv() => {}
             }
         };
-        run(args, told_to_end).await
+        run(args, shutdown).await
     });
     // Whoever still waits for the name of a relay waits for nothing.
     runtime.shutdown_background();
-    outcome
+    result
 }
 
 /// Lines for people or for the journal, which has the time of each itself.
-fn log() {
-    let lines = tracing_subscriber::fmt().with_writer(io::stderr).with_target(false);
+fn init_logging() {
+    let subscriber = tracing_subscriber::fmt().with_writer(io::stderr).with_target(false);
     match env::var_os("JOURNAL_STREAM") {
-        Some(_) => lines.with_ansi(false).without_time().init(),
-        None => lines.with_ansi(io::stderr().is_terminal()).init(),
+        Some(_) => subscriber.with_ansi(false).without_time().init(),
+        None => subscriber.with_ansi(io::stderr().is_terminal()).init(),
     }
 }

@@ -3,43 +3,51 @@
 use std::time::Duration;
 
 use heliograph_mesh_wire::{
-    Channel, Data, NodeNumber, Outgoing, Packet, Payload, RoutingError, SecretKey, User,
-    stream::{Frames, FromRadio, Published, SETTINGS_ONLY, Tells, ToRadio, Told, frame},
+    Channel, Data, NodeNum, Packet, PacketBuilder, Payload, RoutingError, SecretKey, User,
+    stream::{
+        CONFIG_ONLY_ID, FrameDecoder, FromRadio, FromRadioPayload, MqttProxyMessage, ToRadio,
+        ToRadioPayload, encode_frame,
+    },
 };
 
-use crate::{Config, Event, Radio, Seed};
+use crate::{RadioSim, RadioSimConfig, RadioSimEvent, Seed};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-struct Application {
-    radio: Radio,
-    frames: Frames,
+struct TestApp {
+    radio: RadioSim,
+    decoder: FrameDecoder,
     now: Duration,
 }
 
-impl Application {
+impl TestApp {
     /// At the first of two radios that know each other.
     fn new(ignores_mqtt: bool) -> Self {
-        let config = Config { nodes: 2, is_by_proxy: true, ignores_mqtt, ..Config::default() };
-        let radio = Radio::new(config, &Seed { identity: [7; 32], run: [8; 32] }).unwrap();
-        let mut application = Self { radio, frames: Frames::default(), now: Duration::ZERO };
-        application.radio.connected(Duration::ZERO);
-        application.says(Told::WantSettings(SETTINGS_ONLY));
-        application.hears(10 * SECOND);
-        application.radio.events();
-        application
+        let config = RadioSimConfig {
+            nodes: 2,
+            proxy_enabled: true,
+            ignores_mqtt,
+            ..RadioSimConfig::default()
+        };
+        let radio = RadioSim::new(config, &Seed { identity: [7; 32], run: [8; 32] }).unwrap();
+        let mut app = Self { radio, decoder: FrameDecoder::default(), now: Duration::ZERO };
+        app.radio.on_connected(Duration::ZERO);
+        app.send(ToRadioPayload::WantConfig(CONFIG_ONLY_ID));
+        app.advance(10 * SECOND);
+        app.radio.events();
+        app
     }
 
-    fn numbers(&self) -> [NodeNumber; 2] {
-        let numbers: Vec<_> = self.radio.numbers().collect();
+    fn numbers(&self) -> [NodeNum; 2] {
+        let numbers: Vec<_> = self.radio.node_numbers().collect();
         numbers.try_into().unwrap()
     }
 
-    fn says(&mut self, told: Told) {
-        self.radio.read(&frame(&ToRadio { told: Some(told) }));
+    fn send(&mut self, payload: ToRadioPayload) {
+        self.radio.handle_input(&encode_frame(&ToRadio { payload: Some(payload) }));
     }
 
-    fn orders(&mut self, to: NodeNumber, id: u32, text: &str) {
+    fn send_text(&mut self, to: NodeNum, id: u32, text: &str) {
         let payload = Some(Payload::Decoded(Data::text(text)));
         let from = self.numbers()[0].0;
         let packet = Packet {
@@ -51,15 +59,15 @@ impl Application {
             payload,
             ..Packet::default()
         };
-        self.says(Told::Packet(packet));
+        self.send(ToRadioPayload::Packet(packet));
     }
 
     /// Lets time go by, and tells what the radio says of packets within it.
-    fn hears(&mut self, time: Duration) -> Vec<Tells> {
-        let end = self.now + time;
+    fn advance(&mut self, duration: Duration) -> Vec<FromRadioPayload> {
+        let end = self.now + duration;
         loop {
-            self.radio.turn(self.now);
-            self.frames.feed(&self.radio.written());
+            self.radio.tick(self.now);
+            self.decoder.feed(&self.radio.take_output());
             let next = self.radio.deadline();
             if next > end {
                 break;
@@ -67,24 +75,30 @@ impl Application {
             self.now = next;
         }
         self.now = end;
-        let messages = std::iter::from_fn(|| self.frames.message::<FromRadio>());
-        let tells = messages.filter_map(|message| message.tells);
-        tells.filter(|tells| matches!(tells, Tells::Packet(_) | Tells::Queue(_))).collect()
+        let messages = std::iter::from_fn(|| self.decoder.next_message::<FromRadio>());
+        let payload = messages.filter_map(|message| message.payload);
+        payload
+            .filter(|payload| {
+                matches!(payload, FromRadioPayload::Packet(_) | FromRadioPayload::QueueStatus(_))
+            })
+            .collect()
     }
 
     /// What the radio answers at once: whether it took a packet, and who told what became of which.
-    fn answers(&mut self, time: Duration) -> Vec<(NodeNumber, u32, i32)> {
+    fn collect_results(&mut self, duration: Duration) -> Vec<(NodeNum, u32, i32)> {
         let own = self.numbers()[0];
-        let answers = self.hears(time).into_iter().filter_map(|tells| match tells {
-            Tells::Queue(queue) => Some((NodeNumber(0), queue.packet_id, queue.error)),
-            Tells::Packet(packet) => {
+        let results = self.advance(duration).into_iter().filter_map(|payload| match payload {
+            FromRadioPayload::QueueStatus(status) => {
+                Some((NodeNum(0), status.packet_id, status.error))
+            }
+            FromRadioPayload::Packet(packet) => {
                 assert_eq!(packet.recipient(), own);
-                let (id, error) = decoded(&packet).as_outcome()?;
-                Some((packet.writer(), id, error))
+                let (id, error) = decoded(&packet).as_routing()?;
+                Some((packet.sender(), id, error))
             }
             _ => None,
         });
-        answers.collect()
+        results.collect()
     }
 }
 
@@ -93,63 +107,78 @@ fn decoded(packet: &Packet) -> &Data {
     data
 }
 
-const QUEUE: NodeNumber = NodeNumber(0);
+const QUEUE_STATUS: NodeNum = NodeNum(0);
 
 #[test]
-fn a_text_goes_out_in_the_radios_own_name_and_is_answered() {
-    let mut application = Application::new(true);
-    let [own, other] = application.numbers();
-    application.orders(other, 77, "Alice [web]: hello");
-    assert_eq!(application.answers(10 * SECOND), [(QUEUE, 77, 0), (other, 77, 0)]);
+fn app_text_is_sent_as_radio_and_reply_is_delivered() {
+    let mut app = TestApp::new(true);
+    let [own, other] = app.numbers();
+    app.send_text(other, 77, "Alice [web]: hello");
+    assert_eq!(app.collect_results(10 * SECOND), [(QUEUE_STATUS, 77, 0), (other, 77, 0)]);
     let name = Some("Radio".to_owned());
-    let text = Event::Text { radio: 1, from: own, name, text: "Alice [web]: hello".into() };
-    assert!(application.radio.events().contains(&text));
+    let text = RadioSimEvent::Text { radio: 1, from: own, name, text: "Alice [web]: hello".into() };
+    assert!(app.radio.events().contains(&text));
 
-    application.radio.write(1, own, "hello Alice", application.now).unwrap();
-    let heard = application.hears(10 * SECOND);
+    app.radio.send_text(1, own, "hello Alice", app.now).unwrap();
+    let received = app.advance(10 * SECOND);
     // The other one acknowledges the acknowledgement as well.
-    let [Tells::Packet(packet), Tells::Packet(_)] = &heard[..] else { panic!("{}", heard.len()) };
-    assert_eq!((packet.writer(), packet.recipient()), (other, own));
+    let [FromRadioPayload::Packet(packet), FromRadioPayload::Packet(_)] = &received[..] else {
+        panic!("{}", received.len())
+    };
+    assert_eq!((packet.sender(), packet.recipient()), (other, own));
     assert_eq!(decoded(packet).as_text(), Some("hello Alice"));
     assert_eq!((packet.rx_rssi, packet.hops(), packet.via_mqtt), (-71, Some(0), false));
 }
 
 #[test]
-fn what_it_does_not_send_is_told_with_the_reason() {
-    let mut application = Application::new(false);
-    let [own, other] = application.numbers();
-    let [unknown, long, soon] =
+fn rejected_text_reports_routing_error() {
+    let mut app = TestApp::new(false);
+    let [own, other] = app.numbers();
+    let [unknown_key, too_large, rate_limited] =
         [RoutingError::RecipientsKeyUnknown, RoutingError::TooLarge, RoutingError::RateLimited]
             .map(i32::from);
-    application.orders(NodeNumber(9), 1, "who are you?");
-    assert_eq!(application.answers(3 * SECOND), [(QUEUE, 1, unknown), (own, 1, unknown)]);
-    application.orders(other, 2, &"a".repeat(221));
-    assert_eq!(application.answers(3 * SECOND), [(QUEUE, 2, long), (own, 2, long)]);
+    app.send_text(NodeNum(9), 1, "who are you?");
+    assert_eq!(
+        app.collect_results(3 * SECOND),
+        [(QUEUE_STATUS, 1, unknown_key), (own, 1, unknown_key)]
+    );
+    app.send_text(other, 2, &"a".repeat(221));
+    assert_eq!(
+        app.collect_results(3 * SECOND),
+        [(QUEUE_STATUS, 2, too_large), (own, 2, too_large)]
+    );
     // The second comes too soon, and is a repeat from then on.
-    application.orders(other, 3, "one");
-    application.orders(other, 4, "two");
-    let answers = application.answers(10 * SECOND);
-    assert_eq!(answers, [(QUEUE, 3, 0), (QUEUE, 4, 0), (own, 4, soon), (other, 3, 0)]);
-    application.orders(other, 4, "two");
-    assert_eq!(application.answers(10 * SECOND), []);
+    app.send_text(other, 3, "one");
+    app.send_text(other, 4, "two");
+    let results = app.collect_results(10 * SECOND);
+    assert_eq!(
+        results,
+        [(QUEUE_STATUS, 3, 0), (QUEUE_STATUS, 4, 0), (own, 4, rate_limited), (other, 3, 0)]
+    );
+    app.send_text(other, 4, "two");
+    assert_eq!(app.collect_results(10 * SECOND), []);
 }
 
 #[test]
-fn it_knows_nobody_from_mqtt_if_it_ignores_that() {
+fn radio_ignoring_mqtt_learns_no_keys_from_it() {
     let key = SecretKey::new([1; 32]);
-    let web = NodeNumber::of_key(&key.public());
-    let user = Data::user(&User::new(web, "alice [web]", "ali", &key.public()), false);
+    let web_user = NodeNum::from_public_key(&key.public_key());
+    let user = Data::user(&User::new(web_user, "alice [web]", "ali", &key.public_key()), false);
     let channel = Channel::new("LongFast", &[1]).unwrap();
-    let hello = Outgoing::new(web, NodeNumber::BROADCAST, 1).on_channel(&channel, &user, web);
+    let node_info = PacketBuilder::new(web_user, NodeNum::BROADCAST, 1)
+        .channel_envelope(&channel, &user, web_user);
     for (ignores_mqtt, error) in
         [(true, RoutingError::RecipientsKeyUnknown), (false, RoutingError::MaxRetransmit)]
     {
-        let mut application = Application::new(ignores_mqtt);
-        let own = application.numbers()[0];
-        application.says(Told::Published(Published { topic: "t".into(), data: hello.write() }));
-        application.hears(10 * SECOND);
-        application.orders(web, 5, "is anybody there?");
-        let answers = application.answers(60 * SECOND);
-        assert_eq!(answers.last(), Some(&(own, 5, error.into())));
+        let mut app = TestApp::new(ignores_mqtt);
+        let own = app.numbers()[0];
+        app.send(ToRadioPayload::MqttProxy(MqttProxyMessage {
+            topic: "t".into(),
+            data: node_info.to_bytes(),
+        }));
+        app.advance(10 * SECOND);
+        app.send_text(web_user, 5, "is anybody there?");
+        let results = app.collect_results(60 * SECOND);
+        assert_eq!(results.last(), Some(&(own, 5, error.into())));
     }
 }

@@ -25,8 +25,8 @@ mod radio;
 mod radio_test;
 mod run;
 
-pub use config::{Config, ConfigError};
-pub use mqtt::Refusal;
-pub use node::CannotSend;
-pub use radio::{Event, Loss, Radio, Seed};
-pub use run::{Duplex, Handle, NotAnAddress, StartError, listen, plug, start};
+pub use config::{RadioSimConfig, RadioSimConfigError};
+pub use mqtt::ConnectRejection;
+pub use node::SendTextError;
+pub use radio::{RadioSim, RadioSimEvent, Seed, TextFailure};
+pub use run::{Duplex, InvalidMqttUrl, RadioSimHandle, RadioSimStartError, attach, listen, start};

@@ -5,32 +5,32 @@ use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 
-use crate::line::{BACKLOG_MAX, Got, Line};
+use crate::line::{Link, LinkEvent, MAX_BACKLOG_LEN};
 
 /// How long it may be silent, in the protocol's seconds.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// How long it waits for the answer to its login.
-const GREETING_MAX: Duration = Duration::from_secs(15);
+const CONNACK_TIMEOUT: Duration = Duration::from_secs(15);
 /// Between two packets that it looks at.
-const PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A larger packet is thrown away, without a word.
-const PACKET_BYTES_MAX: usize = 1024;
+const MAX_PACKET_BYTES: usize = 1024;
 
 /// Why a server does not let it in: the protocol's code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum ConnectRejection {
     /// 2.
     #[error("the server does not take its id")]
-    Id,
+    IdentifierRejected,
     /// 3.
     #[error("the server has no time now")]
     Unavailable,
     /// 4.
     #[error("the user name or password is wrong")]
-    Login,
+    BadCredentials,
     /// 5.
     #[error("the server does not let it in from here")]
-    NotAllowed,
+    NotAuthorized,
     /// Any other.
     #[error("the server speaks another protocol")]
     Protocol,
@@ -38,176 +38,182 @@ pub enum Refusal {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
-    Off,
-    Greeting,
-    On,
+    Disconnected,
+    Connecting,
+    Connected,
 }
 
 /// The client.
-pub(crate) struct Client {
+pub(crate) struct MqttClient {
     /// What it says first.
-    connect: Vec<u8>,
+    connect_packet: Vec<u8>,
     /// For what it subscribes, each in a packet of its own.
     filters: Vec<String>,
     state: State,
     input: Vec<u8>,
-    out: Vec<u8>,
+    output: Vec<u8>,
     backlog: VecDeque<(String, Bytes)>,
     /// When it may look at the next packet.
-    free_at: Duration,
-    heard_at: Duration,
-    said_at: Duration,
-    waits_for_pong: bool,
+    next_poll_at: Duration,
+    last_received_at: Duration,
+    last_sent_at: Duration,
+    is_ping_pending: bool,
 }
 
-impl Client {
-    pub(crate) fn new(id: &str, user: &str, password: &str, filters: Vec<String>) -> Self {
+impl MqttClient {
+    pub(crate) fn new(id: &str, username: &str, password: &str, filters: Vec<String>) -> Self {
         // Both flags are set, also where there is nothing behind them.
         let mut body = b"\0\x04MQTT\x04\xc2\0\x0f".to_vec();
-        for text in [id, user, password] {
-            string(text, &mut body);
+        for text in [id, username, password] {
+            put_string(text, &mut body);
         }
         Self {
-            connect: packet(0x10, &body),
+            connect_packet: encode_packet(0x10, &body),
             filters,
-            state: State::Off,
+            state: State::Disconnected,
             input: Vec::new(),
-            out: Vec::new(),
+            output: Vec::new(),
             backlog: VecDeque::new(),
-            free_at: Duration::ZERO,
-            heard_at: Duration::ZERO,
-            said_at: Duration::ZERO,
-            waits_for_pong: false,
+            next_poll_at: Duration::ZERO,
+            last_received_at: Duration::ZERO,
+            last_sent_at: Duration::ZERO,
+            is_ping_pending: false,
         }
     }
 
     /// Takes a whole packet whose body begins at `head`.
-    fn take(&mut self, packet: &[u8], head: usize, now: Duration) -> Got {
-        let (first, body) = (packet[0], &packet[head..]);
-        match (self.state, first >> 4) {
+    fn on_packet(&mut self, packet: &[u8], header_len: usize, now: Duration) -> LinkEvent {
+        let (first_byte, body) = (packet[0], &packet[header_len..]);
+        match (self.state, first_byte >> 4) {
             // An answer of another length is none to it.
-            (State::Greeting, 2) if packet.len() == 4 => match body[1] {
+            (State::Connecting, 2) if packet.len() == 4 => match body[1] {
                 0 => {
-                    self.state = State::On;
+                    self.state = State::Connected;
                     self.subscribe();
                     for (topic, envelope) in std::mem::take(&mut self.backlog) {
                         self.publish(topic, envelope, now);
                     }
-                    Got::Welcome
+                    LinkEvent::Connected
                 }
-                2 => Got::Refused(Refusal::Id),
-                3 => Got::Refused(Refusal::Unavailable),
-                4 => Got::Refused(Refusal::Login),
-                5 => Got::Refused(Refusal::NotAllowed),
-                _ => Got::Refused(Refusal::Protocol),
+                2 => LinkEvent::Rejected(ConnectRejection::IdentifierRejected),
+                3 => LinkEvent::Rejected(ConnectRejection::Unavailable),
+                4 => LinkEvent::Rejected(ConnectRejection::BadCredentials),
+                5 => LinkEvent::Rejected(ConnectRejection::NotAuthorized),
+                _ => LinkEvent::Rejected(ConnectRejection::Protocol),
             },
-            (State::Greeting, _) => Got::Silence,
-            (_, 3) if packet.len() > PACKET_BYTES_MAX => Got::Nothing,
-            (_, 3) => self.published(first, body),
+            (State::Connecting, _) => LinkEvent::Closed,
+            (_, 3) if packet.len() > MAX_PACKET_BYTES => LinkEvent::Handled,
+            (_, 3) => self.on_publish(first_byte, body),
             (_, 13) => {
-                self.waits_for_pong = false;
-                Got::Nothing
+                self.is_ping_pending = false;
+                LinkEvent::Handled
             }
-            _ => Got::Nothing,
+            _ => LinkEvent::Handled,
         }
     }
 
-    fn published(&mut self, first: u8, body: &[u8]) -> Got {
-        let Some((length, rest)) = body.split_first_chunk::<2>() else { return Got::Nothing };
+    fn on_publish(&mut self, first_byte: u8, body: &[u8]) -> LinkEvent {
+        let Some((length, rest)) = body.split_first_chunk::<2>() else { return LinkEvent::Handled };
         let Some(mut rest) = rest.get(usize::from(u16::from_be_bytes(*length))..) else {
-            return Got::Nothing;
+            return LinkEvent::Handled;
         };
-        if first & 0b110 != 0 {
-            let Some((id, payload)) = rest.split_first_chunk::<2>() else { return Got::Nothing };
-            self.out.extend([&[0x40, 2][..], id].concat());
+        if first_byte & 0b110 != 0 {
+            let Some((id, payload)) = rest.split_first_chunk::<2>() else {
+                return LinkEvent::Handled;
+            };
+            self.output.extend([&[0x40, 2][..], id].concat());
             rest = payload;
         }
-        Got::Envelope(Bytes::copy_from_slice(rest))
+        LinkEvent::Envelope(Bytes::copy_from_slice(rest))
     }
 
     fn subscribe(&mut self) {
         for (id, filter) in (2_u16..).zip(&self.filters) {
             let mut body = id.to_be_bytes().to_vec();
-            string(filter, &mut body);
+            put_string(filter, &mut body);
             body.push(1);
-            self.out.extend(packet(0x82, &body));
+            self.output.extend(encode_packet(0x82, &body));
         }
     }
 }
 
-impl Line for Client {
-    fn connected(&mut self, now: Duration) {
-        self.disconnected();
-        self.state = State::Greeting;
-        (self.heard_at, self.said_at) = (now, now);
-        self.out.extend_from_slice(&self.connect);
+impl Link for MqttClient {
+    fn on_connected(&mut self, now: Duration) {
+        self.on_disconnected();
+        self.state = State::Connecting;
+        (self.last_received_at, self.last_sent_at) = (now, now);
+        self.output.extend_from_slice(&self.connect_packet);
     }
 
-    fn disconnected(&mut self) {
-        self.state = State::Off;
+    fn on_disconnected(&mut self) {
+        self.state = State::Disconnected;
         self.input.clear();
-        self.out.clear();
-        self.waits_for_pong = false;
+        self.output.clear();
+        self.is_ping_pending = false;
     }
 
-    fn read(&mut self, bytes: &[u8]) {
+    fn handle_input(&mut self, bytes: &[u8]) {
         self.input.extend_from_slice(bytes);
     }
 
-    fn written(&mut self) -> Vec<u8> {
-        std::mem::take(&mut self.out)
+    fn take_output(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.output)
     }
 
     fn publish(&mut self, topic: String, envelope: Bytes, now: Duration) {
-        if self.state != State::On {
-            if self.backlog.len() == BACKLOG_MAX {
+        if self.state != State::Connected {
+            if self.backlog.len() == MAX_BACKLOG_LEN {
                 self.backlog.pop_front();
             }
             self.backlog.push_back((topic, envelope));
             return;
         }
         let mut body = Vec::new();
-        string(&topic, &mut body);
+        put_string(&topic, &mut body);
         body.extend_from_slice(&envelope);
-        self.out.extend(packet(0x30, &body));
-        self.said_at = now;
+        self.output.extend(encode_packet(0x30, &body));
+        self.last_sent_at = now;
     }
 
     fn deadline(&self) -> Option<Duration> {
-        let silence = match self.state {
-            State::Off => return None,
-            State::Greeting => self.heard_at + GREETING_MAX,
-            State::On => self.heard_at.min(self.said_at) + KEEP_ALIVE,
+        let timeout_at = match self.state {
+            State::Disconnected => return None,
+            State::Connecting => self.last_received_at + CONNACK_TIMEOUT,
+            State::Connected => self.last_received_at.min(self.last_sent_at) + KEEP_ALIVE,
         };
-        let has_none = split(&self.input).is_ok_and(|found| found.is_none());
-        Some(if has_none { silence } else { silence.min(self.free_at) })
+        let is_incomplete = packet_bounds(&self.input).is_ok_and(|bounds| bounds.is_none());
+        Some(if is_incomplete { timeout_at } else { timeout_at.min(self.next_poll_at) })
     }
 
-    fn turn(&mut self, now: Duration) -> Option<Got> {
-        if self.state == State::Off {
+    fn poll_event(&mut self, now: Duration) -> Option<LinkEvent> {
+        if self.state == State::Disconnected {
             return None;
         }
-        if now >= self.free_at {
-            match split(&self.input) {
-                Err(()) => return Some(Got::Silence),
-                Ok(Some((head, length))) => {
+        if now >= self.next_poll_at {
+            match packet_bounds(&self.input) {
+                Err(()) => return Some(LinkEvent::Closed),
+                Ok(Some((header_len, length))) => {
                     let packet: Vec<u8> = self.input.drain(..length).collect();
-                    self.free_at = now + PAUSE;
-                    self.heard_at = now;
-                    return Some(self.take(&packet, head, now));
+                    self.next_poll_at = now + POLL_INTERVAL;
+                    self.last_received_at = now;
+                    return Some(self.on_packet(&packet, header_len, now));
                 }
                 Ok(None) => {}
             }
         }
         match self.state {
-            State::Greeting if now >= self.heard_at + GREETING_MAX => Some(Got::Silence),
-            State::On if now >= self.heard_at.min(self.said_at) + KEEP_ALIVE => {
-                if self.waits_for_pong {
-                    return Some(Got::Silence);
+            State::Connecting if now >= self.last_received_at + CONNACK_TIMEOUT => {
+                Some(LinkEvent::Closed)
+            }
+            State::Connected
+                if now >= self.last_received_at.min(self.last_sent_at) + KEEP_ALIVE =>
+            {
+                if self.is_ping_pending {
+                    return Some(LinkEvent::Closed);
                 }
-                self.out.extend([0xc0, 0]);
-                self.waits_for_pong = true;
-                (self.heard_at, self.said_at) = (now, now);
+                self.output.extend([0xc0, 0]);
+                self.is_ping_pending = true;
+                (self.last_received_at, self.last_sent_at) = (now, now);
                 None
             }
             _ => None,
@@ -216,7 +222,7 @@ impl Line for Client {
 }
 
 /// Where the body of the next packet begins and where it ends; `None` while it is not whole.
-fn split(input: &[u8]) -> Result<Option<(usize, usize)>, ()> {
+fn packet_bounds(input: &[u8]) -> Result<Option<(usize, usize)>, ()> {
     let mut length = 0;
     for (index, byte) in input.iter().skip(1).enumerate() {
         if index == 4 {
@@ -224,15 +230,17 @@ fn split(input: &[u8]) -> Result<Option<(usize, usize)>, ()> {
         }
         length |= usize::from(byte & 0x7f) << (7 * index);
         if byte & 0x80 == 0 {
-            let head = index + 2;
-            return Ok((input.len() >= head + length).then_some((head, head + length)));
+            let header_len = index + 2;
+            return Ok(
+                (input.len() >= header_len + length).then_some((header_len, header_len + length))
+            );
         }
     }
     Ok(None)
 }
 
-fn packet(first: u8, body: &[u8]) -> Vec<u8> {
-    let mut packet = vec![first];
+fn encode_packet(first_byte: u8, body: &[u8]) -> Vec<u8> {
+    let mut packet = vec![first_byte];
     let mut length = body.len();
     loop {
         let low = u8::try_from(length % 128).expect("it is below 128");
@@ -246,10 +254,10 @@ fn packet(first: u8, body: &[u8]) -> Vec<u8> {
     packet
 }
 
-fn string(text: &str, out: &mut Vec<u8>) {
+fn put_string(text: &str, output: &mut Vec<u8>) {
     let length = u16::try_from(text.len()).expect("names are short");
-    out.extend(length.to_be_bytes());
-    out.extend_from_slice(text.as_bytes());
+    output.extend(length.to_be_bytes());
+    output.extend_from_slice(text.as_bytes());
 }
 
 #[cfg(test)]
@@ -258,76 +266,75 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn client() -> Client {
+    fn client() -> MqttClient {
         let filters = vec!["msh/2/e/A/+".into(), "msh/2/e/PKI/+".into()];
-        let mut client = Client::new("!a1b2c3d4", "", "", filters);
-        client.connected(Duration::ZERO);
+        let mut client = MqttClient::new("!a1b2c3d4", "", "", filters);
+        client.on_connected(Duration::ZERO);
         client
     }
 
-    fn online() -> Client {
+    fn connected_client() -> MqttClient {
         let mut client = client();
-        client.read(&[0x20, 2, 0, 0]);
-        assert_eq!(client.turn(Duration::ZERO), Some(Got::Welcome));
+        client.handle_input(&[0x20, 2, 0, 0]);
+        assert_eq!(client.poll_event(Duration::ZERO), Some(LinkEvent::Connected));
         client
     }
 
     #[test]
-    fn it_introduces_itself_as_firmware_does() {
+    fn connect_and_subscribe_match_firmware_bytes() {
         let mut client = client();
-        let hello = b"\x10\x19\0\x04MQTT\x04\xc2\0\x0f\0\x09!a1b2c3d4\0\0\0\0";
-        assert_eq!(client.written(), hello);
-        client.read(&[0x20, 2]);
-        assert_eq!(client.turn(SECOND), None);
-        client.read(&[0, 0]);
-        assert_eq!(client.turn(SECOND), Some(Got::Welcome));
-        let subscribed =
-            b"\x82\x10\0\x02\0\x0bmsh/2/e/A/+\x01\x82\x12\0\x03\0\x0dmsh/2/e/PKI/+\x01";
-        assert_eq!(client.written(), subscribed);
+        let connect = b"\x10\x19\0\x04MQTT\x04\xc2\0\x0f\0\x09!a1b2c3d4\0\0\0\0";
+        assert_eq!(client.take_output(), connect);
+        client.handle_input(&[0x20, 2]);
+        assert_eq!(client.poll_event(SECOND), None);
+        client.handle_input(&[0, 0]);
+        assert_eq!(client.poll_event(SECOND), Some(LinkEvent::Connected));
+        let subscribe = b"\x82\x10\0\x02\0\x0bmsh/2/e/A/+\x01\x82\x12\0\x03\0\x0dmsh/2/e/PKI/+\x01";
+        assert_eq!(client.take_output(), subscribe);
     }
 
     #[test]
-    fn it_takes_one_packet_at_a_time_and_none_that_is_too_large() {
-        let mut client = online();
-        client.written();
+    fn client_reads_one_packet_per_poll_and_drops_oversized() {
+        let mut client = connected_client();
+        client.take_output();
         let mut body = b"\0\x01t\0\x07".to_vec();
-        body.resize(PACKET_BYTES_MAX, 0);
-        client.read(&packet(0x32, &body));
-        client.read(b"\x32\x07\0\x01t\0\x08hi");
-        assert_eq!(client.turn(PAUSE / 2), None);
-        assert_eq!(client.deadline(), Some(PAUSE));
-        assert_eq!(client.turn(PAUSE), Some(Got::Nothing));
-        assert!(client.written().is_empty());
-        assert_eq!(client.turn(PAUSE * 2), Some(Got::Envelope("hi".into())));
-        assert_eq!(client.written(), [0x40, 2, 0, 8]);
+        body.resize(MAX_PACKET_BYTES, 0);
+        client.handle_input(&encode_packet(0x32, &body));
+        client.handle_input(b"\x32\x07\0\x01t\0\x08hi");
+        assert_eq!(client.poll_event(POLL_INTERVAL / 2), None);
+        assert_eq!(client.deadline(), Some(POLL_INTERVAL));
+        assert_eq!(client.poll_event(POLL_INTERVAL), Some(LinkEvent::Handled));
+        assert!(client.take_output().is_empty());
+        assert_eq!(client.poll_event(POLL_INTERVAL * 2), Some(LinkEvent::Envelope("hi".into())));
+        assert_eq!(client.take_output(), [0x40, 2, 0, 8]);
     }
 
     #[test]
-    fn it_pings_and_gives_up_where_nobody_answers() {
-        let mut client = online();
-        client.written();
+    fn client_pings_and_disconnects_without_response() {
+        let mut client = connected_client();
+        client.take_output();
         assert_eq!(client.deadline(), Some(15 * SECOND));
-        assert_eq!(client.turn(15 * SECOND), None);
-        assert_eq!(client.written(), [0xc0, 0]);
-        client.read(&[0xd0, 0]);
-        assert_eq!(client.turn(16 * SECOND), Some(Got::Nothing));
-        assert_eq!(client.turn(30 * SECOND), None);
-        assert_eq!(client.written(), [0xc0, 0]);
-        assert_eq!(client.turn(45 * SECOND), Some(Got::Silence));
+        assert_eq!(client.poll_event(15 * SECOND), None);
+        assert_eq!(client.take_output(), [0xc0, 0]);
+        client.handle_input(&[0xd0, 0]);
+        assert_eq!(client.poll_event(16 * SECOND), Some(LinkEvent::Handled));
+        assert_eq!(client.poll_event(30 * SECOND), None);
+        assert_eq!(client.take_output(), [0xc0, 0]);
+        assert_eq!(client.poll_event(45 * SECOND), Some(LinkEvent::Closed));
         let mut client = self::client();
-        assert_eq!(client.turn(15 * SECOND), Some(Got::Silence));
+        assert_eq!(client.poll_event(15 * SECOND), Some(LinkEvent::Closed));
     }
 
     #[test]
-    fn what_it_hears_offline_comes_later_but_for_the_oldest() {
+    fn offline_backlog_is_published_without_oldest_entries() {
         let mut client = client();
         for number in 0..18 {
             client.publish(format!("t{number}"), Bytes::new(), Duration::ZERO);
         }
-        client.read(&[0x20, 2, 0, 0]);
-        client.turn(Duration::ZERO);
-        let written = client.written();
-        let has = |topic: &[u8]| written.windows(topic.len()).any(|bytes| bytes == topic);
-        assert!(!has(b"\0\x02t1") && has(b"\0\x02t2") && has(b"\0\x03t17"));
+        client.handle_input(&[0x20, 2, 0, 0]);
+        client.poll_event(Duration::ZERO);
+        let written = client.take_output();
+        let contains = |topic: &[u8]| written.windows(topic.len()).any(|bytes| bytes == topic);
+        assert!(!contains(b"\0\x02t1") && contains(b"\0\x02t2") && contains(b"\0\x03t17"));
     }
 }

@@ -4,55 +4,55 @@
 use std::time::Duration;
 
 use heliograph_mesh_wire::{
-    NodeNumber, Packet,
-    stream::{Queue, Tells},
+    NodeNum, Packet,
+    stream::{FromRadioPayload, QueueStatus},
 };
 
 use crate::{
-    CannotSend, Config, ConfigError, Refusal,
-    air::Air,
-    cable::{Cable, QUEUE},
+    ConnectRejection, RadioSimConfig, RadioSimConfigError, SendTextError,
+    air::Medium,
+    cable::{ClientApi, EMPTY_QUEUE_STATUS},
     gateway,
-    line::{Got, Line},
-    mqtt::Client,
-    node::{Happened, Node},
+    line::{Link, LinkEvent},
+    mqtt::MqttClient,
+    node::{NodeEvent, SimNode},
 };
 
 /// How often a radio says who it is.
-const INTRODUCTION: Duration = Duration::from_secs(3 * 60 * 60);
+const NODE_INFO_INTERVAL: Duration = Duration::from_secs(3 * 60 * 60);
 
 /// Why a text did not arrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Loss {
+pub enum TextFailure {
     /// Nobody answered, three times.
     #[error("nobody answered")]
-    NoAnswer,
+    NoAck,
     /// It never left.
     #[error(transparent)]
-    NotSent(CannotSend),
+    NotSent(SendTextError),
     /// The recipient, or a radio on the way, refused it with this code.
     #[error("it was refused (error {0})")]
-    Refused(i32),
+    Rejected(i32),
 }
 
 /// Something that a person at the radio would see.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Event {
+pub enum RadioSimEvent {
     /// The server let it in; or an application at its cable will speak with that.
     Connected,
     /// The server did not.
-    Refused(Refusal),
+    Rejected(ConnectRejection),
     /// The server is gone, or silent.
     Disconnected,
     /// No server can be reached; it goes on trying.
     Unreachable,
     /// Somebody said who they are.
-    Met {
+    PeerDiscovered {
         /// Which of our radios heard it.
         radio: usize,
         /// Who.
-        from: NodeNumber,
+        from: NodeNum,
         /// Their name.
         name: String,
     },
@@ -61,27 +61,27 @@ pub enum Event {
         /// Which of our radios it came to.
         radio: usize,
         /// Who wrote it.
-        from: NodeNumber,
+        from: NodeNum,
         /// Their name, if they said it.
         name: Option<String>,
         /// What they wrote.
         text: String,
     },
     /// A text that we sent arrived.
-    Arrived {
+    Delivered {
         /// Which of our radios sent it.
         radio: usize,
         /// To whom.
-        to: NodeNumber,
+        to: NodeNum,
     },
     /// A text that we sent did not arrive.
-    Lost {
+    Failed {
         /// Which of our radios sent it.
         radio: usize,
         /// To whom.
-        to: NodeNumber,
+        to: NodeNum,
         /// Why.
-        loss: Loss,
+        reason: TextFailure,
     },
 }
 
@@ -95,207 +95,218 @@ pub struct Seed {
 }
 
 /// Simulated radios, the first of which is connected to the Internet.
-pub struct Radio {
-    config: Config,
-    nodes: Vec<Node>,
-    air: Air,
-    line: Box<dyn Line>,
-    introduced_at: Option<Duration>,
-    events: Vec<Event>,
+pub struct RadioSim {
+    config: RadioSimConfig,
+    nodes: Vec<SimNode>,
+    medium: Medium,
+    link: Box<dyn Link>,
+    last_node_info_at: Option<Duration>,
+    events: Vec<RadioSimEvent>,
 }
 
-impl Radio {
+impl RadioSim {
     /// Radios that were just switched on.
     ///
     /// # Errors
     /// A setting that no radio takes.
-    pub fn new(config: Config, seed: &Seed) -> Result<Self, ConfigError> {
-        config.check()?;
+    pub fn new(config: RadioSimConfig, seed: &Seed) -> Result<Self, RadioSimConfigError> {
+        config.validate()?;
         let node = |index: usize| {
             let name = match index {
                 0 => config.name.clone(),
                 _ => format!("{} {}", config.name, index + 1),
             };
-            Node::new(&seed.identity, seed.run, &name, config.channel.clone())
+            SimNode::new(&seed.identity, seed.run, &name, config.channel.clone())
         };
-        let nodes: Vec<Node> = (0..config.nodes).map(node).collect();
-        let line: Box<dyn Line> = match config.is_by_proxy {
-            true => Box::new(Cable::new(nodes[0].number, config.root.clone())),
-            false => Box::new(client(&config, nodes[0].number)),
+        let nodes: Vec<SimNode> = (0..config.nodes).map(node).collect();
+        let link: Box<dyn Link> = match config.proxy_enabled {
+            true => Box::new(ClientApi::new(nodes[0].number, config.root_topic.clone())),
+            false => Box::new(mqtt_client(&config, nodes[0].number)),
         };
-        let (air, introduced_at, events) = Default::default();
-        Ok(Self { config, nodes, air, line, introduced_at, events })
+        let (medium, last_node_info_at, events) = Default::default();
+        Ok(Self { config, nodes, medium, link, last_node_info_at, events })
     }
 
     /// Who they are.
-    pub fn numbers(&self) -> impl Iterator<Item = NodeNumber> {
+    pub fn node_numbers(&self) -> impl Iterator<Item = NodeNum> {
         self.nodes.iter().map(|node| node.number)
     }
 
     /// The socket is open.
-    pub fn connected(&mut self, now: Duration) {
-        self.line.connected(now);
+    pub fn on_connected(&mut self, now: Duration) {
+        self.link.on_connected(now);
     }
 
     /// The socket is gone.
-    pub fn disconnected(&mut self) {
-        self.line.disconnected();
+    pub fn on_disconnected(&mut self) {
+        self.link.on_disconnected();
     }
 
     /// Takes what came from the socket.
-    pub fn read(&mut self, bytes: &[u8]) {
-        self.line.read(bytes);
+    pub fn handle_input(&mut self, bytes: &[u8]) {
+        self.link.handle_input(bytes);
     }
 
     /// What is to be written to the socket.
-    pub fn written(&mut self) -> Vec<u8> {
-        self.line.written()
+    pub fn take_output(&mut self) -> Vec<u8> {
+        self.link.take_output()
     }
 
     /// What happened since somebody asked.
-    pub fn events(&mut self) -> Vec<Event> {
+    pub fn events(&mut self) -> Vec<RadioSimEvent> {
         std::mem::take(&mut self.events)
     }
 
     /// How many packets the radios dropped since their queues were full.
     pub fn dropped(&self) -> usize {
-        self.air.dropped()
+        self.medium.dropped()
     }
 
     /// One of the radios writes to somebody.
     ///
     /// # Errors
-    /// See [`CannotSend`].
+    /// See [`SendTextError`].
     ///
     /// # Panics
     /// When there is no such radio.
-    pub fn write(
+    pub fn send_text(
         &mut self,
         radio: usize,
-        to: NodeNumber,
+        to: NodeNum,
         text: &str,
         now: Duration,
-    ) -> Result<(), CannotSend> {
-        let packet = self.nodes[radio].write(to, text, now)?;
-        self.send(radio, packet, now);
+    ) -> Result<(), SendTextError> {
+        let packet = self.nodes[radio].send_text(to, text, now)?;
+        self.transmit(radio, packet, now);
         Ok(())
     }
 
-    /// When [`Radio::turn`] has something to do, if nothing comes.
+    /// When [`RadioSim::tick`] has something to do, if nothing comes.
     pub fn deadline(&self) -> Duration {
-        let introduction = self.introduced_at.map_or(Duration::ZERO, |at| at + INTRODUCTION);
-        let nodes = self.nodes.iter().filter_map(Node::deadline);
-        let others = nodes.chain(self.air.deadline()).chain(self.line.deadline());
-        others.fold(introduction, Duration::min)
+        let node_info_at =
+            self.last_node_info_at.map_or(Duration::ZERO, |at| at + NODE_INFO_INTERVAL);
+        let nodes = self.nodes.iter().filter_map(SimNode::deadline);
+        let others = nodes.chain(self.medium.deadline()).chain(self.link.deadline());
+        others.fold(node_info_at, Duration::min)
     }
 
     /// Does all that it is time for.
-    pub fn turn(&mut self, now: Duration) {
-        if self.introduced_at.is_none_or(|at| now >= at + INTRODUCTION) {
-            self.introduced_at = Some(now);
+    pub fn tick(&mut self, now: Duration) {
+        if self.last_node_info_at.is_none_or(|at| now >= at + NODE_INFO_INTERVAL) {
+            self.last_node_info_at = Some(now);
             for radio in 0..self.nodes.len() {
-                let packet = self.nodes[radio].introduce(NodeNumber::BROADCAST);
-                self.send(radio, packet, now);
+                let packet = self.nodes[radio].node_info_packet(NodeNum::BROADCAST);
+                self.transmit(radio, packet, now);
             }
         }
-        while let Some(got) = self.line.turn(now) {
-            match got {
-                Got::Welcome => self.events.push(Event::Connected),
-                Got::Refused(refusal) => self.events.push(Event::Refused(refusal)),
-                Got::Silence => {
-                    self.line.disconnected();
-                    self.events.push(Event::Disconnected);
+        while let Some(event) = self.link.poll_event(now) {
+            match event {
+                LinkEvent::Connected => self.events.push(RadioSimEvent::Connected),
+                LinkEvent::Rejected(rejection) => {
+                    self.events.push(RadioSimEvent::Rejected(rejection))
                 }
-                Got::Envelope(envelope) => {
+                LinkEvent::Closed => {
+                    self.link.on_disconnected();
+                    self.events.push(RadioSimEvent::Disconnected);
+                }
+                LinkEvent::Envelope(envelope) => {
                     let channel = &self.config.channel;
                     if let Some(packet) = gateway::downlink(&envelope, &self.nodes[0], channel) {
-                        self.take(packet, now);
+                        self.on_downlink(packet, now);
                     }
                 }
-                Got::Order(packet) => self.obey(&packet, now),
-                Got::Nothing => {}
+                LinkEvent::SendRequest(packet) => self.send_for_app(&packet, now),
+                LinkEvent::Handled => {}
             }
         }
         for radio in 0..self.nodes.len() {
-            for packet in self.nodes[radio].repeat(now) {
-                self.send(radio, packet, now);
+            for packet in self.nodes[radio].retransmit(now) {
+                self.transmit(radio, packet, now);
             }
         }
-        while let Some((sender, packet)) = self.air.hear(now) {
-            let packet = gateway::heard(packet);
+        while let Some((sender, packet)) = self.medium.receive(now) {
+            let packet = gateway::with_rx_metadata(packet);
             for radio in (0..self.nodes.len()).filter(|radio| *radio != sender) {
                 if radio == 0 {
                     self.publish(&packet, now);
                 }
-                self.hear(radio, &packet, now);
+                self.deliver(radio, &packet, now);
             }
         }
         for radio in 0..self.nodes.len() {
-            self.tell(radio);
+            self.collect_events(radio);
         }
     }
 
     /// The gateway takes a packet from the Internet: for itself, for the others, or both.
-    fn take(&mut self, packet: Packet, now: Duration) {
-        self.hear(0, &packet, now);
+    fn on_downlink(&mut self, packet: Packet, now: Duration) {
+        self.deliver(0, &packet, now);
         if packet.recipient() != self.nodes[0].number
-            && let Some(packet) = gateway::relayed(packet)
+            && let Some(packet) = gateway::rebroadcast(packet)
         {
-            self.air.send(0, packet, now);
+            self.medium.transmit(0, packet, now);
         }
     }
 
     /// The gateway sends a packet of an application in its own name, and says at once whether it does.
-    fn obey(&mut self, order: &Packet, now: Duration) {
-        let sent = self.nodes[0].obey(order, now);
-        let error = sent.as_ref().err().map_or(0, |error| (*error).into());
-        self.line.tell(Tells::Queue(Queue { error, packet_id: order.id, ..QUEUE }));
-        if let Ok(packet) = sent {
-            self.send(0, packet, now);
+    fn send_for_app(&mut self, request: &Packet, now: Duration) {
+        let result = self.nodes[0].send_for_app(request, now);
+        let error = result.as_ref().err().map_or(0, |error| (*error).into());
+        self.link.send_to_app(FromRadioPayload::QueueStatus(QueueStatus {
+            error,
+            packet_id: request.id,
+            ..EMPTY_QUEUE_STATUS
+        }));
+        if let Ok(packet) = result {
+            self.transmit(0, packet, now);
         }
     }
 
-    fn hear(&mut self, radio: usize, packet: &Packet, now: Duration) {
+    fn deliver(&mut self, radio: usize, packet: &Packet, now: Duration) {
         if packet.via_mqtt && self.config.ignores_mqtt {
             return;
         }
-        if let Some(answer) = self.nodes[radio].hear(packet, now) {
-            self.send(radio, answer, now);
+        if let Some(reply) = self.nodes[radio].on_packet(packet, now) {
+            self.transmit(radio, reply, now);
         }
     }
 
-    fn send(&mut self, radio: usize, packet: Packet, now: Duration) {
+    fn transmit(&mut self, radio: usize, packet: Packet, now: Duration) {
         if radio == 0 {
             self.publish(&packet, now);
         }
-        self.air.send(radio, packet, now);
+        self.medium.transmit(radio, packet, now);
     }
 
     fn publish(&mut self, packet: &Packet, now: Duration) {
         let (number, channel) = (self.nodes[0].number, &self.config.channel);
         if let Some((channel, envelope)) = gateway::uplink(packet, number, channel) {
-            let topic = format!("{}/2/e/{channel}/{number}", self.config.root);
-            self.line.publish(topic, envelope, now);
+            let topic = format!("{}/2/e/{channel}/{number}", self.config.root_topic);
+            self.link.publish(topic, envelope, now);
         }
     }
 
     /// Makes events of what happened to a radio, and tells the gateway's application.
-    fn tell(&mut self, radio: usize) {
+    fn collect_events(&mut self, radio: usize) {
         let node = &mut self.nodes[radio];
-        for packet in std::mem::take(&mut node.told).into_iter().filter(|_| radio == 0) {
-            self.line.tell(Tells::Packet(packet));
+        for packet in std::mem::take(&mut node.to_app).into_iter().filter(|_| radio == 0) {
+            self.link.send_to_app(FromRadioPayload::Packet(packet));
         }
-        for happened in std::mem::take(&mut node.happened) {
-            let name = |number| node.name_of(number).map(str::to_owned);
-            self.events.push(match happened {
-                Happened::Met(from) => {
-                    Event::Met { radio, from, name: name(from).unwrap_or_default() }
+        for event in std::mem::take(&mut node.events) {
+            let name = |number| node.peer_name(number).map(str::to_owned);
+            self.events.push(match event {
+                NodeEvent::PeerDiscovered(from) => RadioSimEvent::PeerDiscovered {
+                    radio,
+                    from,
+                    name: name(from).unwrap_or_default(),
+                },
+                NodeEvent::Text(from, text) => {
+                    RadioSimEvent::Text { radio, from, name: name(from), text }
                 }
-                Happened::Text(from, text) => Event::Text { radio, from, name: name(from), text },
-                Happened::Arrived(to) => Event::Arrived { radio, to },
-                Happened::Lost(to, error) => {
-                    let loss = error.map_or(Loss::NoAnswer, Loss::Refused);
-                    Event::Lost { radio, to, loss }
+                NodeEvent::Delivered(to) => RadioSimEvent::Delivered { radio, to },
+                NodeEvent::Failed(to, error) => {
+                    let reason = error.map_or(TextFailure::NoAck, TextFailure::Rejected);
+                    RadioSimEvent::Failed { radio, to, reason }
                 }
             });
         }
@@ -303,12 +314,12 @@ impl Radio {
 }
 
 /// The client by which a radio speaks with the server itself.
-fn client(config: &Config, number: NodeNumber) -> Client {
-    let filter = |channel: &str| format!("{}/2/e/{channel}/+", config.root);
+fn mqtt_client(config: &RadioSimConfig, number: NodeNum) -> MqttClient {
+    let filter = |channel: &str| format!("{}/2/e/{channel}/+", config.root_topic);
     let filters = [config.channel.name(), "PKI"].map(filter).to_vec();
     let id = number.to_string();
     // As `heliograph mesh gateway add` tells people to enter it.
-    let is_unnamed = config.user.is_empty() && !config.password.is_empty();
-    let user = if is_unnamed { &id } else { &config.user };
-    Client::new(&id, user, &config.password, filters)
+    let is_password_only = config.username.is_empty() && !config.password.is_empty();
+    let username = if is_password_only { &id } else { &config.username };
+    MqttClient::new(&id, username, &config.password, filters)
 }

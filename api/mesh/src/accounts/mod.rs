@@ -7,7 +7,7 @@ pub(crate) mod rows;
 pub(crate) mod rules;
 mod token;
 
-pub(crate) use outside::OutsideIssuers;
-pub use outside::{IssuerKeys, OutsideIssuer};
+pub(crate) use outside::ExternalIssuers;
+pub use outside::{ExternalIssuer, IssuerKeys};
 pub(crate) use revocation::VerifiedToken;
-pub(crate) use token::{Issuer, Secret};
+pub(crate) use token::{SecretRow, TokenIssuer};

@@ -4,7 +4,7 @@ use std::{fmt, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
-use heliograph_outgoing::{Bounds, Outgoing};
+use heliograph_outgoing::{EgressClient, RequestLimits};
 use http::Request;
 use http_body_util::Full;
 use jsonwebtoken::{Algorithm, DecodingKey, Validation, jwk::JwkSet};
@@ -15,11 +15,12 @@ use zeroize::Zeroizing;
 use super::revocation::{TokenOrigin, VerifiedToken};
 
 /// What an issuer may take to tell its keys.
-const BOUNDS: Bounds = Bounds { time: Duration::from_secs(10), bytes: 256 * 1024 };
+const JWKS_REQUEST_LIMITS: RequestLimits =
+    RequestLimits { timeout: Duration::from_secs(10), max_body_bytes: 256 * 1024 };
 /// How old keys are when they are asked for again: whoever is not to sign any more does not for longer.
-const FRESH: Duration = Duration::from_secs(60 * 60);
+const JWKS_CACHE_TTL: Duration = Duration::from_secs(60 * 60);
 /// Between two questions for a key that nobody knows: strangers make up as many as they like.
-const PAUSE: Duration = Duration::from_secs(60);
+const MIN_JWKS_FETCH_INTERVAL: Duration = Duration::from_secs(60);
 /// Clocks differ.
 const LEEWAY_SECONDS: f64 = 60.0;
 /// The end of the year 9999, in seconds since the Unix epoch. A later expiry is not a real date.
@@ -27,7 +28,7 @@ const MAX_EXPIRY: f64 = 253_402_300_799.0;
 
 /// Somebody whose tokens count.
 #[derive(Clone)]
-pub struct OutsideIssuer {
+pub struct ExternalIssuer {
     /// Its name, as `iss` in its tokens.
     pub issuer: String,
     /// For whom its tokens are, as `aud` in them.
@@ -45,7 +46,7 @@ pub enum IssuerKeys {
     Secret(Zeroizing<String>),
 }
 
-impl fmt::Debug for OutsideIssuer {
+impl fmt::Debug for ExternalIssuer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("OutsideIssuer").field("issuer", &self.issuer).finish_non_exhaustive()
     }
@@ -65,61 +66,63 @@ struct Claims {
 
 /// Who the writer of a token says they are, before anything is checked.
 #[derive(Deserialize)]
-struct Claimed {
+struct UnverifiedClaims {
     iss: String,
 }
 
 /// All of them.
-pub(crate) struct OutsideIssuers {
-    known: Vec<Known>,
-    outgoing: Outgoing,
+pub(crate) struct ExternalIssuers {
+    entries: Vec<IssuerEntry>,
+    egress: EgressClient,
 }
 
-struct Known {
-    issuer: OutsideIssuer,
-    keys: Mutex<Keys>,
+struct IssuerEntry {
+    config: ExternalIssuer,
+    jwks: Mutex<JwksCache>,
 }
 
 /// Public keys as they were told last.
 #[derive(Default)]
-struct Keys {
+struct JwksCache {
     set: Option<JwkSet>,
-    asked: Option<Instant>,
+    fetched_at: Option<Instant>,
 }
 
 /// The name of an account that an issuer speaks for.
-fn name(iss: &str, sub: &str) -> String {
+fn derive_account_name(iss: &str, sub: &str) -> String {
     let name = format!("{}\n{iss}{sub}", iss.len());
     let name = blake3::derive_key("heliograph 2026 mesh outside account v1", name.as_bytes());
     URL_SAFE_NO_PAD.encode(name)
 }
 
-impl OutsideIssuers {
-    pub(crate) fn new(issuers: &[OutsideIssuer], outgoing: Outgoing) -> Self {
-        let known =
-            |issuer: &OutsideIssuer| Known { issuer: issuer.clone(), keys: Mutex::default() };
-        Self { known: issuers.iter().map(known).collect(), outgoing }
+impl ExternalIssuers {
+    pub(crate) fn new(issuers: &[ExternalIssuer], egress: EgressClient) -> Self {
+        let to_entry = |issuer: &ExternalIssuer| IssuerEntry {
+            config: issuer.clone(),
+            jwks: Mutex::default(),
+        };
+        Self { entries: issuers.iter().map(to_entry).collect(), egress }
     }
 
     /// Verifies a token of a configured issuer. The account's name is a hash of `iss` and `sub`.
     pub(crate) async fn verify(&self, token: &str, now_ms: u64) -> Option<VerifiedToken> {
-        let claimed = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
-        let Claimed { iss } = serde_json::from_slice(&claimed).ok()?;
-        let known = self.known.iter().find(|known| known.issuer.issuer == iss)?;
+        let payload = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
+        let UnverifiedClaims { iss } = serde_json::from_slice(&payload).ok()?;
+        let entry = self.entries.iter().find(|entry| entry.config.issuer == iss)?;
         let header = jsonwebtoken::decode_header(token).ok()?;
-        let key = match (&known.issuer.keys, header.alg) {
+        let key = match (&entry.config.keys, header.alg) {
             (IssuerKeys::Secret(secret), Algorithm::HS256) => {
                 DecodingKey::from_secret(secret.as_bytes())
             }
             (IssuerKeys::Url(url), Algorithm::EdDSA | Algorithm::ES256 | Algorithm::RS256) => {
-                self.key(known, url, header.kid.as_deref()).await?
+                self.decoding_key(entry, url, header.kid.as_deref()).await?
             }
             _ => return None,
         };
         // The key decides what it is good for, not the token.
         let mut validation = Validation::new(header.alg);
-        validation.set_issuer(&[&known.issuer.issuer]);
-        validation.set_audience(&[&known.issuer.audience]);
+        validation.set_issuer(&[&entry.config.issuer]);
+        validation.set_audience(&[&entry.config.audience]);
         // Without this, a claim that is missing or has the wrong type is not checked at all.
         validation.set_required_spec_claims(&["iss", "aud"]);
         // By our own clock.
@@ -127,9 +130,9 @@ impl OutsideIssuers {
         let Claims { sub, exp, nbf, iat } =
             jsonwebtoken::decode::<Claims>(token, &key, &validation).ok()?.claims;
         let now = (now_ms / 1000) as f64;
-        let is_current = nbf.max(iat) <= now + LEEWAY_SECONDS && now < exp + LEEWAY_SECONDS;
-        (is_current && exp <= MAX_EXPIRY && !sub.trim().is_empty()).then(|| VerifiedToken {
-            account: name(&iss, &sub),
+        let is_within_validity = nbf.max(iat) <= now + LEEWAY_SECONDS && now < exp + LEEWAY_SECONDS;
+        (is_within_validity && exp <= MAX_EXPIRY && !sub.trim().is_empty()).then(|| VerifiedToken {
+            account: derive_account_name(&iss, &sub),
             issued_at: iat as u64,
             origin: TokenOrigin::External,
         })
@@ -137,43 +140,48 @@ impl OutsideIssuers {
 
     /// The account of whom an issuer knows by this `sub`, which stands behind the issuer's name and a blank where there are
     /// others.
-    pub(crate) fn named(&self, text: &str) -> Option<String> {
-        let mut issuers = self.known.iter().map(|known| known.issuer.issuer.as_str());
+    pub(crate) fn account_for_subject(&self, text: &str) -> Option<String> {
+        let mut issuers = self.entries.iter().map(|entry| entry.config.issuer.as_str());
         if let Some((iss, sub)) = text.split_once(' ')
             && issuers.clone().any(|issuer| issuer == iss)
         {
-            return Some(name(iss, sub));
+            return Some(derive_account_name(iss, sub));
         }
-        let only = issuers.next().filter(|_| issuers.next().is_none())?;
-        Some(name(only, text))
+        let only_issuer = issuers.next().filter(|_| issuers.next().is_none())?;
+        Some(derive_account_name(only_issuer, text))
     }
 
     /// The issuer's key of this id; its only one for a token that names none.
-    async fn key(&self, known: &Known, url: &str, id: Option<&str>) -> Option<DecodingKey> {
-        let mut keys = known.keys.lock().await;
-        let find = |keys: &Keys| {
-            let set = keys.set.as_ref()?;
-            let found = match id {
-                Some(id) => set.find(id),
+    async fn decoding_key(
+        &self,
+        entry: &IssuerEntry,
+        url: &str,
+        key_id: Option<&str>,
+    ) -> Option<DecodingKey> {
+        let mut cache = entry.jwks.lock().await;
+        let find = |cache: &JwksCache| {
+            let set = cache.set.as_ref()?;
+            let key = match key_id {
+                Some(key_id) => set.find(key_id),
                 None => set.keys.first().filter(|_| set.keys.len() == 1),
             };
-            DecodingKey::from_jwk(found?).ok()
+            DecodingKey::from_jwk(key?).ok()
         };
-        let found = find(&keys);
-        let pause = if found.is_some() { FRESH } else { PAUSE };
-        if keys.asked.is_some_and(|asked| asked.elapsed() < pause) {
-            return found;
+        let key = find(&cache);
+        let min_interval = if key.is_some() { JWKS_CACHE_TTL } else { MIN_JWKS_FETCH_INTERVAL };
+        if cache.fetched_at.is_some_and(|fetched_at| fetched_at.elapsed() < min_interval) {
+            return key;
         }
-        keys.asked = Some(Instant::now());
+        cache.fetched_at = Some(Instant::now());
         let request = Request::get(url).body(Full::<Bytes>::default()).ok()?;
-        match self.outgoing.ask(request, BOUNDS).await {
-            Ok(answer) => match serde_json::from_slice(answer.body()) {
-                Ok(set) => keys.set = Some(set),
+        match self.egress.send(request, JWKS_REQUEST_LIMITS).await {
+            Ok(response) => match serde_json::from_slice(response.body()) {
+                Ok(set) => cache.set = Some(set),
                 Err(_) => tracing::warn!("an issuer's keys are no JWKS"),
             },
             // Those that are known go on.
             Err(error) => tracing::warn!(%error, "an issuer does not tell its keys"),
         }
-        find(&keys)
+        find(&cache)
     }
 }

@@ -5,18 +5,18 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::entities::{Row, Rows, Stop};
+use heliograph_contracts::entities::{Row, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
-use super::token::TOKEN_SECONDS;
-use crate::messages::Told;
+use super::token::TOKEN_TTL_SECS;
+use crate::messages::AccountMessage;
 
 /// The tombstone's key. It is in the range of used challenges, whose keys are hexadecimal, so that
 /// the timer message that removes those also removes the tombstone. Release 0.2 knows no other.
-const KEY: &str = "s/deleted";
+const TOMBSTONE_KEY: &str = "s/deleted";
 /// How long the tombstone of an account with our own tokens is kept: twice a token's lifetime,
 /// which leaves a day for differences between the clocks of nodes.
-const RETENTION: Duration = Duration::from_secs(2 * TOKEN_SECONDS);
+const TOMBSTONE_TTL: Duration = Duration::from_secs(2 * TOKEN_TTL_SECS);
 
 /// A token with a valid signature and valid claims. It may still have been revoked.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,13 +50,16 @@ struct Tombstone {
 impl Row for Tombstone {}
 
 /// Returns when the account was last deleted, in seconds since the Unix epoch, or 0.
-pub(crate) fn last_deletion(rows: &mut Rows<'_>) -> Result<u64, Stop> {
-    Ok(rows.get::<Tombstone>(KEY)?.map_or(0, |tombstone| tombstone.deleted_at))
+pub(crate) fn last_deletion(txn: &mut Transaction<'_>) -> Result<u64, TxnError> {
+    Ok(txn.get::<Tombstone>(TOMBSTONE_KEY)?.map_or(0, |tombstone| tombstone.deleted_at))
 }
 
 /// Returns whether the account was deleted after the token was issued.
-pub(crate) fn is_revoked(rows: &mut Rows<'_>, token: &VerifiedToken) -> Result<bool, Stop> {
-    Ok(match (last_deletion(rows)?, token.origin) {
+pub(crate) fn is_revoked(
+    txn: &mut Transaction<'_>,
+    token: &VerifiedToken,
+) -> Result<bool, TxnError> {
+    Ok(match (last_deletion(txn)?, token.origin) {
         (0, _) => false,
         // This needs no clock, so a user can sign in again within the second of the deletion.
         (deleted_at, TokenOrigin::Cluster { last_deletion: Some(seen) }) => seen != deleted_at,
@@ -65,13 +68,21 @@ pub(crate) fn is_revoked(rows: &mut Rows<'_>, token: &VerifiedToken) -> Result<b
 }
 
 /// Revokes `token` and all other tokens of its account. `now` is in seconds since the Unix epoch.
-pub(crate) fn revoke_all(rows: &mut Rows<'_>, token: &VerifiedToken, now: u64) -> Result<(), Stop> {
+pub(crate) fn revoke_all(
+    txn: &mut Transaction<'_>,
+    token: &VerifiedToken,
+    now: u64,
+) -> Result<(), TxnError> {
     // The issuer's clock may be ahead of ours.
-    let deleted_at = now.max(token.issued_at).max(last_deletion(rows)? + 1);
-    rows.put(KEY, &Tombstone { deleted_at });
+    let deleted_at = now.max(token.issued_at).max(last_deletion(txn)? + 1);
+    txn.put(TOMBSTONE_KEY, &Tombstone { deleted_at });
     // An external issuer decides how long its tokens are valid, so their tombstone is permanent.
     if token.origin != TokenOrigin::External {
-        rows.later(KEY, RETENTION, &Told::SignedIn(KEY.trim_start_matches("s/").to_owned()));
+        txn.set_timer(
+            TOMBSTONE_KEY,
+            TOMBSTONE_TTL,
+            &AccountMessage::ExpireChallenge(TOMBSTONE_KEY.trim_start_matches("s/").to_owned()),
+        );
     }
     Ok(())
 }

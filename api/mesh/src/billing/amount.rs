@@ -14,41 +14,41 @@ pub(crate) struct Amount(pub(crate) u64);
 /// A text that is no amount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("must be an amount like \"5\" or \"4.99\"")]
-pub(crate) struct NotAnAmount;
+pub(crate) struct ParseAmountError;
 
 impl Amount {
     /// So many times as much; `None` where nobody has that.
-    pub(crate) fn times(self, count: u32) -> Option<Self> {
+    pub(crate) fn checked_mul(self, count: u32) -> Option<Self> {
         self.0.checked_mul(count.into()).map(Self)
     }
 }
 
 impl FromStr for Amount {
-    type Err = NotAnAmount;
+    type Err = ParseAmountError;
 
-    fn from_str(text: &str) -> Result<Self, NotAnAmount> {
-        let (whole, part) = text.split_once('.').unwrap_or((text, "0"));
+    fn from_str(text: &str) -> Result<Self, ParseAmountError> {
+        let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
         let are_digits = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
         // Zeros behind what counts are as good as none.
-        let part = match part.trim_end_matches('0') {
-            "" if are_digits(part) => "0",
-            part => part,
+        let fraction = match fraction.trim_end_matches('0') {
+            "" if are_digits(fraction) => "0",
+            fraction => fraction,
         };
-        if !are_digits(whole) || !are_digits(part) || part.len() > DECIMALS {
-            return Err(NotAnAmount);
+        if !are_digits(whole) || !are_digits(fraction) || fraction.len() > DECIMALS {
+            return Err(ParseAmountError);
         }
-        let digits = format!("{whole}{part:0<DECIMALS$}");
-        digits.parse().map(Self).map_err(|_| NotAnAmount)
+        let digits = format!("{whole}{fraction:0<DECIMALS$}");
+        digits.parse().map(Self).map_err(|_| ParseAmountError)
     }
 }
 
 impl fmt::Display for Amount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let unit = 10_u64.pow(8);
-        let part = format!("{:0DECIMALS$}", self.0 % unit);
+        let fraction = format!("{:0DECIMALS$}", self.0 % unit);
         // Two digits at least, as people write prices.
-        let kept = part.trim_end_matches('0').len().max(2);
-        write!(f, "{}.{}", self.0 / unit, &part[..kept])
+        let decimals = fraction.trim_end_matches('0').len().max(2);
+        write!(f, "{}.{}", self.0 / unit, &fraction[..decimals])
     }
 }
 
@@ -57,20 +57,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn amounts_are_exact() {
-        for (text, amount, shown) in [
+    fn amount_parses_and_formats_exactly() {
+        for (text, amount, formatted) in [
             ("5", 500_000_000, "5.00"),
             ("4.99", 499_000_000, "4.99"),
             ("4.990000000000", 499_000_000, "4.99"),
             ("0.00000001", 1, "0.00000001"),
             ("12.0", 1_200_000_000, "12.00"),
         ] {
-            let read: Amount = text.parse().unwrap();
-            assert_eq!((read.0, read.to_string().as_str()), (amount, shown));
+            let parsed: Amount = text.parse().unwrap();
+            assert_eq!((parsed.0, parsed.to_string().as_str()), (amount, formatted));
         }
         for text in ["", ".", "5.", ".5", "-1", "1e3", "5,0", "0.000000001", "99999999999999999999"]
         {
-            assert_eq!(text.parse::<Amount>(), Err(NotAnAmount), "{text}");
+            assert_eq!(text.parse::<Amount>(), Err(ParseAmountError), "{text}");
         }
     }
 }

@@ -16,17 +16,17 @@ use std::fmt;
 use zeroize::Zeroizing;
 
 pub(crate) use amount::Amount;
-pub(crate) use btcpay::BtcPay;
-pub(crate) use reconcile::Rounds;
-pub(crate) use rules::OpenOrders;
+pub(crate) use btcpay::BtcPayClient;
+pub(crate) use reconcile::OrderReconciler;
+pub(crate) use rules::OpenOrdersHandler;
 
 /// Where invoices are made and paid.
 #[derive(Clone)]
-pub struct Billing {
+pub struct BillingConfig {
     /// The BTCPay server, such as `https://pay.example.org`.
     pub url: String,
     /// The store's id there.
-    pub store: String,
+    pub store_id: String,
     /// What our prices are in.
     pub currency: String,
     /// A key that may view and create invoices of the store, and nothing else.
@@ -35,7 +35,7 @@ pub struct Billing {
     pub webhook_secrets: Vec<Zeroizing<String>>,
 }
 
-impl fmt::Debug for Billing {
+impl fmt::Debug for BillingConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Billing").field("url", &self.url).finish_non_exhaustive()
     }

@@ -5,67 +5,74 @@ use std::collections::BTreeSet;
 use heliograph_server::Problem;
 
 use super::{
-    rows::{Stage, open, order},
+    rows::{OrderStatus, open_orders_entity, order_entity},
     rules,
 };
-use crate::desk::Desk;
+use crate::desk::MeshState;
 
 /// Failures in a row that end a round: then it is the server that is away, and each may take ten seconds of the minute.
-const FAILURES_MAX: u32 = 5;
+const MAX_CONSECUTIVE_FAILURES: u32 = 5;
 
 /// What a node remembers from one round through the orders to the next.
 #[derive(Debug, Default)]
-pub(crate) struct Rounds {
+pub(crate) struct OrderReconciler {
     /// The order that was asked for last: the next round begins behind it.
-    last: String,
+    cursor: String,
     /// How many have failed in a row.
-    failures: u32,
+    consecutive_failures: u32,
     /// Those that somebody has to look at, as was last heard of them.
-    odd: BTreeSet<String>,
+    needs_review: BTreeSet<String>,
 }
 
-impl Rounds {
+impl OrderReconciler {
     /// Begins a round through these orders, which are sorted. Answers them as they have their turn.
-    fn begin(&mut self, mut ids: Vec<String>) -> Vec<String> {
-        self.failures = 0;
-        self.odd.retain(|id| ids.binary_search(id).is_ok());
-        let had_their_turn = ids.partition_point(|id| *id <= self.last);
-        ids.rotate_left(had_their_turn);
+    fn start_round(&mut self, mut ids: Vec<String>) -> Vec<String> {
+        self.consecutive_failures = 0;
+        self.needs_review.retain(|id| ids.binary_search(id).is_ok());
+        let resume_at = ids.partition_point(|id| *id <= self.cursor);
+        ids.rotate_left(resume_at);
         ids
     }
 
     /// Notes how far an order is; `None` where that was not found out. Answers whether the round goes on.
-    fn note(&mut self, id: String, stage: Option<Stage>) -> bool {
-        self.failures = if stage.is_some() { 0 } else { self.failures + 1 };
-        if stage == Some(Stage::Odd) {
-            self.odd.insert(id.clone());
-        } else if stage.is_some() {
-            self.odd.remove(&id);
+    fn record(&mut self, id: String, status: Option<OrderStatus>) -> bool {
+        self.consecutive_failures =
+            if status.is_some() { 0 } else { self.consecutive_failures + 1 };
+        if status == Some(OrderStatus::NeedsReview) {
+            self.needs_review.insert(id.clone());
+        } else if status.is_some() {
+            self.needs_review.remove(&id);
         }
-        self.last = id;
-        self.failures < FAILURES_MAX
+        self.cursor = id;
+        self.consecutive_failures < MAX_CONSECUTIVE_FAILURES
     }
 }
 
-impl Desk {
+impl MeshState {
     /// Asks the billing server for all open orders. Answers how many somebody has to look at.
-    pub(crate) async fn look_after_orders(&self, rounds: &mut Rounds) -> Result<usize, Problem> {
-        let ids = self.entities.read(&open(), self.deadline(), rules::all).await?;
-        let (mut failed, mut why) = (0_u32, None);
-        for id in rounds.begin(ids) {
-            let Some(entity) = order(&id) else { continue };
-            let settled = self.settle(&id, &entity).await;
-            if let Err(problem) = &settled {
-                (failed, why) = (failed + 1, Some(problem.code()));
+    pub(crate) async fn reconcile_orders(
+        &self,
+        reconciler: &mut OrderReconciler,
+    ) -> Result<usize, Problem> {
+        let ids = self
+            .entities
+            .read(&open_orders_entity(), self.deadline(), rules::list_open_orders)
+            .await?;
+        let (mut failed, mut last_error) = (0_u32, None);
+        for id in reconciler.start_round(ids) {
+            let Some(entity) = order_entity(&id) else { continue };
+            let result = self.sync_order(&id, &entity).await;
+            if let Err(problem) = &result {
+                (failed, last_error) = (failed + 1, Some(problem.code()));
             }
-            if !rounds.note(id, settled.ok()) {
+            if !reconciler.record(id, result.ok()) {
                 break;
             }
         }
-        if let Some(code) = why {
+        if let Some(code) = last_error {
             tracing::warn!(failed, code = code.as_str(), "orders are left for the next round");
         }
-        Ok(rounds.odd.len())
+        Ok(reconciler.needs_review.len())
     }
 }
 
@@ -74,31 +81,35 @@ mod tests {
     use super::*;
 
     /// One round through orders that are a letter each; answers those that were asked for.
-    fn round(rounds: &mut Rounds, ids: &str, stage: impl Fn(&str) -> Option<Stage>) -> String {
-        let mut asked = String::new();
-        for id in rounds.begin(ids.chars().map(String::from).collect()) {
-            asked.push_str(&id);
-            if !rounds.note(id.clone(), stage(&id)) {
+    fn run_round(
+        reconciler: &mut OrderReconciler,
+        ids: &str,
+        status: impl Fn(&str) -> Option<OrderStatus>,
+    ) -> String {
+        let mut polled = String::new();
+        for id in reconciler.start_round(ids.chars().map(String::from).collect()) {
+            polled.push_str(&id);
+            if !reconciler.record(id.clone(), status(&id)) {
                 break;
             }
         }
-        asked
+        polled
     }
 
     #[test]
-    fn a_server_that_is_away_is_asked_little_and_each_order_has_its_turn() {
-        let mut rounds = Rounds::default();
-        assert_eq!(round(&mut rounds, "abcdefg", |_| None), "abcde");
-        assert_eq!(round(&mut rounds, "abcdefg", |_| None), "fgabc");
-        let one_works = |id: &str| (id == "g").then_some(Stage::Open);
-        assert_eq!(round(&mut rounds, "abcdefg", one_works), "defgabc");
+    fn round_stops_after_repeated_failures_and_resumes_at_cursor() {
+        let mut reconciler = OrderReconciler::default();
+        assert_eq!(run_round(&mut reconciler, "abcdefg", |_| None), "abcde");
+        assert_eq!(run_round(&mut reconciler, "abcdefg", |_| None), "fgabc");
+        let only_g_succeeds = |id: &str| (id == "g").then_some(OrderStatus::Open);
+        assert_eq!(run_round(&mut reconciler, "abcdefg", only_g_succeeds), "defgabc");
     }
 
     #[test]
-    fn an_order_is_odd_until_something_else_is_heard_of_it() {
-        let mut rounds = Rounds::default();
-        round(&mut rounds, "abc", |_| Some(Stage::Odd));
-        round(&mut rounds, "ab", |id| (id == "a").then_some(Stage::Paid));
-        assert_eq!(rounds.odd, BTreeSet::from(["b".to_owned()]));
+    fn order_needs_review_until_resolved_or_unlisted() {
+        let mut reconciler = OrderReconciler::default();
+        run_round(&mut reconciler, "abc", |_| Some(OrderStatus::NeedsReview));
+        run_round(&mut reconciler, "ab", |id| (id == "a").then_some(OrderStatus::Paid));
+        assert_eq!(reconciler.needs_review, BTreeSet::from(["b".to_owned()]));
     }
 }

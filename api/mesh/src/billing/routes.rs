@@ -1,196 +1,236 @@
 //! Orders: made by web users, paid at the billing server, which tells us.
 
-use heliograph_contracts::entities::{EntityId, Rows};
-use heliograph_server::{Answer, Call, Problem, answer_json};
+use heliograph_contracts::entities::{EntityId, Transaction};
+use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    BtcPay,
+    BtcPayClient,
     btcpay::Invoice,
-    rows::{Order, Stage, open, order},
+    rows::{OrderRow, OrderStatus, open_orders_entity, order_entity},
     rules,
 };
-use crate::{accounts::routes::wrong, codes, desk::Desk, plans::rules::MONTHS_MAX};
+use crate::{
+    accounts::routes::invalid_field, codes, desk::MeshState, plans::rules::MAX_GRANT_MONTHS,
+};
 
 /// The largest webhook.
-const WEBHOOK_BYTES_MAX: usize = 64 * 1024;
+const MAX_WEBHOOK_BYTES: usize = 64 * 1024;
 
 #[derive(Deserialize)]
-struct Wish {
+struct CreateOrderRequest {
     plan: String,
-    #[serde(default = "one")]
+    #[serde(default = "default_months")]
     months: u32,
 }
 
-fn one() -> u32 {
+fn default_months() -> u32 {
     1
 }
 
 /// What we need of a webhook: the rest is a hint at best.
 #[derive(Deserialize)]
-struct Told {
+struct WebhookEvent {
     #[serde(default)]
     metadata: Value,
 }
 
-impl Desk {
-    fn btcpay(&self) -> Result<&BtcPay, Problem> {
+impl MeshState {
+    fn btcpay(&self) -> Result<&BtcPayClient, Problem> {
         self.btcpay.as_ref().ok_or_else(|| {
             Problem::from(codes::NOT_FOUND).detail("This gateway sells nothing: ask its operator.")
         })
     }
 
     /// `POST billing/invoices`: orders a plan. With an `Idempotency-Key` it is one order, however often it is sent.
-    pub(crate) async fn buy(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
+    pub(crate) async fn create_order(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
         let btcpay = self.btcpay()?;
-        let Wish { plan, months } = call.json("Send {\"plan\": \"…\", \"months\": 1}.").await?;
-        let price = self.plans.named(&plan).and_then(|plan| plan.price());
+        let CreateOrderRequest { plan, months } =
+            ctx.json("Send {\"plan\": \"…\", \"months\": 1}.").await?;
+        let price = self.plans.by_name(&plan).and_then(|plan| plan.price());
         let Some(price) = price else {
-            return Err(wrong(
+            return Err(invalid_field(
                 "plan",
                 "unknown_value",
                 "must be one of the plans that have a price",
             ));
         };
-        let amount = price.times(months).filter(|_| (1..=MONTHS_MAX).contains(&months));
+        let amount = price.checked_mul(months).filter(|_| (1..=MAX_GRANT_MONTHS).contains(&months));
         let Some(amount) = amount else {
-            return Err(wrong("months", "out_of_range", format!("must be 1 to {MONTHS_MAX}")));
+            return Err(invalid_field(
+                "months",
+                "out_of_range",
+                format!("must be 1 to {MAX_GRANT_MONTHS}"),
+            ));
         };
-        let once = call.once(&name, &self.entities)?;
+        let idempotency_key = ctx.idempotency_key(&account_name, &self.entities)?;
         // Whoever knows it learns where the order is paid, so nobody is to guess it.
-        let id =
-            hex::encode(self.entities.named(&name, &format!("order {}", hex::encode(once.0)))?.0);
-        let entity = order(&id).expect("it was made as one");
-        let wanted = Order {
-            account: name,
+        let id = hex::encode(
+            self.entities
+                .derive_idempotency_key(
+                    &account_name,
+                    &format!("order {}", hex::encode(idempotency_key.0)),
+                )?
+                .0,
+        );
+        let entity = order_entity(&id).expect("it was made as one");
+        let new_order = OrderRow {
+            account: account_name,
             plan,
             months,
             amount,
-            currency: btcpay.billing.currency.clone(),
+            currency: btcpay.config.currency.clone(),
             invoice: None,
-            stage: Stage::Open,
+            status: OrderStatus::Open,
             is_overpaid: false,
             is_listed: true,
-            at_ms: 0,
+            created_at_ms: 0,
         };
-        let create = |rows: &mut Rows<'_>| rules::create(rows, &wanted);
-        let order = self.entities.change(&entity, once, self.deadline(), create).await?;
-        let made = match order.invoice {
-            Some(made) => made,
-            None => self.invoice(btcpay, (&id, &entity), &order).await?,
+        let create = |txn: &mut Transaction<'_>| rules::create_order(txn, &new_order);
+        let order =
+            self.entities.transact(&entity, idempotency_key, self.deadline(), create).await?;
+        let invoice = match order.invoice {
+            Some(invoice) => invoice,
+            None => self.ensure_invoice(btcpay, (&id, &entity), &order).await?,
         };
         let body = json!({
             "order_id": id,
-            "checkout": made.1,
+            "checkout": invoice.1,
             "amount": order.amount.to_string(),
             "currency": order.currency,
         });
-        Ok(answer_json(StatusCode::CREATED, &body))
+        Ok(json_response(StatusCode::CREATED, &body))
     }
 
     /// The order's invoice. One may have been made whose answer got lost.
-    async fn invoice(
+    async fn ensure_invoice(
         &self,
-        btcpay: &BtcPay,
+        btcpay: &BtcPayClient,
         (id, entity): (&str, &EntityId),
-        order: &Order,
+        order: &OrderRow,
     ) -> Result<(String, String), Problem> {
-        let made = match btcpay.of_order(id).await?.into_iter().next() {
-            Some(made) => made,
+        let invoice = match btcpay.list_invoices(id).await?.into_iter().next() {
+            Some(invoice) => invoice,
             None => {
-                let back_to = self.config.public_url.as_ref();
-                let back_to = back_to.map(|url| format!("{}/messages", url.trim_end_matches('/')));
-                btcpay.create(id, order, back_to.as_deref()).await?
+                let redirect_url = self.config.public_url.as_ref();
+                let redirect_url =
+                    redirect_url.map(|url| format!("{}/messages", url.trim_end_matches('/')));
+                btcpay.create_invoice(id, order, redirect_url.as_deref()).await?
             }
         };
-        let made = made.place();
-        let keep = |rows: &mut Rows<'_>| rules::invoice(rows, &made);
-        let kept = self.entities.change(entity, self.entities.once(), self.deadline(), keep);
-        kept.await?.ok_or_else(|| codes::NOT_FOUND.into())
+        let invoice = invoice.into_id_and_checkout_link();
+        let store = |txn: &mut Transaction<'_>| rules::attach_invoice(txn, &invoice);
+        let stored = self.entities.transact(
+            entity,
+            self.entities.new_idempotency_key(),
+            self.deadline(),
+            store,
+        );
+        stored.await?.ok_or_else(|| codes::NOT_FOUND.into())
     }
 
     /// `GET billing/invoices/{order}`: how far it is, as the billing server says now.
-    pub(crate) async fn order(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
-        let id = call.parameter("order").unwrap_or_default().to_owned();
-        let entity = order(&id).ok_or(codes::NOT_FOUND)?;
-        let read = |rows: &mut Rows<'_>| rows.get::<Order>("");
-        let known = self.entities.read(&entity, self.deadline(), read).await?;
-        let known = known.filter(|order| order.account == name).ok_or(codes::NOT_FOUND)?;
-        let stage = match known.stage {
-            Stage::Open => self.settle(&id, &entity).await.unwrap_or(Stage::Open),
-            stage => stage,
+    pub(crate) async fn get_order(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let id = ctx.path_param("order").unwrap_or_default().to_owned();
+        let entity = order_entity(&id).ok_or(codes::NOT_FOUND)?;
+        let read = |txn: &mut Transaction<'_>| txn.get::<OrderRow>("");
+        let stored = self.entities.read(&entity, self.deadline(), read).await?;
+        let stored =
+            stored.filter(|order| order.account == account_name).ok_or(codes::NOT_FOUND)?;
+        let status = match stored.status {
+            OrderStatus::Open => self.sync_order(&id, &entity).await.unwrap_or(OrderStatus::Open),
+            status => status,
         };
         let body = json!({
             "order_id": id,
-            "plan": known.plan,
-            "months": known.months,
-            "amount": known.amount.to_string(),
-            "currency": known.currency,
-            "checkout": known.invoice.map(|(_, page)| page),
-            "state": stage,
+            "plan": stored.plan,
+            "months": stored.months,
+            "amount": stored.amount.to_string(),
+            "currency": stored.currency,
+            "checkout": stored.invoice.map(|(_, checkout_url)| checkout_url),
+            "state": status,
         });
-        Ok(answer_json(StatusCode::OK, &body))
+        Ok(json_response(StatusCode::OK, &body))
     }
 
     /// `POST billing/webhook/btcpay`. Answered with 200 once what it means is on disk on a majority: anything else has the
     /// server tell it again.
-    pub(crate) async fn webhook(&self, call: &mut Call) -> Result<Answer, Problem> {
+    pub(crate) async fn on_btcpay_webhook(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
         let btcpay = self.btcpay()?;
-        let signature = call.parts.headers.get("btcpay-sig").and_then(|value| value.to_str().ok());
+        let signature = ctx.parts.headers.get("btcpay-sig").and_then(|value| value.to_str().ok());
         let signature = signature.unwrap_or_default().to_owned();
-        let body = call.body(WEBHOOK_BYTES_MAX).await?;
-        if !btcpay.has_signed(&body, &signature) {
+        let body = ctx.body(MAX_WEBHOOK_BYTES).await?;
+        if !btcpay.verify_webhook_signature(&body, &signature) {
             return Err(codes::WEBHOOK_UNSIGNED.into());
         }
-        let told: Option<Told> = serde_json::from_slice(&body).ok();
-        let id = told.as_ref().and_then(|told| told.metadata["orderId"].as_str());
+        let event: Option<WebhookEvent> = serde_json::from_slice(&body).ok();
+        let id = event.as_ref().and_then(|event| event.metadata["orderId"].as_str());
         // Other invoices of the store are none of our business, and it would hold back the next webhook for an hour.
-        if let Some((id, entity)) = id.and_then(|id| Some((id, order(id)?))) {
-            self.settle(id, &entity).await?;
+        if let Some((id, entity)) = id.and_then(|id| Some((id, order_entity(id)?))) {
+            self.sync_order(id, &entity).await?;
         }
-        Ok(answer_json(StatusCode::OK, &json!({ "success": true })))
+        Ok(json_response(StatusCode::OK, &json!({ "success": true })))
     }
 
     /// Asks the billing server for an order, and does what follows. Answers how far it is.
-    pub(super) async fn settle(&self, id: &str, entity: &EntityId) -> Result<Stage, Problem> {
+    pub(super) async fn sync_order(
+        &self,
+        id: &str,
+        entity: &EntityId,
+    ) -> Result<OrderStatus, Problem> {
         let btcpay = self.btcpay()?;
-        let read = |rows: &mut Rows<'_>| rows.get::<Order>("");
-        let known = self.entities.read(entity, self.deadline(), read).await?;
-        let Some(order) = known else { return Ok(Stage::Over) };
-        let invoices = btcpay.of_order(id).await?;
-        let stages = invoices.iter().map(|invoice| rules::judge(&order, id, invoice));
-        let seen = (rules::sum(stages), invoices.iter().any(Invoice::is_overpaid));
-        let settle = |rows: &mut Rows<'_>| rules::settle(rows, seen);
-        let (once, deadline) = (self.entities.once(), self.deadline());
-        Ok(self.entities.change(entity, once, deadline, settle).await?)
+        let read = |txn: &mut Transaction<'_>| txn.get::<OrderRow>("");
+        let stored = self.entities.read(entity, self.deadline(), read).await?;
+        let Some(order) = stored else { return Ok(OrderStatus::Closed) };
+        let invoices = btcpay.list_invoices(id).await?;
+        let statuses = invoices.iter().map(|invoice| rules::classify_invoice(&order, id, invoice));
+        let observed =
+            (rules::combine_statuses(statuses), invoices.iter().any(Invoice::is_overpaid));
+        let update = |txn: &mut Transaction<'_>| rules::update_status(txn, observed);
+        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
+        Ok(self.entities.transact(entity, idempotency_key, deadline, update).await?)
     }
 
     /// `GET orders`, for operators: those that are not settled, or were paid too well.
-    pub(crate) async fn orders(&self, _: &mut Call) -> Result<Answer, Problem> {
+    pub(crate) async fn list_orders(
+        &self,
+        _: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
         let deadline = self.deadline();
         let mut orders = Vec::new();
-        for id in self.entities.read(&open(), deadline, rules::all).await? {
-            let Some(entity) = order(&id) else { continue };
-            let read = |rows: &mut Rows<'_>| rows.get::<Order>("");
+        for id in
+            self.entities.read(&open_orders_entity(), deadline, rules::list_open_orders).await?
+        {
+            let Some(entity) = order_entity(&id) else { continue };
+            let read = |txn: &mut Transaction<'_>| txn.get::<OrderRow>("");
             let order = self.entities.read(&entity, deadline, read).await?;
-            if let Some(order) = order.filter(|order| order.stage != Stage::Over) {
+            if let Some(order) = order.filter(|order| order.status != OrderStatus::Closed) {
                 orders.push(json!({
                     "order_id": id,
-                    "invoice_id": order.invoice.map(|(invoice, _)| invoice),
+                    "invoice_id": order.invoice.map(|(invoice_id, _)| invoice_id),
                     "plan": order.plan,
                     "months": order.months,
                     "amount": order.amount.to_string(),
                     "currency": order.currency,
-                    "state": order.stage,
+                    "state": order.status,
                     "is_overpaid": order.is_overpaid,
-                    "made": order.at_ms / 1000,
+                    "made": order.created_at_ms / 1000,
                 }));
             }
         }
-        Ok(answer_json(StatusCode::OK, &json!({ "orders": orders })))
+        Ok(json_response(StatusCode::OK, &json!({ "orders": orders })))
     }
 }

@@ -2,128 +2,142 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::entities::{Domain, EntityKind, Failure, Message, Rows, Stop};
+use heliograph_contracts::entities::{
+    EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError,
+};
 
 use super::{
-    btcpay::{Invoice, Status},
-    rows::{IsOpen, OPEN, Order, Stage, open},
+    btcpay::{Invoice, InvoiceStatus},
+    rows::{IsOpen, OPEN_ORDERS_KIND, OrderRow, OrderStatus, open_orders_entity},
 };
-use crate::{accounts::rows::account, messages};
+use crate::{accounts::rows::account_entity, messages};
 
 /// How long an order is looked after: BTCPay watches an invoice for a day, and whoever marks one by hand does it soon.
-const TIME: Duration = Duration::from_secs(3 * 24 * 60 * 60);
+const ORDER_TRACKING_PERIOD: Duration = Duration::from_secs(3 * 24 * 60 * 60);
 /// Orders that are open at once: beyond them people have to wait until some are paid or over.
-const OPEN_MAX: usize = 10_000;
+const MAX_OPEN_ORDERS: usize = 10_000;
 
 /// What an invoice says of its order. It is believed only where all that was asked for is as it was asked.
-pub(super) fn judge(order: &Order, id: &str, invoice: &Invoice) -> Stage {
-    let is_ours = invoice.order() == Some(id)
+pub(super) fn classify_invoice(order: &OrderRow, id: &str, invoice: &Invoice) -> OrderStatus {
+    let matches_order = invoice.order_id() == Some(id)
         && invoice.amount() == Some(order.amount)
         && invoice.currency == order.currency;
     match invoice.status {
-        Status::Settled if is_ours => Stage::Paid,
-        Status::Settled => Stage::Odd,
+        InvoiceStatus::Settled if matches_order => OrderStatus::Paid,
+        InvoiceStatus::Settled => OrderStatus::NeedsReview,
         // Money came, and not as it should.
-        Status::Expired | Status::Invalid if invoice.has_some_money() => Stage::Odd,
-        Status::Expired | Status::Invalid => Stage::Over,
-        Status::New => Stage::Open,
+        InvoiceStatus::Expired | InvoiceStatus::Invalid if invoice.has_irregular_payment() => {
+            OrderStatus::NeedsReview
+        }
+        InvoiceStatus::Expired | InvoiceStatus::Invalid => OrderStatus::Closed,
+        InvoiceStatus::New => OrderStatus::Open,
     }
 }
 
 /// What all invoices of an order come to: one that is paid is enough, and one that can be paid is better than one that
 /// could.
-pub(super) fn sum(stages: impl Iterator<Item = Stage>) -> Stage {
-    let rank = |stage: &Stage| match stage {
-        Stage::Paid => 3,
-        Stage::Odd => 2,
-        Stage::Open => 1,
-        Stage::Over => 0,
+pub(super) fn combine_statuses(statuses: impl Iterator<Item = OrderStatus>) -> OrderStatus {
+    let rank = |status: &OrderStatus| match status {
+        OrderStatus::Paid => 3,
+        OrderStatus::NeedsReview => 2,
+        OrderStatus::Open => 1,
+        OrderStatus::Closed => 0,
     };
-    stages.max_by_key(rank).unwrap_or(Stage::Open)
+    statuses.max_by_key(rank).unwrap_or(OrderStatus::Open)
 }
 
 /// Keeps an order; the one that is there where it was made before.
-pub(super) fn create(rows: &mut Rows<'_>, wanted: &Order) -> Result<Order, Stop> {
-    if let Some(known) = rows.get::<Order>("")? {
-        return Ok(known);
+pub(super) fn create_order(
+    txn: &mut Transaction<'_>,
+    new_order: &OrderRow,
+) -> Result<OrderRow, TxnError> {
+    if let Some(existing) = txn.get::<OrderRow>("")? {
+        return Ok(existing);
     }
-    let order = Order { at_ms: rows.latest_date()?, ..wanted.clone() };
-    rows.put("", &order);
-    rows.post(&open(), &IsOpen(true));
+    let order = OrderRow { created_at_ms: txn.latest_date()?, ..new_order.clone() };
+    txn.put("", &order);
+    txn.send_to_entity(&open_orders_entity(), &IsOpen(true));
     Ok(order)
 }
 
 /// Keeps the order's invoice; the one that it has where another node was quicker.
-pub(super) fn invoice(
-    rows: &mut Rows<'_>,
-    made: &(String, String),
-) -> Result<Option<(String, String)>, Stop> {
-    let Some(order) = rows.get::<Order>("")? else { return Ok(None) };
+pub(super) fn attach_invoice(
+    txn: &mut Transaction<'_>,
+    invoice: &(String, String),
+) -> Result<Option<(String, String)>, TxnError> {
+    let Some(order) = txn.get::<OrderRow>("")? else { return Ok(None) };
     if order.invoice.is_some() {
         return Ok(order.invoice);
     }
-    rows.put("", &Order { invoice: Some(made.clone()), ..order });
-    Ok(Some(made.clone()))
+    txn.put("", &OrderRow { invoice: Some(invoice.clone()), ..order });
+    Ok(Some(invoice.clone()))
 }
 
 /// The order's invoices were looked at. What is paid gives its account the plan, once; money that does not come after
 /// all takes it back.
-pub(super) fn settle(
-    rows: &mut Rows<'_>,
-    (seen, is_overpaid): (Stage, bool),
-) -> Result<Stage, Stop> {
-    let Some(order) = rows.get::<Order>("")? else { return Ok(Stage::Over) };
-    let is_old = rows.now()?.saturating_sub(order.at_ms) > TIME.as_millis() as u64;
-    let stage = match seen {
+pub(super) fn update_status(
+    txn: &mut Transaction<'_>,
+    (observed, is_overpaid): (OrderStatus, bool),
+) -> Result<OrderStatus, TxnError> {
+    let Some(order) = txn.get::<OrderRow>("")? else { return Ok(OrderStatus::Closed) };
+    let is_old =
+        txn.now()?.saturating_sub(order.created_at_ms) > ORDER_TRACKING_PERIOD.as_millis() as u64;
+    let status = match observed {
         // Whatever the server has forgotten since.
-        Stage::Open if order.stage == Stage::Paid => Stage::Paid,
-        Stage::Open if is_old => Stage::Over,
-        seen => seen,
+        OrderStatus::Open if order.status == OrderStatus::Paid => OrderStatus::Paid,
+        OrderStatus::Open if is_old => OrderStatus::Closed,
+        observed => observed,
     };
-    let told = match (order.stage == Stage::Paid, stage == Stage::Paid) {
-        (false, true) => Some(messages::Told::Paid(order.plan.clone(), order.months)),
-        (true, false) => Some(messages::Told::Unpaid),
+    let notification = match (order.status == OrderStatus::Paid, status == OrderStatus::Paid) {
+        (false, true) => {
+            Some(messages::AccountMessage::OrderPaid(order.plan.clone(), order.months))
+        }
+        (true, false) => Some(messages::AccountMessage::OrderReversed),
         _ => None,
     };
-    if let Some(told) = told {
-        rows.post(&account(&order.account), &told);
+    if let Some(notification) = notification {
+        txn.send_to_entity(&account_entity(&order.account), &notification);
     }
     // Somebody may pay late, or wants back what was too much.
-    let is_listed = match stage {
-        Stage::Open | Stage::Odd => true,
-        Stage::Over => !is_old,
-        Stage::Paid => is_overpaid && !is_old,
+    let is_listed = match status {
+        OrderStatus::Open | OrderStatus::NeedsReview => true,
+        OrderStatus::Closed => !is_old,
+        OrderStatus::Paid => is_overpaid && !is_old,
     };
     if is_listed != order.is_listed {
-        rows.post(&open(), &IsOpen(is_listed));
+        txn.send_to_entity(&open_orders_entity(), &IsOpen(is_listed));
     }
-    let new = Order { stage, is_overpaid, is_listed, ..order.clone() };
-    if new != order {
-        rows.put("", &new);
+    let updated = OrderRow { status, is_overpaid, is_listed, ..order.clone() };
+    if updated != order {
+        txn.put("", &updated);
     }
-    Ok(stage)
+    Ok(status)
 }
 
 /// The ids of orders that are looked after.
-pub(super) fn all(rows: &mut Rows<'_>) -> Result<Vec<String>, Stop> {
-    let found = rows.scan::<IsOpen>("", "g", OPEN_MAX)?;
-    Ok(found.iter().map(|(id, _)| String::from_utf8_lossy(id).into_owned()).collect())
+pub(super) fn list_open_orders(txn: &mut Transaction<'_>) -> Result<Vec<String>, TxnError> {
+    let entries = txn.scan::<IsOpen>("", "g", MAX_OPEN_ORDERS)?;
+    Ok(entries.iter().map(|(id, _)| String::from_utf8_lossy(id).into_owned()).collect())
 }
 
 /// The list of orders that are looked after, which each tells about itself.
-pub(crate) struct OpenOrders;
+pub(crate) struct OpenOrdersHandler;
 
-impl Domain for OpenOrders {
+impl EntityHandler for OpenOrdersHandler {
     fn kind(&self) -> EntityKind {
-        OPEN
+        OPEN_ORDERS_KIND
     }
 
-    fn receive(&self, rows: &mut Rows<'_>, message: &Message) -> Result<(), Failure> {
-        let IsOpen(is_open) = message.read()?;
+    fn on_message(
+        &self,
+        txn: &mut Transaction<'_>,
+        message: &EntityMessage,
+    ) -> Result<(), HandlerError> {
+        let IsOpen(is_open) = message.decode()?;
         let id = message.from.key.as_str();
         match is_open {
-            true => rows.put(id, &IsOpen(true)),
-            false => rows.delete(id),
+            true => txn.put(id, &IsOpen(true)),
+            false => txn.delete(id),
         }
         Ok(())
     }

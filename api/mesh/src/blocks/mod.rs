@@ -3,29 +3,29 @@
 
 mod routes;
 
-use heliograph_contracts::entities::{Rows, Stop};
+use heliograph_contracts::entities::{Transaction, TxnError};
 
-use crate::numbers::Numbers;
+use crate::numbers::NodeSet;
 
 /// Whom the entity wants nothing of.
-pub(crate) const BLOCKED: Numbers = Numbers("b/");
+pub(crate) const BLOCKED_NODES: NodeSet = NodeSet("b/");
 /// Those of them whom a radio blocked in a sealed message. What a gateway says in its name does not undo it.
-pub(crate) const SURELY_BLOCKED: Numbers = Numbers("bs/");
+pub(crate) const AUTHENTICATED_BLOCKS: NodeSet = NodeSet("bs/");
 /// All web users, as radios block them.
-pub(crate) const ALL: u32 = u32::MAX;
+pub(crate) const ALL_WEB_USERS: u32 = u32::MAX;
 /// How many one account or radio blocks.
-pub(crate) const BLOCKED_MAX: usize = 200;
+pub(crate) const MAX_BLOCKED_NODES: usize = 200;
 
 /// What somebody wants who has had enough, or has thought better of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Block {
-    /// Nothing more of this node, or of [`ALL`].
-    Set(u32),
+pub(crate) enum BlockChange {
+    /// Nothing more of this node, or of [`ALL_WEB_USERS`].
+    Block(u32),
     /// To hear of it again.
-    Lift(u32),
+    Unblock(u32),
 }
 
 /// Whether the entity wants nothing of this node.
-pub(crate) fn blocks(rows: &mut Rows<'_>, number: u32) -> Result<bool, Stop> {
-    Ok(BLOCKED.has(rows, number)? || BLOCKED.has(rows, ALL)?)
+pub(crate) fn is_blocked(txn: &mut Transaction<'_>, number: u32) -> Result<bool, TxnError> {
+    Ok(BLOCKED_NODES.contains(txn, number)? || BLOCKED_NODES.contains(txn, ALL_WEB_USERS)?)
 }

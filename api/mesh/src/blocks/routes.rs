@@ -1,47 +1,66 @@
 //! Web users block radios.
 
-use heliograph_contracts::entities::{Rows, Stop};
-use heliograph_mesh_wire::NodeNumber;
-use heliograph_server::{Answer, Call, Problem, answer_json};
+use heliograph_contracts::entities::{Transaction, TxnError};
+use heliograph_mesh_wire::NodeNum;
+use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde_json::json;
 
-use super::{BLOCKED, BLOCKED_MAX};
-use crate::{accounts::rows::account, codes, desk::Desk, nodes::number, plans::routes::Node};
+use super::{BLOCKED_NODES, MAX_BLOCKED_NODES};
+use crate::{
+    accounts::rows::account_entity, codes, desk::MeshState, nodes::parse_node_id,
+    plans::routes::NodeIdRequest,
+};
 
-impl Desk {
+impl MeshState {
     /// `GET blocks`.
-    pub(crate) async fn blocks(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
-        let read = |rows: &mut Rows<'_>| BLOCKED.all(rows);
-        let blocked = self.entities.read(&account(&name), self.deadline(), read).await?;
-        let nodes: Vec<_> = blocked.into_iter().map(NodeNumber).collect();
-        Ok(answer_json(StatusCode::OK, &json!({ "nodes": nodes })))
+    pub(crate) async fn list_blocks(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let read = |txn: &mut Transaction<'_>| BLOCKED_NODES.list(txn);
+        let blocked =
+            self.entities.read(&account_entity(&account_name), self.deadline(), read).await?;
+        let nodes: Vec<_> = blocked.into_iter().map(NodeNum).collect();
+        Ok(json_response(StatusCode::OK, &json!({ "nodes": nodes })))
     }
 
     /// `POST blocks`: nothing of this radio arrives any more, and it gets nothing.
-    pub(crate) async fn block(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
-        let Node { node_id } = call.json("Send {\"node_id\": \"!a1b2c3d4\"}.").await?;
-        let node = number("node_id", &node_id)?;
-        let add = |rows: &mut Rows<'_>| BLOCKED.add(rows, node, BLOCKED_MAX);
-        let (once, deadline) = (self.entities.once(), self.deadline());
-        match self.entities.change(&account(&name), once, deadline, add).await? {
-            true => Ok(answer_json(StatusCode::OK, &json!({ "node_id": NodeNumber(node) }))),
+    pub(crate) async fn block_node(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let NodeIdRequest { node_id } = ctx.json("Send {\"node_id\": \"!a1b2c3d4\"}.").await?;
+        let node = parse_node_id("node_id", &node_id)?;
+        let add = |txn: &mut Transaction<'_>| BLOCKED_NODES.insert(txn, node, MAX_BLOCKED_NODES);
+        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
+        match self
+            .entities
+            .transact(&account_entity(&account_name), idempotency_key, deadline, add)
+            .await?
+        {
+            true => Ok(json_response(StatusCode::OK, &json!({ "node_id": NodeNum(node) }))),
             false => Err(codes::BLOCKS_MAX.into()),
         }
     }
 
     /// `DELETE blocks/{node}`.
-    pub(crate) async fn unblock(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
-        let node = number("node_id", call.parameter("node").unwrap_or_default())?;
-        let remove = |rows: &mut Rows<'_>| -> Result<(), Stop> {
-            BLOCKED.remove(rows, node);
+    pub(crate) async fn unblock_node(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let node = parse_node_id("node_id", ctx.path_param("node").unwrap_or_default())?;
+        let remove = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+            BLOCKED_NODES.remove(txn, node);
             Ok(())
         };
-        let (once, deadline) = (self.entities.once(), self.deadline());
-        self.entities.change(&account(&name), once, deadline, remove).await?;
-        Ok(answer_json(StatusCode::OK, &json!({ "node_id": NodeNumber(node) })))
+        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
+        self.entities
+            .transact(&account_entity(&account_name), idempotency_key, deadline, remove)
+            .await?;
+        Ok(json_response(StatusCode::OK, &json!({ "node_id": NodeNum(node) })))
     }
 }

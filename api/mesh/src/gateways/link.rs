@@ -12,8 +12,8 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use heliograph_contracts::entities::{ChangeError, Rows, Stop, Watch};
-use heliograph_server::Source;
+use heliograph_contracts::entities::{ChangeError, EntityWatch, Transaction, TxnError};
+use heliograph_server::ClientAddr;
 use metrics::{counter, gauge, histogram};
 use parking_lot::Mutex;
 use tokio::{
@@ -22,283 +22,297 @@ use tokio::{
 };
 
 use super::{
-    gateway,
-    out::{Next, Out, Purpose},
-    routes::access,
-    rows::Access,
+    gateway_entity,
+    out::{DownlinkKind, DownlinkScheduler, SchedulerAction},
+    routes::hash_password,
+    rows::PasswordHash,
     rules,
-    uplink::Noted,
+    uplink::RecentRadios,
 };
 use crate::{
-    air::{self, Said, Uplink},
-    desk::Desk,
-    metrics::{FAILED_LOGINS, GATEWAYS, HEARD, QUEUED, TRANSMITTED},
-    mqtt::{Downlink, Filters, Gatekeeper, Link, Login, Published, Refused},
+    air::{self, Uplink, UplinkPayload},
+    desk::MeshState,
+    metrics::{
+        CONNECTED_GATEWAYS, FAILED_LOGINS, PACKETS_RECEIVED, PACKETS_TRANSMITTED,
+        QUEUE_WAIT_SECONDS,
+    },
+    mqtt::{Authenticator, Downlink, GatewayLink, GatewayPublish, Login, LoginError, TopicFilters},
 };
 
 /// After a change that was not done.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// See the module.
-pub(super) struct Connected {
-    pub(super) desk: Arc<Desk>,
+pub(super) struct ConnectedGateway {
+    pub(super) state: Arc<MeshState>,
     pub(super) number: u32,
     /// What it came in with; an operator may end it.
-    access: Option<Access>,
-    _place: Place,
-    out: Mutex<Out>,
-    more: Notify,
-    takes_texts: AtomicBool,
+    password_hash: Option<PasswordHash>,
+    _gauge: GaugeGuard,
+    scheduler: Mutex<DownlinkScheduler>,
+    wakeup: Notify,
+    supports_text: AtomicBool,
     /// Whether it has ever said what became of one.
-    pub(super) tells_outcomes: AtomicBool,
-    jobs: AsyncMutex<Jobs>,
-    pub(super) noted: Noted,
+    pub(super) reports_status: AtomicBool,
+    job_watch: AsyncMutex<JobWatch>,
+    pub(super) recent_radios: RecentRadios,
 }
 
 /// A gateway that is counted as long as it is connected.
-struct Place;
+struct GaugeGuard;
 
-impl Place {
+impl GaugeGuard {
     fn new() -> Self {
-        gauge!(GATEWAYS).increment(1);
+        gauge!(CONNECTED_GATEWAYS).increment(1);
         Self
     }
 }
 
-impl Drop for Place {
+impl Drop for GaugeGuard {
     fn drop(&mut self) {
-        gauge!(GATEWAYS).decrement(1);
+        gauge!(CONNECTED_GATEWAYS).decrement(1);
     }
 }
 
 /// The gateway's rows, followed by whoever waits for the next packet.
-struct Jobs {
-    watch: Watch,
-    are_old: bool,
+struct JobWatch {
+    watch: EntityWatch,
+    is_stale: bool,
 }
 
-impl Gatekeeper for Desk {
-    fn admit(&self, login: Login) -> BoxFuture<'_, Result<Arc<dyn Link>, Refused>> {
+impl Authenticator for MeshState {
+    fn authenticate_gateway(
+        &self,
+        login: Login,
+    ) -> BoxFuture<'_, Result<Arc<dyn GatewayLink>, LoginError>> {
         Box::pin(async move {
-            let number = login.node().ok_or(Refused::BadLogin)?.0;
-            let entity = gateway(number);
+            let number = login.node_number().ok_or(LoginError::BadCredentials)?.0;
+            let entity = gateway_entity(number);
             let is_trusted = self.is_trusted(login.peer.address);
-            let given = (!is_trusted).then(|| access(&login.password));
-            if let Some(given) = given {
-                self.check_password(number, given, login.peer.source).await?;
+            let presented_hash = (!is_trusted).then(|| hash_password(&login.password));
+            if let Some(presented_hash) = presented_hash {
+                self.check_password(number, presented_hash, login.peer.client_addr).await?;
             }
-            let watch = self.entities.watch(&entity).map_err(|_| Refused::Unavailable)?;
-            let signed_in = self.entities.change(
+            let watch = self.entities.watch(&entity).map_err(|_| LoginError::Unavailable)?;
+            let recorded = self.entities.transact(
                 &entity,
-                self.entities.once(),
+                self.entities.new_idempotency_key(),
                 self.deadline(),
-                rules::sign_in,
+                rules::record_login,
             );
-            signed_in.await.map_err(|_| Refused::Unavailable)?;
-            let link: Arc<dyn Link> = Arc::new(Connected {
-                desk: self.shared(),
+            recorded.await.map_err(|_| LoginError::Unavailable)?;
+            let link: Arc<dyn GatewayLink> = Arc::new(ConnectedGateway {
+                state: self.to_arc(),
                 number,
-                access: given,
-                _place: Place::new(),
-                out: Mutex::new(Out::new(given)),
-                more: Notify::new(),
-                takes_texts: AtomicBool::new(false),
-                tells_outcomes: AtomicBool::new(false),
-                jobs: AsyncMutex::new(Jobs { watch, are_old: true }),
-                noted: Noted::default(),
+                password_hash: presented_hash,
+                _gauge: GaugeGuard::new(),
+                scheduler: Mutex::new(DownlinkScheduler::new(presented_hash)),
+                wakeup: Notify::new(),
+                supports_text: AtomicBool::new(false),
+                reports_status: AtomicBool::new(false),
+                job_watch: AsyncMutex::new(JobWatch { watch, is_stale: true }),
+                recent_radios: RecentRadios::default(),
             });
             Ok(link)
         })
     }
 }
 
-impl Desk {
+impl MeshState {
     /// Checks a gateway's password. An unknown gateway gets the same error as a wrong password.
     async fn check_password(
         &self,
         number: u32,
-        given: Access,
-        source: Source,
-    ) -> Result<(), Refused> {
+        presented_hash: PasswordHash,
+        client_addr: ClientAddr,
+    ) -> Result<(), LoginError> {
         // Phones stop retrying after a login error, so the limit is reported as unavailability.
         let check_limit = || {
-            if self.mqtt_logins.allows(source, number, Instant::now()) {
+            if self.login_limiter.allows(client_addr, number, Instant::now()) {
                 return Ok(());
             }
             counter!(FAILED_LOGINS, "reason" => "rate-limited").increment(1);
-            Err(Refused::Unavailable)
+            Err(LoginError::Unavailable)
         };
         check_limit()?;
-        let read = |rows: &mut Rows<'_>| rows.get::<Access>("");
-        let known = self.entities.read(&gateway(number), self.deadline(), read).await;
-        let known = known.map_err(|_| Refused::Unavailable)?;
+        let read = |txn: &mut Transaction<'_>| txn.get::<PasswordHash>("");
+        let stored_hash = self.entities.read(&gateway_entity(number), self.deadline(), read).await;
+        let stored_hash = stored_hash.map_err(|_| LoginError::Unavailable)?;
         // Parallel guesses have all passed the first check.
         check_limit()?;
         // Both are hashes, so the time that the comparison takes reveals nothing.
-        if known != Some(given) {
+        if stored_hash != Some(presented_hash) {
             counter!(FAILED_LOGINS, "reason" => "bad-credentials").increment(1);
-            return Err(self.mqtt_logins.record_failure(source, number, Instant::now()));
+            return Err(self.login_limiter.record_failure(client_addr, number, Instant::now()));
         }
-        self.mqtt_logins.record_success(source, number);
+        self.login_limiter.record_success(client_addr, number);
         Ok(())
     }
 
-    fn is_trusted(&self, source: Option<IpAddr>) -> bool {
+    fn is_trusted(&self, address: Option<IpAddr>) -> bool {
         let networks = &self.config.trusted_networks;
-        source.is_some_and(|source| networks.iter().any(|network| network.contains(source)))
+        address.is_some_and(|address| networks.iter().any(|network| network.contains(address)))
     }
 }
 
-impl Link for Connected {
-    fn heard(&self, published: Published) -> BoxFuture<'_, ()> {
+impl GatewayLink for ConnectedGateway {
+    fn on_publish(&self, published: GatewayPublish) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let done = match published {
-                _ if self.is_shut_out() => Ok(()),
-                Published::Envelope(envelope) => self.heard_envelope(&envelope).await,
-                Published::Text(text) => {
-                    counter!(HEARD, "kind" => "text").increment(1);
-                    self.hear_text(text).await
+            let result = match published {
+                _ if self.is_revoked() => Ok(()),
+                GatewayPublish::Envelope(envelope) => self.on_envelope(&envelope).await,
+                GatewayPublish::Text(text) => {
+                    counter!(PACKETS_RECEIVED, "kind" => "text").increment(1);
+                    self.on_text(text).await
                 }
-                Published::Outcome(status) => {
-                    counter!(HEARD, "kind" => "outcome").increment(1);
-                    self.hear_status(&status).await
+                GatewayPublish::TextStatus(status) => {
+                    counter!(PACKETS_RECEIVED, "kind" => "outcome").increment(1);
+                    self.on_text_status(&status).await
                 }
             };
             // A radio repeats what got no answer.
-            if let Err(error) = done {
+            if let Err(error) = result {
                 tracing::debug!(%error, "what a gateway heard was not kept");
             }
         })
     }
 
-    fn asks(&self, asked: Filters) {
-        let takes_texts = asked.take_texts();
-        if self.takes_texts.swap(takes_texts, Ordering::Relaxed) != takes_texts {
+    fn on_filters_changed(&self, filters: TopicFilters) {
+        let supports_text = filters.accepts_text();
+        if self.supports_text.swap(supports_text, Ordering::Relaxed) != supports_text {
             // It is noted with each radio that it hears.
-            self.noted.clear();
+            self.recent_radios.clear();
         }
-        self.out.lock().asked(asked);
-        self.more.notify_one();
+        self.scheduler.lock().filters(filters);
+        self.wakeup.notify_one();
     }
 
-    fn next(&self) -> BoxFuture<'_, Downlink> {
+    fn next_downlink(&self) -> BoxFuture<'_, Downlink> {
         Box::pin(async move {
-            let mut jobs = self.jobs.lock().await;
+            let mut job_watch = self.job_watch.lock().await;
             loop {
-                if jobs.are_old {
+                if job_watch.is_stale {
                     // In a box: what it needs is not to be held while there is nothing to do.
-                    match Box::pin(self.look()).await {
-                        Ok(()) => jobs.are_old = false,
-                        Err(_) => Box::pin(tokio::time::sleep(AGAIN)).await,
+                    match Box::pin(self.reload_schedule()).await {
+                        Ok(()) => job_watch.is_stale = false,
+                        Err(_) => Box::pin(tokio::time::sleep(RETRY_DELAY)).await,
                     }
                     continue;
                 }
-                if self.is_shut_out() {
-                    jobs.watch.changed().await;
-                    jobs.are_old = true;
+                if self.is_revoked() {
+                    job_watch.watch.changed().await;
+                    job_watch.is_stale = true;
                     continue;
                 }
                 let next = || {
-                    self.out.lock().next(&self.desk.channel, (Instant::now(), self.desk.now_ms()))
+                    self.scheduler
+                        .lock()
+                        .next_action(&self.state.channel, (Instant::now(), self.state.now_ms()))
                 };
-                let mut time: BoxFuture<'_, ()> = match next() {
-                    Next::Send(downlink) => return downlink,
-                    Next::At(time) => Box::pin(tokio::time::sleep_until(time)),
-                    Next::Nothing => Box::pin(std::future::pending()),
+                let mut timer: BoxFuture<'_, ()> = match next() {
+                    SchedulerAction::Send(downlink) => return downlink,
+                    SchedulerAction::WaitUntil(timer) => Box::pin(tokio::time::sleep_until(timer)),
+                    SchedulerAction::Idle => Box::pin(std::future::pending()),
                 };
                 tokio::select! {
-                    () = jobs.watch.changed() => jobs.are_old = true,
-                    () = self.more.notified() => {}
-                    () = &mut time => {}
+                    () = job_watch.watch.changed() => job_watch.is_stale = true,
+                    () = self.wakeup.notified() => {}
+                    () = &mut timer => {}
                 }
             }
         })
     }
 
-    fn taken(&self, id: u64) -> BoxFuture<'_, ()> {
+    fn on_downlink_acked(&self, id: u64) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let Some((purpose, airtime)) = self.out.lock().taken(id) else { return };
+            let Some((purpose, airtime)) = self.scheduler.lock().in_flight(id) else { return };
             let kind = match &purpose {
-                Purpose::Job(_) => "message",
-                Purpose::Announcement(_) => "announcement",
-                Purpose::Answer => "acknowledgement",
+                DownlinkKind::Job(_) => "message",
+                DownlinkKind::Announcement(_) => "announcement",
+                DownlinkKind::Ack => "acknowledgement",
             };
-            counter!(TRANSMITTED, "kind" => kind).increment(1);
-            if let Purpose::Job(place) = &purpose
-                && let Some(since_ms) = rules::since_ms(place)
+            counter!(PACKETS_TRANSMITTED, "kind" => kind).increment(1);
+            if let DownlinkKind::Job(key) = &purpose
+                && let Some(queued_at_ms) = rules::job_queued_at_ms(key)
             {
-                let waited = self.desk.now_ms().saturating_sub(since_ms);
-                histogram!(QUEUED).record(Duration::from_millis(waited));
+                let waited_ms = self.state.now_ms().saturating_sub(queued_at_ms);
+                histogram!(QUEUE_WAIT_SECONDS).record(Duration::from_millis(waited_ms));
             }
-            let entities = &self.desk.entities;
-            let note = |rows: &mut Rows<'_>| {
-                rules::aired(rows, airtime)?;
+            let entities = &self.state.entities;
+            let record = |txn: &mut Transaction<'_>| {
+                rules::record_airtime(txn, airtime)?;
                 match &purpose {
-                    Purpose::Job(place) => rules::done(rows, place, self.number),
-                    Purpose::Announcement(number) => rules::announced(rows, *number),
-                    Purpose::Answer => Ok(()),
+                    DownlinkKind::Job(key) => rules::complete_job(txn, key, self.number),
+                    DownlinkKind::Announcement(number) => rules::record_announcement(txn, *number),
+                    DownlinkKind::Ack => Ok(()),
                 }
             };
-            let (entity, once) = (gateway(self.number), entities.once());
-            let done = entities.change(&entity, once, self.desk.deadline(), note).await;
-            if let Purpose::Job(place) = purpose {
-                self.out.lock().noted(&place, done.is_ok());
+            let (entity, idempotency_key) =
+                (gateway_entity(self.number), entities.new_idempotency_key());
+            let result =
+                entities.transact(&entity, idempotency_key, self.state.deadline(), record).await;
+            if let DownlinkKind::Job(key) = purpose {
+                self.scheduler.lock().finish_job(&key, result.is_ok());
             }
-            if let Err(error) = done {
+            if let Err(error) = result {
                 tracing::debug!(%error, "what a gateway took was not noted");
             }
-            self.more.notify_one();
+            self.wakeup.notify_one();
         })
     }
 }
 
-impl Connected {
+impl ConnectedGateway {
     /// Reads what there is to transmit.
-    async fn look(&self) -> Result<(), Unknown> {
-        let deadline = self.desk.deadline();
-        let mut plan =
-            self.desk.entities.read(&gateway(self.number), deadline, rules::plan).await?;
-        plan.known.extend(self.out.lock().announced());
-        let is_met = plan.jobs.is_empty()
-            || self.out.lock().has_service()
-            || plan.known.contains(&self.desk.service_number().await?);
-        let service = if is_met { None } else { Some(self.desk.introduce().await?) };
-        self.out.lock().planned(plan, service);
+    async fn reload_schedule(&self) -> Result<(), ClusterError> {
+        let deadline = self.state.deadline();
+        let mut schedule = self
+            .state
+            .entities
+            .read(&gateway_entity(self.number), deadline, rules::read_schedule)
+            .await?;
+        schedule.announced.extend(self.scheduler.lock().pending_announcements());
+        let is_announced = schedule.jobs.is_empty()
+            || self.scheduler.lock().has_service_announcement()
+            || schedule.announced.contains(&self.state.service_node_number().await?);
+        let service =
+            if is_announced { None } else { Some(self.state.service_announcement().await?) };
+        self.scheduler.lock().set_schedule(schedule, service);
         Ok(())
     }
 
-    async fn heard_envelope(&self, envelope: &Bytes) -> Result<(), Unknown> {
-        let Some(uplink) = Uplink::read(envelope, self.number, &self.desk.channel) else {
+    async fn on_envelope(&self, envelope: &Bytes) -> Result<(), ClusterError> {
+        let Some(uplink) = Uplink::decode(envelope, self.number, &self.state.channel) else {
             return Ok(());
         };
-        let kind = match uplink.said {
-            Said::User(_) => "name",
-            Said::Outcome(..) => "outcome",
-            Said::Sealed(_) => "message",
-            Said::Place(_) => "position",
-            Said::Other => "other",
+        let kind = match uplink.payload {
+            UplinkPayload::NodeInfo(_) => "name",
+            UplinkPayload::RoutingStatus(..) => "outcome",
+            UplinkPayload::Encrypted(_) => "message",
+            UplinkPayload::Position(_) => "position",
+            UplinkPayload::Other => "other",
         };
-        counter!(HEARD, "kind" => kind).increment(1);
-        let (from, to, packet) = (uplink.from, uplink.to, uplink.packet);
-        if let Some(own) = self.hear(uplink).await? {
-            let answer = air::acknowledgement((to, own), (from, packet), &self.desk.channel);
-            self.out.lock().answer(answer);
-            self.more.notify_one();
+        counter!(PACKETS_RECEIVED, "kind" => kind).increment(1);
+        let (from, to, packet_id) = (uplink.from, uplink.to, uplink.packet_id);
+        if let Some(ack_id) = self.on_uplink(uplink).await? {
+            let ack = air::ack_envelope((to, ack_id), (from, packet_id), &self.state.channel);
+            self.scheduler.lock().enqueue_ack(ack);
+            self.wakeup.notify_one();
         }
         Ok(())
     }
 
     /// Whether it sends texts in its own name.
-    pub(super) fn takes_texts(&self) -> bool {
-        self.takes_texts.load(Ordering::Relaxed)
+    pub(super) fn supports_text(&self) -> bool {
+        self.supports_text.load(Ordering::Relaxed)
     }
 
     /// Whether an operator has ended the password that it came in with: then it gets nothing more, and nobody listens
     /// to it.
-    fn is_shut_out(&self) -> bool {
-        self.access.is_some() && self.out.lock().access() != self.access
+    fn is_revoked(&self) -> bool {
+        self.password_hash.is_some() && self.scheduler.lock().password_hash() != self.password_hash
     }
 }
 
 /// The cluster did not answer.
-pub(super) type Unknown = ChangeError<Stop>;
+pub(super) type ClusterError = ChangeError<TxnError>;

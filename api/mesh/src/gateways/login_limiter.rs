@@ -7,24 +7,24 @@
 
 use std::collections::HashMap;
 
-use heliograph_server::{Rate, RateLimiter, Source};
+use heliograph_server::{ClientAddr, Rate, RateLimiter};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::mqtt::Refused;
+use crate::mqtt::LoginError;
 
-/// Units that one failure costs. With [`RATE`], an address may fail 20 times at once and then once
+/// Units that one failure costs. With [`FAILURE_RATE`], an address may fail 20 times at once and then once
 /// every 3 s, which is enough for several misconfigured radios that retry every 30 s.
 const FAILURE_COST: u32 = 3;
-const RATE: Rate = Rate { per_second: 1, burst: 20 * FAILURE_COST };
+const FAILURE_RATE: Rate = Rate { per_second: 1, burst: 20 * FAILURE_COST };
 
 /// Counts the failed logins at one node.
 pub(crate) struct LoginLimiter {
-    by_address: RateLimiter<Source>,
+    by_address: RateLimiter<ClientAddr>,
     /// Failures of each gateway from the address of its last login.
     by_gateway: RateLimiter<u32>,
     /// The address of each gateway's last login. Bounded by the passwords that operators issue.
-    last_logins: Mutex<HashMap<u32, Source>>,
+    last_logins: Mutex<HashMap<u32, ClientAddr>>,
 }
 
 impl LoginLimiter {
@@ -37,32 +37,45 @@ impl LoginLimiter {
     }
 
     /// Returns whether this address may try to log in as this gateway.
-    pub(super) fn allows(&self, source: Source, gateway: u32, now: Instant) -> bool {
-        self.by_address.would_allow(&source, FAILURE_COST, source.rate(RATE), now)
-            || self.is_usual(source, gateway)
-                && self.by_gateway.would_allow(&gateway, FAILURE_COST, RATE, now)
+    pub(super) fn allows(&self, client_addr: ClientAddr, gateway: u32, now: Instant) -> bool {
+        self.by_address.would_allow(
+            &client_addr,
+            FAILURE_COST,
+            client_addr.scale_rate(FAILURE_RATE),
+            now,
+        ) || self.is_last_login_address(client_addr, gateway)
+            && self.by_gateway.would_allow(&gateway, FAILURE_COST, FAILURE_RATE, now)
     }
 
     /// Records a wrong password or an unknown gateway, and returns the error for the client.
     ///
     /// The error depends only on the address, so it does not reveal whether the gateway exists.
-    pub(super) fn record_failure(&self, source: Source, gateway: u32, now: Instant) -> Refused {
-        if self.is_usual(source, gateway) {
-            self.by_gateway.take_some(&gateway, FAILURE_COST, RATE, now);
+    pub(super) fn record_failure(
+        &self,
+        client_addr: ClientAddr,
+        gateway: u32,
+        now: Instant,
+    ) -> LoginError {
+        if self.is_last_login_address(client_addr, gateway) {
+            self.by_gateway.acquire_many(&gateway, FAILURE_COST, FAILURE_RATE, now);
         }
-        match self.by_address.take_some(&source, FAILURE_COST, source.rate(RATE), now).check() {
-            Ok(()) => Refused::BadLogin,
-            Err(_) => Refused::Unavailable,
+        match self
+            .by_address
+            .acquire_many(&client_addr, FAILURE_COST, client_addr.scale_rate(FAILURE_RATE), now)
+            .check()
+        {
+            Ok(()) => LoginError::BadCredentials,
+            Err(_) => LoginError::Unavailable,
         }
     }
 
     /// Records a correct password.
-    pub(super) fn record_success(&self, source: Source, gateway: u32) {
-        self.last_logins.lock().insert(gateway, source);
+    pub(super) fn record_success(&self, client_addr: ClientAddr, gateway: u32) {
+        self.last_logins.lock().insert(gateway, client_addr);
     }
 
-    fn is_usual(&self, source: Source, gateway: u32) -> bool {
-        self.last_logins.lock().get(&gateway) == Some(&source)
+    fn is_last_login_address(&self, client_addr: ClientAddr, gateway: u32) -> bool {
+        self.last_logins.lock().get(&gateway) == Some(&client_addr)
     }
 }
 
@@ -72,7 +85,7 @@ mod tests {
 
     use super::*;
 
-    fn address(last: u8) -> Source {
+    fn address(last: u8) -> ClientAddr {
         IpAddr::from([192, 0, 2, last]).into()
     }
 
@@ -81,7 +94,10 @@ mod tests {
         let (limiter, now) = (LoginLimiter::new(), Instant::now());
         for gateway in 0..20 {
             assert!(limiter.allows(address(1), gateway, now));
-            assert_eq!(limiter.record_failure(address(1), gateway, now), Refused::BadLogin);
+            assert_eq!(
+                limiter.record_failure(address(1), gateway, now),
+                LoginError::BadCredentials
+            );
         }
         assert!(!limiter.allows(address(1), 99, now));
         assert!(limiter.allows(address(2), 0, now));
@@ -89,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn own_allowance_of_a_gateway_is_bounded_and_invisible() {
+    fn per_gateway_allowance_is_bounded_and_not_observable() {
         let (limiter, now) = (LoginLimiter::new(), Instant::now());
         limiter.record_success(address(1), 7);
         for _ in 0..20 {
@@ -97,7 +113,7 @@ mod tests {
         }
         for _ in 0..20 {
             assert!(limiter.allows(address(1), 7, now));
-            assert_eq!(limiter.record_failure(address(1), 7, now), Refused::Unavailable);
+            assert_eq!(limiter.record_failure(address(1), 7, now), LoginError::Unavailable);
         }
         assert!(!limiter.allows(address(1), 7, now));
     }

@@ -10,5 +10,5 @@ pub(crate) mod rules;
 mod uplink;
 
 pub(crate) use login_limiter::LoginLimiter;
-pub(crate) use rows::{Job, gateway};
-pub(crate) use rules::{Gateways, List, Told};
+pub(crate) use rows::{TransmitJob, gateway_entity};
+pub(crate) use rules::{GatewayHandler, GatewayListHandler, GatewayMessage};

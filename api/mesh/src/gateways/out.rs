@@ -11,210 +11,236 @@ use metrics::histogram;
 use tokio::time::Instant;
 
 use super::{
-    airtime::Air,
-    rows::{Access, Job},
-    rules::{self, Plan},
+    airtime::AirtimeModel,
+    rows::{PasswordHash, TransmitJob},
+    rules::{self, TransmitSchedule},
 };
 use crate::{
     air,
-    metrics::AIRTIME,
-    mqtt::{Downlink, Filters},
-    nodes::Sender,
+    metrics::AIRTIME_SECONDS,
+    mqtt::{Downlink, TopicFilters},
+    nodes::SenderInfo,
 };
 
 /// Envelopes that a gateway may have without having said that it took them: it has a queue of 16 and drops what is
 /// above in silence, and each text brings an acknowledgement, and one of that.
-const TAKEN_MAX: usize = 4;
+const MAX_IN_FLIGHT: usize = 4;
 /// Acknowledgements that wait for their turn; a radio repeats what got none.
-const ANSWERS_MAX: usize = 16;
+const MAX_QUEUED_ACKS: usize = 16;
 /// The shortest pause between two packets.
-const PAUSE: Duration = Duration::from_secs(2);
+const MIN_PACKET_INTERVAL: Duration = Duration::from_secs(2);
 /// What an acknowledgement carries.
-const ANSWER_BYTES: usize = 13;
+const ACK_BYTES: usize = 13;
 /// What stands beside a text that a radio seals itself.
 const TEXT_OVERHEAD_BYTES: usize = 20;
 
 /// What an envelope that was given out is for.
-pub(super) enum Purpose {
+pub(super) enum DownlinkKind {
     Job(Bytes),
     Announcement(u32),
-    Answer,
+    Ack,
 }
 
 /// What is to be done next.
-pub(super) enum Next {
+pub(super) enum SchedulerAction {
     Send(Downlink),
-    At(Instant),
-    Nothing,
+    WaitUntil(Instant),
+    Idle,
 }
 
 /// See the module.
 #[derive(Default)]
-pub(super) struct Out {
-    plan: Plan,
-    asked: Filters,
+pub(super) struct DownlinkScheduler {
+    schedule: TransmitSchedule,
+    filters: TopicFilters,
     /// Places of jobs that the gateway has, and has not taken.
-    given: BTreeSet<Bytes>,
-    answers: VecDeque<Envelope>,
+    dispatched_jobs: BTreeSet<Bytes>,
+    acks: VecDeque<Envelope>,
     /// The relay's own node, where radios there do not know it: they meet it before the first web user.
-    service: Option<Box<Sender>>,
+    service_sender: Option<Box<SenderInfo>>,
     /// What it is for, and how long it is in the air.
-    taken: BTreeMap<u64, (Purpose, Duration)>,
-    count: u64,
+    in_flight: BTreeMap<u64, (DownlinkKind, Duration)>,
+    last_id: u64,
     /// When the next packet may go out.
-    free_at: Option<Instant>,
+    next_send_at: Option<Instant>,
 }
 
-impl Out {
+impl DownlinkScheduler {
     /// For a gateway that came in with this.
-    pub(super) fn new(access: Option<Access>) -> Self {
-        Self { plan: Plan { access, ..Plan::default() }, ..Self::default() }
+    pub(super) fn new(password_hash: Option<PasswordHash>) -> Self {
+        Self {
+            schedule: TransmitSchedule { password_hash, ..TransmitSchedule::default() },
+            ..Self::default()
+        }
     }
 
     /// By what a gateway gets in now.
-    pub(super) fn access(&self) -> Option<Access> {
-        self.plan.access
+    pub(super) fn password_hash(&self) -> Option<PasswordHash> {
+        self.schedule.password_hash
     }
 
     /// The gateway asks for this now.
-    pub(super) fn asked(&mut self, asked: Filters) {
-        self.asked = asked;
+    pub(super) fn filters(&mut self, filters: TopicFilters) {
+        self.filters = filters;
     }
 
     /// Adds an acknowledgement.
-    pub(super) fn answer(&mut self, answer: Envelope) {
-        if self.answers.len() < ANSWERS_MAX {
-            self.answers.push_back(answer);
+    pub(super) fn enqueue_ack(&mut self, ack: Envelope) {
+        if self.acks.len() < MAX_QUEUED_ACKS {
+            self.acks.push_back(ack);
         }
     }
 
     /// Web users that were announced, and the gateway has not said yet that it took that.
-    pub(super) fn announced(&self) -> Vec<u32> {
-        let number = |(purpose, _): &(Purpose, Duration)| match purpose {
-            Purpose::Announcement(number) => Some(*number),
+    pub(super) fn pending_announcements(&self) -> Vec<u32> {
+        let number = |(kind, _): &(DownlinkKind, Duration)| match kind {
+            DownlinkKind::Announcement(number) => Some(*number),
             _ => None,
         };
-        self.taken.values().filter_map(number).collect()
+        self.in_flight.values().filter_map(number).collect()
     }
 
     /// Whether it is about to announce the relay's own node.
-    pub(super) fn has_service(&self) -> bool {
-        self.service.is_some()
+    pub(super) fn has_service_announcement(&self) -> bool {
+        self.service_sender.is_some()
     }
 
     /// What there is to do has changed.
-    pub(super) fn planned(&mut self, plan: Plan, service: Option<Sender>) {
-        let places: BTreeSet<_> = plan.jobs.iter().map(|(place, _)| place.clone()).collect();
-        self.given.retain(|place| places.contains(place));
-        self.plan = plan;
-        self.service = self.service.take().or(service.map(Box::new));
+    pub(super) fn set_schedule(
+        &mut self,
+        schedule: TransmitSchedule,
+        service_sender: Option<SenderInfo>,
+    ) {
+        let keys: BTreeSet<_> = schedule.jobs.iter().map(|(key, _)| key.clone()).collect();
+        self.dispatched_jobs.retain(|key| keys.contains(key));
+        self.schedule = schedule;
+        self.service_sender = self.service_sender.take().or(service_sender.map(Box::new));
     }
 
     /// The gateway has taken what has this id. Answers what it was for, and how long it is in the air.
-    pub(super) fn taken(&mut self, id: u64) -> Option<(Purpose, Duration)> {
-        self.taken.remove(&id)
+    pub(super) fn in_flight(&mut self, id: u64) -> Option<(DownlinkKind, Duration)> {
+        self.in_flight.remove(&id)
     }
 
     /// That a job was taken is noted, or nobody knows: then it goes out once more, and radios know it again by its id.
-    pub(super) fn noted(&mut self, place: &Bytes, is_noted: bool) {
-        self.given.remove(place);
-        if is_noted {
-            self.plan.jobs.retain(|(known, _)| known != place);
+    pub(super) fn finish_job(&mut self, key: &Bytes, is_recorded: bool) {
+        self.dispatched_jobs.remove(key);
+        if is_recorded {
+            self.schedule.jobs.retain(|(other, _)| other != key);
         }
     }
 
     /// What the gateway is given now; `now_ms` is the same in milliseconds since the Unix epoch. Messages wait where it has
     /// transmitted for its hour.
-    pub(super) fn next(&mut self, channel: &Channel, (now, now_ms): (Instant, u64)) -> Next {
-        if self.taken.len() >= TAKEN_MAX {
-            return Next::Nothing;
+    pub(super) fn next_action(
+        &mut self,
+        channel: &Channel,
+        (now, now_ms): (Instant, u64),
+    ) -> SchedulerAction {
+        if self.in_flight.len() >= MAX_IN_FLIGHT {
+            return SchedulerAction::Idle;
         }
-        let takes_sealed = self.asked.take_sealed(channel.name());
-        let air = Air::new(self.asked.root(), channel.name());
-        let aired = &self.plan.aired;
-        let free_at_ms = aired.free_at_ms(now_ms, air.budget);
+        let accepts_encrypted = self.filters.accepts_encrypted(channel.name());
+        let model = AirtimeModel::new(self.filters.root(), channel.name());
+        let airtime_log = &self.schedule.airtime_log;
+        let available_at_ms = airtime_log.available_at_ms(now_ms, model.budget);
         // Nobody waits for an acknowledgement for long: they go out as long as the radio transmits at all.
-        let is_mute = aired.free_at_ms(now_ms, 2 * air.budget).is_some();
-        if !takes_sealed || is_mute || self.plan.is_paused {
-            self.answers.clear();
+        let is_over_duty_cycle = airtime_log.available_at_ms(now_ms, 2 * model.budget).is_some();
+        if !accepts_encrypted || is_over_duty_cycle || self.schedule.is_paused {
+            self.acks.clear();
         }
-        let job = self.job(takes_sealed);
-        if self.answers.is_empty() {
-            match free_at_ms {
-                _ if job.is_none() => return Next::Nothing,
-                Some(at_ms) => return Next::At(now + Duration::from_millis(at_ms - now_ms)),
+        let job = self.next_job(accepts_encrypted);
+        if self.acks.is_empty() {
+            match available_at_ms {
+                _ if job.is_none() => return SchedulerAction::Idle,
+                Some(at_ms) => {
+                    return SchedulerAction::WaitUntil(now + Duration::from_millis(at_ms - now_ms));
+                }
                 None => {}
             }
         }
-        if let Some(free_at) = self.free_at.filter(|free_at| *free_at > now) {
-            return Next::At(free_at);
+        if let Some(next_send_at) = self.next_send_at.filter(|next_send_at| *next_send_at > now) {
+            return SchedulerAction::WaitUntil(next_send_at);
         }
-        let (purpose, packet) = match (self.answers.pop_front(), job) {
-            (Some(answer), _) => (Purpose::Answer, enclosed(&answer)),
-            (None, Some((place, job))) => self.transmit(place, &job, channel),
-            (None, None) => return Next::Nothing,
+        let (kind, packet) = match (self.acks.pop_front(), job) {
+            (Some(ack), _) => (DownlinkKind::Ack, to_outbound_packet(&ack)),
+            (None, Some((key, job))) => self.start_job(key, &job, channel),
+            (None, None) => return SchedulerAction::Idle,
         };
-        let mut airtime = air.time(packet.bytes);
-        if let Purpose::Job(_) = purpose {
+        let mut airtime = model.time_on_air(packet.on_air_bytes);
+        if let DownlinkKind::Job(_) = kind {
             // The radio passes on its acknowledgement as well.
-            airtime += air.time(ANSWER_BYTES);
+            airtime += model.time_on_air(ACK_BYTES);
         }
-        histogram!(AIRTIME).record(airtime);
-        self.free_at = Some(now + airtime.max(PAUSE));
-        self.count += 1;
-        self.taken.insert(self.count, (purpose, airtime));
-        let Packet { topic, payload, .. } = packet;
-        Next::Send(Downlink { id: self.count, topic, payload, needs_ack: true })
+        histogram!(AIRTIME_SECONDS).record(airtime);
+        self.next_send_at = Some(now + airtime.max(MIN_PACKET_INTERVAL));
+        self.last_id += 1;
+        self.in_flight.insert(self.last_id, (kind, airtime));
+        let OutboundPacket { topic, payload, .. } = packet;
+        SchedulerAction::Send(Downlink { id: self.last_id, topic, payload, needs_ack: true })
     }
 
     /// The first job that the gateway can take. What it has not asked for it is not given: its channel may take nothing
     /// from the Internet, and texts in clear still go.
-    fn job(&self, takes_sealed: bool) -> Option<(Bytes, Job)> {
-        let takes_texts = self.asked.take_texts();
-        let takes = |job: &Job| if job.content.is_sealed { takes_sealed } else { takes_texts };
-        let mut jobs = self.plan.jobs.iter().filter(|(place, _)| !self.given.contains(place));
-        jobs.find(|(_, job)| self.plan.has_room(job) && takes(job)).cloned()
+    fn next_job(&self, accepts_encrypted: bool) -> Option<(Bytes, TransmitJob)> {
+        let accepts_text = self.filters.accepts_text();
+        let accepts = |job: &TransmitJob| {
+            if job.content.is_encrypted { accepts_encrypted } else { accepts_text }
+        };
+        let mut jobs =
+            self.schedule.jobs.iter().filter(|(key, _)| !self.dispatched_jobs.contains(key));
+        jobs.find(|(_, job)| self.schedule.can_transmit(job) && accepts(job)).cloned()
     }
 
     /// Begins with a job: whom radios there do not know they meet first.
-    fn transmit(&mut self, place: Bytes, job: &Job, channel: &Channel) -> (Purpose, Packet) {
-        if job.content.is_sealed {
-            let is_known = self.plan.known.contains(&job.sender.number);
-            let service = self.service.take().map(|service| *service);
-            let stranger = service.or_else(|| (!is_known).then(|| job.sender.clone()));
-            if let Some(stranger) = stranger {
-                self.plan.known.push(stranger.number);
-                let announcement = air::announcement(&stranger, channel);
-                return (Purpose::Announcement(stranger.number), enclosed(&announcement));
+    fn start_job(
+        &mut self,
+        key: Bytes,
+        job: &TransmitJob,
+        channel: &Channel,
+    ) -> (DownlinkKind, OutboundPacket) {
+        if job.content.is_encrypted {
+            let is_announced = self.schedule.announced.contains(&job.sender.number);
+            let service_sender = self.service_sender.take().map(|service_sender| *service_sender);
+            let unannounced =
+                service_sender.or_else(|| (!is_announced).then(|| job.sender.clone()));
+            if let Some(unannounced) = unannounced {
+                self.schedule.announced.push(unannounced.number);
+                let announcement = air::announcement_envelope(&unannounced, channel);
+                return (
+                    DownlinkKind::Announcement(unannounced.number),
+                    to_outbound_packet(&announcement),
+                );
             }
         }
-        self.given.insert(place.clone());
-        let packet = match job.content.is_sealed {
-            true => enclosed(&air::message(job)),
+        self.dispatched_jobs.insert(key.clone());
+        let packet = match job.content.is_encrypted {
+            true => to_outbound_packet(&air::message_envelope(job)),
             false => {
-                let (topic, payload) = air::text(job, rules::since_ms(&place).unwrap_or_default());
-                let bytes = job.sender.name.len() + job.content.payload.len();
-                Packet { topic, payload, bytes: TEXT_OVERHEAD_BYTES + bytes }
+                let (topic, payload) =
+                    air::text_document(job, rules::job_queued_at_ms(&key).unwrap_or_default());
+                let on_air_bytes = job.sender.name.len() + job.content.payload.len();
+                OutboundPacket { topic, payload, on_air_bytes: TEXT_OVERHEAD_BYTES + on_air_bytes }
             }
         };
-        (Purpose::Job(place), packet)
+        (DownlinkKind::Job(key), packet)
     }
 }
 
 /// Something for a gateway, and how many bytes of it its radio sends behind the header.
-struct Packet {
+struct OutboundPacket {
     topic: String,
     payload: Bytes,
-    bytes: usize,
+    on_air_bytes: usize,
 }
 
-fn enclosed(envelope: &Envelope) -> Packet {
+fn to_outbound_packet(envelope: &Envelope) -> OutboundPacket {
     let Envelope { packet, channel_id, gateway_id } = envelope;
-    let carried = packet.as_ref().and_then(|packet| packet.encrypted());
-    Packet {
+    let encrypted = packet.as_ref().and_then(|packet| packet.encrypted());
+    OutboundPacket {
         topic: format!("/2/e/{channel_id}/{gateway_id}"),
-        payload: envelope.write(),
-        bytes: carried.map_or(0, Bytes::len),
+        payload: envelope.to_bytes(),
+        on_air_bytes: encrypted.map_or(0, Bytes::len),
     }
 }
 

@@ -1,99 +1,117 @@
 //! Operators decide which radios are gateways.
 
-use heliograph_contracts::entities::Rows;
-use heliograph_mesh_wire::NodeNumber;
-use heliograph_server::{Answer, Call, Problem, Security, answer_json};
+use heliograph_contracts::entities::Transaction;
+use heliograph_mesh_wire::NodeNum;
+use heliograph_server::{HttpResponse, Problem, RequestContext, Security, json_response};
 use http::StatusCode;
 use serde::Deserialize;
 use serde_json::json;
 
 use super::{
-    gateway,
-    rows::{Access, list},
+    gateway_entity,
+    rows::{PasswordHash, gateway_list_entity},
     rules,
 };
-use crate::{codes, desk::Desk, nodes::number};
+use crate::{codes, desk::MeshState, nodes::parse_node_id};
 
 /// Beyond guessing, in what fits into 31 letters.
 const PASSWORD_BYTES: usize = 12;
 
 #[derive(Deserialize)]
-struct Wish {
+struct AddGatewayRequest {
     node_id: String,
 }
 
 #[derive(Deserialize)]
-struct Pause {
+struct PauseRequest {
     is_paused: bool,
 }
 
 /// What is kept of a password.
-pub(super) fn access(password: &str) -> Access {
-    Access(blake3::derive_key("heliograph 2026 mesh gateway v1", password.as_bytes()))
+pub(super) fn hash_password(password: &str) -> PasswordHash {
+    PasswordHash(blake3::derive_key("heliograph 2026 mesh gateway v1", password.as_bytes()))
 }
 
-impl Desk {
+impl MeshState {
     /// `POST gateways`: lets a radio in, with a password that is shown once. Another one ends the earlier.
-    pub(crate) async fn add_gateway(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let Wish { node_id } = call.json("Send {\"node_id\": \"!a1b2c3d4\"}.").await?;
-        let number = number("node_id", &node_id)?;
+    pub(crate) async fn add_gateway(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let AddGatewayRequest { node_id } = ctx.json("Send {\"node_id\": \"!a1b2c3d4\"}.").await?;
+        let number = parse_node_id("node_id", &node_id)?;
         let mut password = [0; PASSWORD_BYTES];
-        self.surroundings.entropy.fill(&mut password);
+        self.env.entropy.fill(&mut password);
         let password = hex::encode(password);
-        let (entity, once) = (gateway(number), self.entities.once());
-        let allow = |rows: &mut Rows<'_>| rules::allow(rows, Some(access(&password)));
-        self.entities.change(&entity, once, self.deadline(), allow).await?;
+        let (entity, idempotency_key) =
+            (gateway_entity(number), self.entities.new_idempotency_key());
+        let set_password =
+            |txn: &mut Transaction<'_>| rules::set_password(txn, Some(hash_password(&password)));
+        self.entities.transact(&entity, idempotency_key, self.deadline(), set_password).await?;
         tracing::info!("an operator lets a gateway in");
         let body = json!({
-            "node_id": NodeNumber(number),
+            "node_id": NodeNum(number),
             "password": password,
-            "host": self.config.public_name(),
+            "host": self.config.public_host(),
             "port": self.config.listen.port(),
-            "tls": !matches!(self.config.security, Security::Plain),
+            "tls": !matches!(self.config.security, Security::Plaintext),
             "channel": self.config.channel,
         });
-        Ok(answer_json(StatusCode::OK, &body))
+        Ok(json_response(StatusCode::OK, &body))
     }
 
     /// `DELETE gateways/{node}`: its password ends, also for a connection that it has.
-    pub(crate) async fn remove_gateway(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let number = number("node_id", call.parameter("node").unwrap_or_default())?;
-        let (entity, once) = (gateway(number), self.entities.once());
-        let end = |rows: &mut Rows<'_>| rules::allow(rows, None);
-        match self.entities.change(&entity, once, self.deadline(), end).await? {
-            true => Ok(answer_json(StatusCode::OK, &json!({ "outcome": "done" }))),
+    pub(crate) async fn remove_gateway(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let number = parse_node_id("node_id", ctx.path_param("node").unwrap_or_default())?;
+        let (entity, idempotency_key) =
+            (gateway_entity(number), self.entities.new_idempotency_key());
+        let revoke = |txn: &mut Transaction<'_>| rules::set_password(txn, None);
+        match self.entities.transact(&entity, idempotency_key, self.deadline(), revoke).await? {
+            true => Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" }))),
             false => Err(Problem::from(codes::NOT_FOUND).detail("It has no password.")),
         }
     }
 
     /// `PUT gateways/{node}/pause`: it transmits nothing until told otherwise, and is listened to.
-    pub(crate) async fn pause_gateway(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let number = number("node_id", call.parameter("node").unwrap_or_default())?;
-        let Pause { is_paused } = call.json("Send {\"is_paused\": true}.").await?;
-        let (entity, once) = (gateway(number), self.entities.once());
-        let pause = |rows: &mut Rows<'_>| rules::pause(rows, is_paused);
-        self.entities.change(&entity, once, self.deadline(), pause).await?;
+    pub(crate) async fn set_gateway_paused(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let number = parse_node_id("node_id", ctx.path_param("node").unwrap_or_default())?;
+        let PauseRequest { is_paused } = ctx.json("Send {\"is_paused\": true}.").await?;
+        let (entity, idempotency_key) =
+            (gateway_entity(number), self.entities.new_idempotency_key());
+        let pause = |txn: &mut Transaction<'_>| rules::set_paused(txn, is_paused);
+        self.entities.transact(&entity, idempotency_key, self.deadline(), pause).await?;
         tracing::info!(is_paused, "an operator has a gateway pause, or go on");
-        Ok(answer_json(StatusCode::OK, &json!({ "outcome": "done" })))
+        Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
     }
 
     /// `GET gateways`: those that have signed in.
-    pub(crate) async fn gateways(&self, _: &mut Call) -> Result<Answer, Problem> {
+    pub(crate) async fn list_gateways(
+        &self,
+        _: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
         let deadline = self.deadline();
-        let all = self.entities.read(&list(), deadline, rules::all).await?;
-        let mut gateways = Vec::with_capacity(all.len());
-        for (number, at_ms) in all {
-            let load = self.entities.read(&gateway(number), deadline, rules::load).await?;
+        let listed =
+            self.entities.read(&gateway_list_entity(), deadline, rules::list_gateways).await?;
+        let mut gateways = Vec::with_capacity(listed.len());
+        for (number, last_login_ms) in listed {
+            let status =
+                self.entities.read(&gateway_entity(number), deadline, rules::read_status).await?;
             gateways.push(json!({
-                "node_id": NodeNumber(number),
-                "signed_in": at_ms / 1000,
-                "waiting": load.waiting,
-                "neighbours": load.neighbours,
-                "waiting_since": load.since_ms.map(|since_ms| since_ms / 1000),
-                "airtime_seconds": load.airtime.as_secs(),
-                "is_paused": load.is_paused,
+                "node_id": NodeNum(number),
+                "signed_in": last_login_ms / 1000,
+                "waiting": status.queued,
+                "neighbours": status.neighbors,
+                "waiting_since": status.oldest_queued_ms.map(|since_ms| since_ms / 1000),
+                "airtime_seconds": status.airtime.as_secs(),
+                "is_paused": status.is_paused,
             }));
         }
-        Ok(answer_json(StatusCode::OK, &json!({ "gateways": gateways })))
+        Ok(json_response(StatusCode::OK, &json!({ "gateways": gateways })))
     }
 }

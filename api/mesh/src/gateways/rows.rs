@@ -4,119 +4,119 @@ use heliograph_contracts::entities::{EntityId, EntityKind, Row};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    messages::rows::Content,
+    messages::rows::PacketContent,
     nodes::{
-        self, Sender,
-        rows::{User, Way},
+        self, SenderInfo,
+        rows::{DeliveryId, NodeUser},
     },
 };
 
 /// A gateway. Its key is its number, 8 hexadecimal digits.
-pub(crate) const GATEWAY: EntityKind = EntityKind(23);
+pub(crate) const GATEWAY_KIND: EntityKind = EntityKind(23);
 /// All gateways that ever signed in; one entity.
-pub(crate) const GATEWAYS: EntityKind = EntityKind(24);
+pub(crate) const GATEWAY_LIST_KIND: EntityKind = EntityKind(24);
 
 /// The row of a gateway itself: the hash of its password.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Access(#[serde(with = "serde_bytes")] pub(crate) [u8; 32]);
-impl Row for Access {}
+pub(crate) struct PasswordHash(#[serde(with = "serde_bytes")] pub(crate) [u8; 32]);
+impl Row for PasswordHash {}
 
-/// A gateway that an operator has pause: it hears, and transmits nothing. Under [`Paused::PLACE`].
+/// A gateway that an operator has pause: it hears, and transmits nothing. Under [`PausedRow::KEY`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Paused;
-impl Row for Paused {}
+pub(crate) struct PausedRow;
+impl Row for PausedRow {}
 
-impl Paused {
+impl PausedRow {
     /// Where the row is.
-    pub(crate) const PLACE: &str = "paused";
+    pub(crate) const KEY: &str = "paused";
 }
 
-/// What a gateway has transmitted within the last hour, under [`Aired::PLACE`]: numbers of parts of an hour since the Unix
+/// What a gateway has transmitted within the last hour, under [`AirtimeLog::KEY`]: numbers of parts of an hour since the Unix
 /// epoch, ascending, and how many milliseconds of each.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Aired(pub(crate) Vec<(u64, u32)>);
-impl Row for Aired {}
+pub(crate) struct AirtimeLog(pub(crate) Vec<(u64, u32)>);
+impl Row for AirtimeLog {}
 
-impl Aired {
+impl AirtimeLog {
     /// Where the row is.
-    pub(crate) const PLACE: &str = "aired";
+    pub(crate) const KEY: &str = "aired";
 }
 
 /// A message that a gateway is to transmit, under `j/`, when it came, and its way.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Job {
+pub(crate) struct TransmitJob {
     /// Names it.
-    pub(crate) way: Way,
+    pub(crate) delivery_id: DeliveryId,
     /// For which radio.
     pub(crate) to: u32,
     /// Who writes.
-    pub(crate) sender: Sender,
+    pub(crate) sender: SenderInfo,
     /// What it says.
-    pub(crate) content: Content,
+    pub(crate) content: PacketContent,
     /// Over how many radios it may go.
-    pub(crate) hops: u8,
+    pub(crate) hop_limit: u8,
     /// Whether the radio seems not to know the sender.
-    pub(crate) is_stranger: bool,
+    pub(crate) needs_announcement: bool,
 }
-impl Row for Job {}
+impl Row for TransmitJob {}
 
-/// The number of the web user whose job was done last, under [`LastTurn::PLACE`].
+/// The number of the web user whose job was done last, under [`LastSenderRow::KEY`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct LastTurn(pub(crate) u32);
-impl Row for LastTurn {}
+pub(crate) struct LastSenderRow(pub(crate) u32);
+impl Row for LastSenderRow {}
 
-impl LastTurn {
+impl LastSenderRow {
     /// Where the row is.
-    pub(crate) const PLACE: &str = "turn";
+    pub(crate) const KEY: &str = "turn";
 }
 
 /// Where the job of a way lies, under `w/` and the way.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Place(pub(crate) String);
-impl Row for Place {}
+pub(crate) struct JobKeyRow(pub(crate) String);
+impl Row for JobKeyRow {}
 
 /// When a web user was announced, and wrote last, under `a/` and its number: in milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Announced(pub(crate) u64, pub(crate) u64);
-impl Row for Announced {}
+pub(crate) struct AnnouncementRow(pub(crate) u64, pub(crate) u64);
+impl Row for AnnouncementRow {}
 
 /// A radio that the gateway hears, under `h/` and its number.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Neighbour {
+pub(crate) struct NeighborRow {
     /// What it says of itself.
-    pub(crate) user: User,
+    pub(crate) user: NodeUser,
     /// When it was heard, in milliseconds since the Unix epoch.
-    pub(crate) at_ms: u64,
+    pub(crate) last_heard_ms: u64,
     /// Over how many others.
     pub(crate) hops: u8,
     /// Where it is, if it shares that.
-    pub(crate) place: Option<nodes::rows::Place>,
+    pub(crate) position: Option<nodes::rows::GeoPosition>,
     /// Whether the gateway sends it texts in its own name.
-    pub(crate) takes_texts: bool,
+    pub(crate) supports_text: bool,
 }
-impl Row for Neighbour {}
+impl Row for NeighborRow {}
 
 /// The row of a gateway in the list, under its number: when it signed in last, in milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Seen(pub(crate) u64);
-impl Row for Seen {}
+pub(crate) struct LastLoginRow(pub(crate) u64);
+impl Row for LastLoginRow {}
 
-/// How many gateways are in the list, under [`Listed::PLACE`]: to count them each time would take a thousand rows.
+/// How many gateways are in the list, under [`GatewayCountRow::KEY`]: to count them each time would take a thousand rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Listed(pub(crate) usize);
-impl Row for Listed {}
+pub(crate) struct GatewayCountRow(pub(crate) usize);
+impl Row for GatewayCountRow {}
 
-impl Listed {
+impl GatewayCountRow {
     /// Where the row is: behind all numbers.
-    pub(crate) const PLACE: &str = "~listed";
+    pub(crate) const KEY: &str = "~listed";
 }
 
 /// The entity of a gateway.
-pub(crate) fn gateway(number: u32) -> EntityId {
-    EntityId::new(GATEWAY, &format!("{number:08x}")).expect("digits are a key")
+pub(crate) fn gateway_entity(number: u32) -> EntityId {
+    EntityId::new(GATEWAY_KIND, &format!("{number:08x}")).expect("digits are a key")
 }
 
 /// The list.
-pub(crate) fn list() -> EntityId {
-    EntityId::new(GATEWAYS, "all").expect("a word is a key")
+pub(crate) fn gateway_list_entity() -> EntityId {
+    EntityId::new(GATEWAY_LIST_KIND, "all").expect("a word is a key")
 }

@@ -2,209 +2,252 @@
 
 use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 
-use heliograph_contracts::entities::{Rows, Stop};
+use heliograph_contracts::entities::{Transaction, TxnError};
 use heliograph_mesh_wire::documents;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{
-    gateway,
-    link::{Connected, Unknown},
-    rows::Neighbour,
+    gateway_entity,
+    link::{ClusterError, ConnectedGateway},
+    rows::NeighborRow,
     rules,
 };
 use crate::{
     accounts::{
         self,
-        rows::{SERVICE, account},
+        rows::{SERVICE_ACCOUNT, account_entity},
     },
-    air::{Said, Uplink},
+    air::{Uplink, UplinkPayload},
     messages::{
-        rows::{Content, Heard},
-        rules::{self as messages, Inbound},
+        rows::{PacketContent, RxMetadata},
+        rules::{self as messages, InboundMessage},
     },
     nodes::{
-        self, Partner,
-        rows::{Node, User},
-        rules::{Radio, Writer},
+        self, ReplyTarget,
+        rows::{NodeRow, NodeUser},
+        rules::{PacketOrigin, RadioIdentity},
     },
 };
 
 /// How often it is noted that a gateway hears a radio.
-const NOTED: Duration = Duration::from_secs(5 * 60);
+const RECENT_RADIO_TTL: Duration = Duration::from_secs(5 * 60);
 /// Radios of which that is remembered.
-const NOTED_MAX: usize = 512;
+const MAX_RECENT_RADIOS: usize = 512;
 
 /// Nodes that were heard a short time ago, and what they are known by if they are radios.
 #[derive(Default)]
-pub(super) struct Noted(Mutex<BTreeMap<u32, (Instant, Option<Radio>)>>);
+pub(super) struct RecentRadios(Mutex<BTreeMap<u32, (Instant, Option<RadioIdentity>)>>);
 
-impl Noted {
-    fn get(&self, number: u32) -> Option<Option<Radio>> {
-        let noted = self.0.lock();
-        let (at, radio) = noted.get(&number)?;
-        (at.elapsed() < NOTED).then_some(*radio)
+impl RecentRadios {
+    fn get(&self, number: u32) -> Option<Option<RadioIdentity>> {
+        let entries = self.0.lock();
+        let (cached_at, radio) = entries.get(&number)?;
+        (cached_at.elapsed() < RECENT_RADIO_TTL).then_some(*radio)
     }
 
     pub(super) fn clear(&self) {
         self.0.lock().clear();
     }
 
-    fn set(&self, number: u32, radio: Option<Radio>) {
-        let mut noted = self.0.lock();
-        if noted.len() >= NOTED_MAX {
-            noted.retain(|_, (at, _)| at.elapsed() < NOTED);
+    fn insert(&self, number: u32, radio: Option<RadioIdentity>) {
+        let mut entries = self.0.lock();
+        if entries.len() >= MAX_RECENT_RADIOS {
+            entries.retain(|_, (cached_at, _)| cached_at.elapsed() < RECENT_RADIO_TTL);
         }
-        if noted.len() < NOTED_MAX {
-            noted.insert(number, (Instant::now(), radio));
+        if entries.len() < MAX_RECENT_RADIOS {
+            entries.insert(number, (Instant::now(), radio));
         }
     }
 }
 
-impl Connected {
+impl ConnectedGateway {
     /// Does what follows. Answers the id of the packet by which the writer is told that its own arrived, where it wants
     /// to know that.
-    pub(super) async fn hear(&self, uplink: Uplink) -> Result<Option<u32>, Unknown> {
-        let Uplink { from, to, wants_ack, heard, said, .. } = uplink;
-        let entities = &self.desk.entities;
-        let deadline = self.desk.deadline();
-        let own = gateway(self.number);
-        let user = match &said {
-            Said::User(user) => Some(user.clone()),
+    pub(super) async fn on_uplink(&self, uplink: Uplink) -> Result<Option<u32>, ClusterError> {
+        let Uplink { from, to, wants_ack, rx, payload, .. } = uplink;
+        let entities = &self.state.entities;
+        let deadline = self.state.deadline();
+        let gateway_id = gateway_entity(self.number);
+        let user = match &payload {
+            UplinkPayload::NodeInfo(user) => Some(user.clone()),
             _ => None,
         };
         // Who invents radios invents as many as a gateway lists.
-        let has_room = |rows: &mut Rows<'_>| rules::has_room(rows, from);
-        if user.is_some() && !entities.read(&own, deadline, has_room).await? {
+        let can_list = |txn: &mut Transaction<'_>| rules::can_list_neighbor(txn, from);
+        if user.is_some() && !entities.read(&gateway_id, deadline, can_list).await? {
             return Ok(None);
         }
         // To itself it sends nothing.
-        let takes_texts = from != self.number && self.takes_texts();
-        let is_news = matches!(said, Said::User(_) | Said::Place(_));
-        let radio = match self.noted.get(from) {
-            Some(radio) if !is_news => radio,
+        let supports_text = from != self.number && self.supports_text();
+        let is_node_update =
+            matches!(payload, UplinkPayload::NodeInfo(_) | UplinkPayload::Position(_));
+        let radio = match self.recent_radios.get(from) {
+            Some(radio) if !is_node_update => radio,
             _ => {
-                let hear =
-                    |rows: &mut Rows<'_>| nodes::rules::hear(rows, &said, (heard, takes_texts));
-                let entity = nodes::node(from);
-                let radio = entities.change(&entity, entities.once(), deadline, hear).await?;
-                self.noted.set(from, radio);
+                let record = |txn: &mut Transaction<'_>| {
+                    nodes::rules::record_heard(txn, &payload, (rx, supports_text))
+                };
+                let entity = nodes::node_entity(from);
+                let radio = entities
+                    .transact(&entity, entities.new_idempotency_key(), deadline, record)
+                    .await?;
+                self.recent_radios.insert(from, radio);
                 radio
             }
         };
-        let Some(Radio { key }) = radio else { return Ok(None) };
+        let Some(RadioIdentity { key }) = radio else { return Ok(None) };
         // Its first key counts, for whoever reads the list as well.
         if let Some(user) = user.filter(|user| user.key == key) {
-            let at_ms = self.desk.now_ms();
-            let hops = heard.hops;
-            let neighbour = Neighbour { user, at_ms, hops, place: None, takes_texts };
-            let hear = |rows: &mut Rows<'_>| rules::hear(rows, from, &neighbour);
-            entities.change(&own, entities.once(), deadline, hear).await?;
+            let last_heard_ms = self.state.now_ms();
+            let hops = rx.hops;
+            let neighbor = NeighborRow { user, last_heard_ms, hops, position: None, supports_text };
+            let record = |txn: &mut Transaction<'_>| rules::record_neighbor(txn, from, &neighbor);
+            entities
+                .transact(&gateway_id, entities.new_idempotency_key(), deadline, record)
+                .await?;
         }
-        let once = entities.once();
-        let acknowledgement = match said {
-            Said::Place(place) => {
-                let note = |rows: &mut Rows<'_>| rules::place(rows, from, place);
-                entities.change(&own, once, deadline, note).await?;
+        let idempotency_key = entities.new_idempotency_key();
+        let ack_id = match payload {
+            UplinkPayload::Position(position) => {
+                let record =
+                    |txn: &mut Transaction<'_>| rules::record_position(txn, from, position);
+                entities.transact(&gateway_id, idempotency_key, deadline, record).await?;
                 None
             }
-            Said::Outcome(request, error) => {
-                let writer = Writer::Web { number: to, through: self.number };
-                let answer =
-                    |rows: &mut Rows<'_>| nodes::rules::answer(rows, writer, request, error);
-                entities.change(&nodes::node(from), once, deadline, answer).await?;
-                match (wants_ack, self.owner(to).await?) {
+            UplinkPayload::RoutingStatus(request_id, error) => {
+                let origin = PacketOrigin::WebUser { number: to, via_gateway: self.number };
+                let report = |txn: &mut Transaction<'_>| {
+                    nodes::rules::on_routing_status(txn, origin, request_id, error)
+                };
+                entities
+                    .transact(&nodes::node_entity(from), idempotency_key, deadline, report)
+                    .await?;
+                match (wants_ack, self.node_owner(to).await?) {
                     (true, Some(owner)) => {
-                        let draw = |rows: &mut Rows<'_>| accounts::rules::packet_ids(rows, 1);
-                        let (entity, once) = (account(&owner), entities.once());
-                        entities.change(&entity, once, deadline, draw).await?.first().copied()
+                        let allocate = |txn: &mut Transaction<'_>| {
+                            accounts::rules::allocate_packet_ids(txn, 1)
+                        };
+                        let (entity, idempotency_key) =
+                            (account_entity(&owner), entities.new_idempotency_key());
+                        entities
+                            .transact(&entity, idempotency_key, deadline, allocate)
+                            .await?
+                            .first()
+                            .copied()
                     }
                     _ => None,
                 }
             }
-            Said::Sealed(content) => {
-                self.receive(to, Inbound { from, key, content, heard }).await?
+            UplinkPayload::Encrypted(content) => {
+                self.on_encrypted_message(to, InboundMessage { from, key, content, rx }).await?
             }
-            Said::User(_) | Said::Other => None,
+            UplinkPayload::NodeInfo(_) | UplinkPayload::Other => None,
         };
-        Ok(acknowledgement.filter(|_| wants_ack))
+        Ok(ack_id.filter(|_| wants_ack))
     }
 
     /// Takes a message for a web user, or for the relay itself.
-    async fn receive(&self, to: u32, inbound: Inbound) -> Result<Option<u32>, Unknown> {
-        let Some(owner) = self.owner(to).await? else { return Ok(None) };
-        if owner == SERVICE {
-            return self.desk.obey(inbound.from, inbound.key, &inbound.content).await;
+    async fn on_encrypted_message(
+        &self,
+        to: u32,
+        inbound: InboundMessage,
+    ) -> Result<Option<u32>, ClusterError> {
+        let Some(owner) = self.node_owner(to).await? else { return Ok(None) };
+        if owner == SERVICE_ACCOUNT {
+            return self
+                .state
+                .on_encrypted_command(inbound.from, inbound.key, &inbound.content)
+                .await;
         }
-        self.deliver(owner, to, &inbound).await
+        self.deliver_to_account(owner, to, &inbound).await
     }
 
-    async fn deliver(
+    async fn deliver_to_account(
         &self,
         owner: String,
         to: u32,
-        inbound: &Inbound,
-    ) -> Result<Option<u32>, Unknown> {
-        let entities = &self.desk.entities;
-        let receive = |rows: &mut Rows<'_>| messages::receive(rows, &self.desk.plans, to, inbound);
-        let (entity, once) = (account(&owner), entities.once());
-        let received = entities.change(&entity, once, self.desk.deadline(), receive).await?;
-        if received.wakes {
-            self.desk.wake(owner);
+        inbound: &InboundMessage,
+    ) -> Result<Option<u32>, ClusterError> {
+        let entities = &self.state.entities;
+        let store =
+            |txn: &mut Transaction<'_>| messages::receive(txn, &self.state.plans, to, inbound);
+        let (entity, idempotency_key) = (account_entity(&owner), entities.new_idempotency_key());
+        let received =
+            entities.transact(&entity, idempotency_key, self.state.deadline(), store).await?;
+        if received.should_push {
+            self.state.spawn_push_notification(owner);
         }
-        Ok(received.packet)
+        Ok(received.ack_id)
     }
 
     /// Somebody wrote to the gateway itself: to the relay, or to the web user who wrote to them there.
-    pub(super) async fn hear_text(&self, text: documents::Inbound) -> Result<(), Unknown> {
+    pub(super) async fn on_text(&self, text: documents::InboundText) -> Result<(), ClusterError> {
         let from = text.source_node_id.0;
-        let heard = Heard {
+        let rx = RxMetadata {
             gateway: self.number,
             hops: text.hop_count.and_then(|hops| u8::try_from(hops).ok()).unwrap_or_default(),
             rssi: text.rssi.unwrap_or_default(),
             snr: text.snr.unwrap_or_default(),
         };
-        let content = Content::text(&text.message_id, text.text);
-        let entities = &self.desk.entities;
-        let tells_outcomes = self.tells_outcomes.load(Ordering::Relaxed);
-        let look = |rows: &mut Rows<'_>| {
-            if !tells_outcomes {
-                nodes::rules::reply(rows, self.number)?;
+        let content = PacketContent::plaintext(&text.message_id, text.text);
+        let entities = &self.state.entities;
+        let reports_status = self.reports_status.load(Ordering::Relaxed);
+        let lookup = |txn: &mut Transaction<'_>| {
+            if !reports_status {
+                nodes::rules::apply_implicit_ack(txn, self.number)?;
             }
-            let is_known = rows.get::<Node>("")?.is_some_and(|node| node.user.is_some());
-            Ok::<_, Stop>((is_known, nodes::partner(rows, self.number)?))
+            let is_known = txn.get::<NodeRow>("")?.is_some_and(|node| node.user.is_some());
+            Ok::<_, TxnError>((is_known, nodes::find_reply_target(txn, self.number)?))
         };
-        let (entity, once) = (nodes::node(from), entities.once());
-        let (is_known, partner) =
-            entities.change(&entity, once, self.desk.deadline(), look).await?;
+        let (entity, idempotency_key) = (nodes::node_entity(from), entities.new_idempotency_key());
+        let (is_known, reply_target) =
+            entities.transact(&entity, idempotency_key, self.state.deadline(), lookup).await?;
         // Where a bridge tells of texts alone radios get known by them, to who has their id.
-        let said = if is_known { Said::Other } else { Said::User(User::default()) };
-        let (to, packet) = (self.number, content.packet);
-        self.hear(Uplink { from, to, packet, wants_ack: false, heard, said }).await?;
+        let payload = if is_known {
+            UplinkPayload::Other
+        } else {
+            UplinkPayload::NodeInfo(NodeUser::default())
+        };
+        let (to, packet_id) = (self.number, content.packet_id);
+        self.on_uplink(Uplink { from, to, packet_id, wants_ack: false, rx, payload }).await?;
         // Whom no text reached through here has nothing to answer.
-        let Some((Partner { account, number, .. }, is_open)) = partner else { return Ok(()) };
-        if !self.desk.obey_text(from, &content).await? && is_open {
-            self.deliver(account, number, &Inbound { from, key: None, content, heard }).await?;
+        let Some((ReplyTarget { account, number, .. }, is_deliverable)) = reply_target else {
+            return Ok(());
+        };
+        if !self.state.on_plaintext_command(from, &content).await? && is_deliverable {
+            self.deliver_to_account(
+                account,
+                number,
+                &InboundMessage { from, key: None, content, rx },
+            )
+            .await?;
         }
         Ok(())
     }
 
     /// A text that the gateway sent in its own name has arrived, or has not.
-    pub(super) async fn hear_status(&self, status: &documents::Status) -> Result<(), Unknown> {
-        self.tells_outcomes.store(true, Ordering::Relaxed);
+    pub(super) async fn on_text_status(
+        &self,
+        status: &documents::TextStatus,
+    ) -> Result<(), ClusterError> {
+        self.reports_status.store(true, Ordering::Relaxed);
         let error = u32::try_from(status.error).unwrap_or(u32::MAX);
-        let writer = Writer::Gateway(self.number);
-        let answer =
-            |rows: &mut Rows<'_>| nodes::rules::answer(rows, writer, status.packet_id, error);
-        let (node, entities) = (nodes::node(status.target_node_id.0), &self.desk.entities);
-        entities.change(&node, entities.once(), self.desk.deadline(), answer).await
+        let origin = PacketOrigin::Gateway(self.number);
+        let report = |txn: &mut Transaction<'_>| {
+            nodes::rules::on_routing_status(txn, origin, status.packet_id, error)
+        };
+        let (node, entities) = (nodes::node_entity(status.target_node_id.0), &self.state.entities);
+        entities
+            .transact(&node, entities.new_idempotency_key(), self.state.deadline(), report)
+            .await
     }
 
     /// The account whose virtual node has this number.
-    async fn owner(&self, number: u32) -> Result<Option<String>, Unknown> {
-        let read = |rows: &mut Rows<'_>| rows.get::<Node>("");
-        let (entity, deadline) = (nodes::node(number), self.desk.deadline());
-        let node = self.desk.entities.read(&entity, deadline, read).await?;
+    async fn node_owner(&self, number: u32) -> Result<Option<String>, ClusterError> {
+        let read = |txn: &mut Transaction<'_>| txn.get::<NodeRow>("");
+        let (entity, deadline) = (nodes::node_entity(number), self.state.deadline());
+        let node = self.state.entities.read(&entity, deadline, read).await?;
         Ok(node.and_then(|node| node.account))
     }
 }

@@ -2,116 +2,139 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::entities::{Rows, Stop};
+use heliograph_contracts::entities::{Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    rows::{Changed, Kept, State},
-    rules::{Told, change, place},
+    rows::{MessageIdRow, MessageRow, MessageState},
+    rules::{AccountMessage, change_key, message_key},
     talks,
 };
 use crate::{
-    accounts::rows::Account,
-    blocks::BLOCKED,
+    accounts::rows::AccountRow,
+    blocks::BLOCKED_NODES,
     nodes,
-    plans::{self, grants::PLAN, rules::NAMED},
+    plans::{self, grants::PLAN_EXPIRY_TIMER, rules::ALLOWED_NODES},
     push, webhooks,
 };
 
 /// Messages that go at a time: each is five parts of a change.
-const SWEPT_MAX: usize = 150;
+const DELETE_BATCH_SIZE: usize = 150;
 
 /// What became of a message that somebody wants deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Deleted {
+pub(crate) enum DeleteOutcome {
     /// It is gone.
-    Done,
+    #[serde(rename = "Done")]
+    Deleted,
     /// It waits for a gateway: if none comes it is given back.
-    Waits,
+    #[serde(rename = "Waits")]
+    StillQueued,
     /// There is none of this id.
-    Missing,
+    #[serde(rename = "Missing")]
+    NotFound,
 }
 
 /// Forgets the account with all that it has. Its messages go some at a time.
-pub(crate) fn leave(rows: &mut Rows<'_>) -> Result<(), Stop> {
-    let account: Account = rows.get("")?.unwrap_or_default();
+pub(crate) fn delete_account(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
+    let account: AccountRow = txn.get("")?.unwrap_or_default();
     if let Some(node) = &account.node {
-        rows.post(&nodes::node(node.number), &nodes::Told::Left);
+        txn.send_to_entity(&nodes::node_entity(node.number), &nodes::NodeMessage::AccountDeleted);
     }
-    for numbers in [BLOCKED, NAMED] {
-        for number in numbers.all(rows)? {
-            numbers.remove(rows, number);
+    for set in [BLOCKED_NODES, ALLOWED_NODES] {
+        for number in set.list(txn)? {
+            set.remove(txn, number);
         }
     }
-    plans::members::leave(rows)?;
-    webhooks::rules::leave(rows)?;
-    rows.delete(push::PLACE);
-    rows.never(PLAN);
+    plans::members::remove_all(txn)?;
+    webhooks::rules::remove_all(txn)?;
+    txn.delete(push::SUBSCRIPTION_KEY);
+    txn.cancel_timer(PLAN_EXPIRY_TIMER);
     // Whoever comes back goes on with the numbers, and with the month.
-    let Account { changes, spent, .. } = account;
-    rows.put("", &Account { changes, spent, ..Account::default() });
-    sweep(rows, account.changes)
+    let AccountRow { last_change_seq, usage, .. } = account;
+    txn.put("", &AccountRow { last_change_seq, usage, ..AccountRow::default() });
+    sweep_messages(txn, account.last_change_seq)
 }
 
 /// Forgets messages whose last change was up to this one.
-pub(super) fn sweep(rows: &mut Rows<'_>, until: u64) -> Result<(), Stop> {
-    let found = rows.scan::<Changed>("c/", change(until.saturating_add(1)), SWEPT_MAX)?;
-    for (key, Changed(id)) in &found {
-        if let Some(kept) = rows.get::<Kept>(place(id))? {
-            talks::remove(rows, &kept)?;
+pub(super) fn sweep_messages(txn: &mut Transaction<'_>, until_seq: u64) -> Result<(), TxnError> {
+    let batch =
+        txn.scan::<MessageIdRow>("c/", change_key(until_seq.saturating_add(1)), DELETE_BATCH_SIZE)?;
+    for (key, MessageIdRow(id)) in &batch {
+        if let Some(row) = txn.get::<MessageRow>(message_key(id))? {
+            talks::remove_message(txn, &row)?;
         }
-        rows.delete(key);
-        rows.delete(place(id));
-        rows.never(place(id));
+        txn.delete(key);
+        txn.delete(message_key(id));
+        txn.cancel_timer(message_key(id));
     }
-    if found.len() == SWEPT_MAX {
-        rows.later("sweep", Duration::ZERO, &Told::Sweep(until));
-    } else if let Some(account) = rows.get::<Account>("")?.filter(|it| it.node.is_none()) {
-        match account.spent.ends_ms().saturating_sub(rows.now()?) {
+    if batch.len() == DELETE_BATCH_SIZE {
+        txn.set_timer("sweep", Duration::ZERO, &AccountMessage::SweepMessages(until_seq));
+    } else if let Some(account) =
+        txn.get::<AccountRow>("")?.filter(|account| account.node.is_none())
+    {
+        match account.usage.period_end_ms().saturating_sub(txn.now()?) {
             // Nobody has come back.
-            0 => rows.delete(""),
-            left => rows.later("sweep", Duration::from_millis(left), &Told::Sweep(until)),
+            0 => txn.delete(""),
+            remaining_ms => txn.set_timer(
+                "sweep",
+                Duration::from_millis(remaining_ms),
+                &AccountMessage::SweepMessages(until_seq),
+            ),
         }
     }
     Ok(())
 }
 
 /// Forgets a message.
-pub(super) fn message(rows: &mut Rows<'_>, id: &str) -> Result<(), Stop> {
-    let mut account: Account = rows.get("")?.unwrap_or_default();
-    let Some(kept) = rows.get::<Kept>(place(id))? else { return Ok(()) };
-    talks::remove(rows, &kept)?;
-    rows.delete(change(kept.change));
-    rows.delete(place(id));
-    account.messages = account.messages.saturating_sub(1);
-    rows.put("", &account);
+pub(super) fn remove_message(txn: &mut Transaction<'_>, id: &str) -> Result<(), TxnError> {
+    let mut account: AccountRow = txn.get("")?.unwrap_or_default();
+    let Some(row) = txn.get::<MessageRow>(message_key(id))? else { return Ok(()) };
+    talks::remove_message(txn, &row)?;
+    txn.delete(change_key(row.change_seq));
+    txn.delete(message_key(id));
+    account.message_count = account.message_count.saturating_sub(1);
+    txn.put("", &account);
     Ok(())
 }
 
 /// Deletes a message for whose it is.
-pub(crate) fn delete(rows: &mut Rows<'_>, id: &str) -> Result<Deleted, Stop> {
-    let Some(kept) = rows.get::<Kept>(place(id))? else { return Ok(Deleted::Missing) };
-    if waits(&kept) {
-        return Ok(Deleted::Waits);
+pub(crate) fn delete_message(
+    txn: &mut Transaction<'_>,
+    id: &str,
+) -> Result<DeleteOutcome, TxnError> {
+    let Some(row) = txn.get::<MessageRow>(message_key(id))? else {
+        return Ok(DeleteOutcome::NotFound);
+    };
+    if is_queued(&row) {
+        return Ok(DeleteOutcome::StillQueued);
     }
-    rows.never(place(id));
-    message(rows, id)?;
-    Ok(Deleted::Done)
+    txn.cancel_timer(message_key(id));
+    remove_message(txn, id)?;
+    Ok(DeleteOutcome::Deleted)
 }
 
 /// Deletes what was said with a radio before the message of this number, some at a time, but for what waits.
-pub(crate) fn talk(rows: &mut Rows<'_>, node: u32, before: u64) -> Result<(), Stop> {
-    let found = talks::one(rows, node, before, SWEPT_MAX)?;
-    for (id, _) in &found {
-        delete(rows, id)?;
+pub(crate) fn delete_conversation(
+    txn: &mut Transaction<'_>,
+    node: u32,
+    before_seq: u64,
+) -> Result<(), TxnError> {
+    let batch = talks::list_messages(txn, node, before_seq, DELETE_BATCH_SIZE)?;
+    for (id, _) in &batch {
+        delete_message(txn, id)?;
     }
-    if let Some((_, last)) = found.last().filter(|_| found.len() == SWEPT_MAX) {
-        rows.later(format!("e/{node:08x}"), Duration::ZERO, &Told::Empty(node, last.number));
+    if let Some((_, last)) = batch.last().filter(|_| batch.len() == DELETE_BATCH_SIZE) {
+        txn.set_timer(
+            format!("e/{node:08x}"),
+            Duration::ZERO,
+            &AccountMessage::DeleteConversation(node, last.created_seq),
+        );
     }
     Ok(())
 }
 
 /// Whether a message may still be given back to its month.
-fn waits(kept: &Kept) -> bool {
-    matches!(kept.state(), State::Pending | State::Queued)
+fn is_queued(row: &MessageRow) -> bool {
+    matches!(row.state(), MessageState::Pending | MessageState::Queued)
 }

@@ -4,190 +4,220 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
-use heliograph_contracts::entities::{Rows, Watch};
-use heliograph_mesh_wire::NodeNumber;
-use heliograph_server::{Answer, Broken, Call, LongPoll, Problem, answer_events, answer_json};
+use heliograph_contracts::entities::{EntityWatch, Transaction};
+use heliograph_mesh_wire::NodeNum;
+use heliograph_server::{
+    BodyError, HttpResponse, LongPoll, Problem, RequestContext, json_response, sse_response,
+};
 use http::StatusCode;
 use serde_json::{Value, json};
 
-use super::{forget, routes::describe, rows::Kept, rules, talks};
+use super::{forget, routes::message_json, rows::MessageRow, rules, talks};
 use crate::{
-    accounts::{VerifiedToken, revocation, routes::wrong, rows::account},
+    accounts::{VerifiedToken, revocation, routes::invalid_field, rows::account_entity},
     codes,
-    desk::Desk,
+    desk::MeshState,
     nodes,
 };
 
 /// Messages in one answer.
-const MESSAGES_MAX: usize = 100;
+const PAGE_SIZE: usize = 100;
 /// The longest poll: proxies in between give up after a minute.
-const WAIT_MAX: u64 = 55;
+const MAX_WAIT_SECS: u64 = 55;
 /// Between two signs of life of a stream.
-const PULSE: Duration = Duration::from_secs(25);
+const SSE_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(25);
 /// How long a stream lasts: then it is asked for anew, with a token that counts.
-const STREAM: Duration = Duration::from_secs(60 * 60);
+const MAX_STREAM_DURATION: Duration = Duration::from_secs(60 * 60);
 
 /// Messages, each under its id.
-type Messages = Vec<(String, Kept)>;
+type MessagePage = Vec<(String, MessageRow)>;
 
 /// Numbers of these names in a call's query, 0 where they are not there.
-fn numbers<const N: usize>(call: &Call, names: [&str; N]) -> Result<[u64; N], Problem> {
-    let mut numbers = [0; N];
-    let query = call.parts.uri.query().unwrap_or_default().as_bytes();
+fn parse_query_numbers<const N: usize>(
+    ctx: &RequestContext,
+    names: [&str; N],
+) -> Result<[u64; N], Problem> {
+    let mut values = [0; N];
+    let query = ctx.parts.uri.query().unwrap_or_default().as_bytes();
     for (field, value) in form_urlencoded::parse(query) {
-        if let Some(at) = names.iter().position(|name| *name == field) {
-            numbers[at] = value.parse().map_err(|_| {
-                wrong("query", "wrong_type", format!("`{field}` must be a whole number"))
+        if let Some(index) = names.iter().position(|name| *name == field) {
+            values[index] = value.parse().map_err(|_| {
+                invalid_field("query", "wrong_type", format!("`{field}` must be a whole number"))
             })?;
         }
     }
-    Ok(numbers)
+    Ok(values)
 }
 
 /// A radio's message, also in the words that bridges have for it; `None` for one to a radio.
-fn describe_inbound((id, kept): &(String, Kept)) -> Option<Value> {
-    let (heard, (_, at_ms)) = (kept.heard?, kept.states.first()?);
-    let at = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(*at_ms));
-    let mut message = describe(id, kept);
-    message["source_node_id"] = json!(NodeNumber(kept.node));
-    message["packet_id"] = kept.content.packet.into();
-    message["hop_count"] = heard.hops.into();
-    message["received_at"] = at.to_string().into();
+fn inbound_message_json((id, row): &(String, MessageRow)) -> Option<Value> {
+    let (rx, (_, at_ms)) = (row.rx?, row.history.first()?);
+    let received_at = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(*at_ms));
+    let mut message = message_json(id, row);
+    message["source_node_id"] = json!(NodeNum(row.node));
+    message["packet_id"] = row.content.packet_id.into();
+    message["hop_count"] = rx.hops.into();
+    message["received_at"] = received_at.to_string().into();
     Some(message)
 }
 
-impl Desk {
+impl MeshState {
     /// Messages that changed after this number, as soon as there are some; none once the poll is over.
-    async fn changed(
+    async fn wait_for_changes(
         &self,
         token: &VerifiedToken,
-        watch: &mut Watch,
+        watch: &mut EntityWatch,
         after: u64,
         poll: &LongPoll,
-    ) -> Result<Messages, Problem> {
+    ) -> Result<MessagePage, Problem> {
         loop {
-            let read = |rows: &mut Rows<'_>| match revocation::is_revoked(rows, token)? {
+            let read = |txn: &mut Transaction<'_>| match revocation::is_revoked(txn, token)? {
                 true => Ok(None),
-                false => rules::changes(rows, after, MESSAGES_MAX).map(Some),
+                false => rules::list_changes(txn, after, PAGE_SIZE).map(Some),
             };
             let messages =
-                self.entities.read(&account(&token.account), self.deadline(), read).await?;
+                self.entities.read(&account_entity(&token.account), self.deadline(), read).await?;
             let messages = messages.ok_or(codes::SIGN_IN)?;
-            let is_over = !messages.is_empty()
+            let is_done = !messages.is_empty()
                 || tokio::select! {
                     () = watch.changed() => false,
-                    () = poll.over() => true,
+                    () = poll.finished() => true,
                 };
-            if is_over {
+            if is_done {
                 return Ok(messages);
             }
         }
     }
 
     /// `GET messages/changes`.
-    pub(crate) async fn changes(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let token = self.authenticate(call).await?;
-        let [after, wait] = numbers(call, ["after", "wait"])?;
-        let poll = &self.departures.long_poll(Duration::from_secs(wait.min(WAIT_MAX)));
-        let mut watch = self.entities.watch(&account(&token.account))?;
-        let messages = self.changed(&token, &mut watch, after, poll).await?;
-        let last = messages.last().map_or(after, |(_, kept)| kept.change);
-        let messages: Vec<_> = messages.iter().map(|(id, kept)| describe(id, kept)).collect();
-        Ok(answer_json(StatusCode::OK, &json!({ "messages": messages, "after": last })))
+    pub(crate) async fn list_changes(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let token = self.authenticate(ctx).await?;
+        let [after, wait] = parse_query_numbers(ctx, ["after", "wait"])?;
+        let poll = &self.drain.long_poll(Duration::from_secs(wait.min(MAX_WAIT_SECS)));
+        let mut watch = self.entities.watch(&account_entity(&token.account))?;
+        let messages = self.wait_for_changes(&token, &mut watch, after, poll).await?;
+        let last = messages.last().map_or(after, |(_, row)| row.change_seq);
+        let messages: Vec<_> = messages.iter().map(|(id, row)| message_json(id, row)).collect();
+        Ok(json_response(StatusCode::OK, &json!({ "messages": messages, "after": last })))
     }
 
     /// `GET inbox`: of the changes, what radios wrote. It is empty only where there is no more.
-    pub(crate) async fn inbox(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let token = self.authenticate(call).await?;
-        let [mut after, wait] = numbers(call, ["after", "wait"])?;
-        let poll = &self.departures.long_poll(Duration::from_secs(wait.min(WAIT_MAX)));
-        let mut watch = self.entities.watch(&account(&token.account))?;
+    pub(crate) async fn list_inbox(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let token = self.authenticate(ctx).await?;
+        let [mut after, wait] = parse_query_numbers(ctx, ["after", "wait"])?;
+        let poll = &self.drain.long_poll(Duration::from_secs(wait.min(MAX_WAIT_SECS)));
+        let mut watch = self.entities.watch(&account_entity(&token.account))?;
         let mut messages = Vec::new();
         // Each turn gets further through what the account keeps, which is bounded.
         while messages.is_empty() {
-            let changed = self.changed(&token, &mut watch, after, poll).await?;
+            let changed = self.wait_for_changes(&token, &mut watch, after, poll).await?;
             let Some((_, last)) = changed.last() else { break };
-            after = last.change;
-            messages.extend(changed.iter().filter_map(describe_inbound));
+            after = last.change_seq;
+            messages.extend(changed.iter().filter_map(inbound_message_json));
         }
-        Ok(answer_json(StatusCode::OK, &json!({ "messages": messages, "after": after })))
+        Ok(json_response(StatusCode::OK, &json!({ "messages": messages, "after": after })))
     }
 
     /// `GET messages/stream`: the changes as Server-Sent Events.
-    pub(crate) async fn stream(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let token = self.authenticate(call).await?;
-        let after = match call.parts.headers.get("last-event-id") {
+    pub(crate) async fn stream_changes(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let token = self.authenticate(ctx).await?;
+        let after = match ctx.parts.headers.get("last-event-id") {
             None => 0,
             Some(last) => {
                 last.to_str().ok().and_then(|last| last.parse().ok()).ok_or_else(|| {
-                    wrong("Last-Event-ID", "wrong_type", "must be the `id` of an event")
+                    invalid_field("Last-Event-ID", "wrong_type", "must be the `id` of an event")
                 })?
             }
         };
-        let watch = self.entities.watch(&account(&token.account))?;
-        Ok(answer_events(self.events(token, watch, after)))
+        let watch = self.entities.watch(&account_entity(&token.account))?;
+        Ok(sse_response(self.change_events(token, watch, after)))
     }
 
-    fn events(
+    fn change_events(
         &self,
         token: VerifiedToken,
-        watch: Watch,
+        watch: EntityWatch,
         after: u64,
-    ) -> impl Stream<Item = Result<Bytes, Broken>> + Send + 'static {
-        let (desk, whole) = (self.shared(), self.departures.long_poll(STREAM));
-        stream::unfold((watch, after, whole), move |(mut watch, after, whole)| {
-            let (desk, token) = (desk.clone(), token.clone());
+    ) -> impl Stream<Item = Result<Bytes, BodyError>> + Send + 'static {
+        let (state, lifetime) = (self.to_arc(), self.drain.long_poll(MAX_STREAM_DURATION));
+        stream::unfold((watch, after, lifetime), move |(mut watch, after, lifetime)| {
+            let (state, token) = (state.clone(), token.clone());
             async move {
-                if whole.is_over() {
+                if lifetime.is_finished() {
                     return None;
                 }
-                let poll = &desk.departures.long_poll(PULSE);
+                let poll = &state.drain.long_poll(SSE_KEEP_ALIVE_INTERVAL);
                 // Whoever asks again may find a node that has an answer.
-                let messages = desk.changed(&token, &mut watch, after, poll).await.ok()?;
-                let last = messages.last().map_or(after, |(_, kept)| kept.change);
-                let event = |(id, kept): &(String, Kept)| {
-                    format!("id: {}\ndata: {}\n\n", kept.change, describe(id, kept))
+                let messages =
+                    state.wait_for_changes(&token, &mut watch, after, poll).await.ok()?;
+                let last = messages.last().map_or(after, |(_, row)| row.change_seq);
+                let event = |(id, row): &(String, MessageRow)| {
+                    format!("id: {}\ndata: {}\n\n", row.change_seq, message_json(id, row))
                 };
                 let events: String = messages.iter().map(event).collect();
                 let events = if events.is_empty() { ":\n\n".to_owned() } else { events };
-                Some((Ok(events.into()), (watch, last, whole)))
+                Some((Ok(events.into()), (watch, last, lifetime)))
             }
         })
     }
 
     /// `GET messages/conversations`.
-    pub(crate) async fn talks(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
-        let talks = self.entities.read(&account(&name), self.deadline(), talks::all).await?;
-        let describe = |(messages, (id, last)): &talks::Newest| -> Value {
-            json!({ "node_id": NodeNumber(last.node), "messages": messages, "last": describe(id, last) })
+    pub(crate) async fn list_conversations(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let conversations = self
+            .entities
+            .read(&account_entity(&account_name), self.deadline(), talks::list_recent)
+            .await?;
+        let to_json = |(messages, (id, last)): &talks::ConversationSummary| -> Value {
+            json!({ "node_id": NodeNum(last.node), "messages": messages, "last": message_json(id, last) })
         };
-        let talks: Vec<_> = talks.iter().map(describe).collect();
-        Ok(answer_json(StatusCode::OK, &json!({ "conversations": talks })))
+        let conversations: Vec<_> = conversations.iter().map(to_json).collect();
+        Ok(json_response(StatusCode::OK, &json!({ "conversations": conversations })))
     }
 
     /// `GET messages/conversations/{node}`.
-    pub(crate) async fn talk(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
-        let node = nodes::number("node_id", call.parameter("node").unwrap_or_default())?;
-        let [before] = numbers(call, ["before"])?;
+    pub(crate) async fn get_conversation(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let node = nodes::parse_node_id("node_id", ctx.path_param("node").unwrap_or_default())?;
+        let [before] = parse_query_numbers(ctx, ["before"])?;
         let before = if before == 0 { u64::MAX } else { before };
-        let read = |rows: &mut Rows<'_>| talks::one(rows, node, before, MESSAGES_MAX);
-        let messages = self.entities.read(&account(&name), self.deadline(), read).await?;
+        let read = |txn: &mut Transaction<'_>| talks::list_messages(txn, node, before, PAGE_SIZE);
+        let messages =
+            self.entities.read(&account_entity(&account_name), self.deadline(), read).await?;
         // There may be more where as many came as fit.
-        let oldest = messages.last().filter(|_| messages.len() == MESSAGES_MAX);
-        let before = oldest.map(|(_, kept)| kept.number);
-        let messages: Vec<_> = messages.iter().map(|(id, kept)| describe(id, kept)).collect();
-        Ok(answer_json(StatusCode::OK, &json!({ "messages": messages, "before": before })))
+        let oldest = messages.last().filter(|_| messages.len() == PAGE_SIZE);
+        let before = oldest.map(|(_, row)| row.created_seq);
+        let messages: Vec<_> = messages.iter().map(|(id, row)| message_json(id, row)).collect();
+        Ok(json_response(StatusCode::OK, &json!({ "messages": messages, "before": before })))
     }
 
     /// `DELETE messages/conversations/{node}`.
-    pub(crate) async fn delete_talk(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
-        let node = nodes::number("node_id", call.parameter("node").unwrap_or_default())?;
-        let delete = |rows: &mut Rows<'_>| forget::talk(rows, node, u64::MAX);
-        let (once, deadline) = (self.entities.once(), self.deadline());
-        self.entities.change(&account(&name), once, deadline, delete).await?;
-        Ok(answer_json(StatusCode::OK, &json!({ "node_id": NodeNumber(node) })))
+    pub(crate) async fn delete_conversation(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let node = nodes::parse_node_id("node_id", ctx.path_param("node").unwrap_or_default())?;
+        let delete = |txn: &mut Transaction<'_>| forget::delete_conversation(txn, node, u64::MAX);
+        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
+        self.entities
+            .transact(&account_entity(&account_name), idempotency_key, deadline, delete)
+            .await?;
+        Ok(json_response(StatusCode::OK, &json!({ "node_id": NodeNum(node) })))
     }
 }

@@ -8,4 +8,4 @@ pub(crate) mod rows;
 pub(crate) mod rules;
 mod talks;
 
-pub(crate) use rules::{Accounts, Told};
+pub(crate) use rules::{AccountHandler, AccountMessage};

@@ -3,45 +3,45 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use heliograph_contracts::entities::Rows;
-use heliograph_mesh_wire::{HOPS_DEFAULT, HOPS_MAX, NodeNumber, PAYLOAD_BYTES_MAX};
-use heliograph_server::{Answer, Call, Problem, answer_json};
+use heliograph_contracts::entities::Transaction;
+use heliograph_mesh_wire::{DEFAULT_HOPS, MAX_HOPS, MAX_PAYLOAD_BYTES, NodeNum};
+use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{
-    forget::{self, Deleted},
-    rows::{Content, Kept, Reason, State},
-    rules::{self, MESSAGES_MAX, Refusal, Wish},
+    forget::{self, DeleteOutcome},
+    rows::{FailureReason, MessageRow, MessageState, PacketContent},
+    rules::{self, MAX_MESSAGES, SendError, SendRequest},
 };
 use crate::{
     accounts::{
-        routes::{from_base64, wrong},
-        rows::account,
+        routes::{decode_base64, invalid_field},
+        rows::account_entity,
     },
     codes,
-    desk::Desk,
+    desk::MeshState,
     nodes, plans,
 };
 
 /// Packets of one message: the further ones are for when the radio could not take the first.
-const SEALED_MAX: usize = 4;
+const MAX_PACKETS_PER_MESSAGE: usize = 4;
 /// What is sealed is longer by a tag and a part of the nonce.
-const SEALED_BYTES: std::ops::RangeInclusive<usize> = 13..=PAYLOAD_BYTES_MAX + 12;
+const ENCRYPTED_PAYLOAD_BYTES: std::ops::RangeInclusive<usize> = 13..=MAX_PAYLOAD_BYTES + 12;
 /// The longest id that a client gives a message.
-const ID_BYTES_MAX: usize = 64;
+const MAX_MESSAGE_ID_BYTES: usize = 64;
 /// How long the answer waits for what the radio's side says.
-const VERDICT: Duration = Duration::from_secs(3);
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Messages that are taken at once.
-const BULK_MAX: usize = 100;
+const MAX_BULK_MESSAGES: usize = 100;
 
 #[derive(Deserialize)]
-struct Body {
+struct SendBody {
     target_node_id: String,
     #[serde(default)]
-    sealed: Vec<Packet>,
+    sealed: Vec<EncryptedPacket>,
     text: Option<String>,
     message_id: Option<String>,
     max_hops: Option<u32>,
@@ -50,256 +50,332 @@ struct Body {
 }
 
 #[derive(Deserialize)]
-struct Bulk {
-    messages: Vec<Body>,
+struct BulkSendBody {
+    messages: Vec<SendBody>,
 }
 
 #[derive(Deserialize)]
-struct Packet {
+struct EncryptedPacket {
     packet_id: u32,
     payload: String,
 }
 
-impl Desk {
+impl MeshState {
     /// `POST messages`.
-    pub(crate) async fn send(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
-        let advice = "Send {\"target_node_id\": \"!a1b2c3d4\", \"sealed\": [{\"packet_id\": …, \"payload\": …}]}.";
-        let body = call.json(advice).await?;
-        let id = hex::encode(call.once(&name, &self.entities)?.0);
-        let wish = self.wish(&name, id, body)?;
-        let mut watch = self.entities.watch(&account(&name))?;
-        self.send_all(&name, std::slice::from_ref(&wish), call).await?;
-        let until = Instant::now() + VERDICT;
+    pub(crate) async fn send_message(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let hint = "Send {\"target_node_id\": \"!a1b2c3d4\", \"sealed\": [{\"packet_id\": …, \"payload\": …}]}.";
+        let body = ctx.json(hint).await?;
+        let id = hex::encode(ctx.idempotency_key(&account_name, &self.entities)?.0);
+        let request = self.parse_send_request(&account_name, id, body)?;
+        let mut watch = self.entities.watch(&account_entity(&account_name))?;
+        self.submit_messages(&account_name, std::slice::from_ref(&request), ctx).await?;
+        let deadline = Instant::now() + ADMISSION_TIMEOUT;
         loop {
-            let kept = self.kept(&name, &wish.id).await?;
-            let state = kept.as_ref().map_or(State::Pending, Kept::state);
-            match kept.and_then(|kept| kept.reason) {
-                Some(Reason::UnknownNode) => return Err(codes::NODE_UNKNOWN.into()),
-                Some(Reason::Blocked) => return Err(codes::BLOCKED.into()),
-                Some(Reason::PacketUsed) => return Err(codes::PACKET_USED.into()),
-                Some(Reason::MustBeSealed) => return Err(codes::MUST_BE_SEALED.into()),
-                Some(Reason::NodeBusy) => {
+            let row = self.read_message(&account_name, &request.id).await?;
+            let state = row.as_ref().map_or(MessageState::Pending, MessageRow::state);
+            match row.and_then(|row| row.reason) {
+                Some(FailureReason::UnknownNode) => return Err(codes::NODE_UNKNOWN.into()),
+                Some(FailureReason::Blocked) => return Err(codes::BLOCKED.into()),
+                Some(FailureReason::PacketUsed) => return Err(codes::PACKET_USED.into()),
+                Some(FailureReason::EncryptionRequired) => return Err(codes::MUST_BE_SEALED.into()),
+                Some(FailureReason::NodeBusy) => {
                     return Err(Problem::from(codes::NODE_BUSY).retry_after(600));
                 }
-                Some(Reason::NodeFull) => {
+                Some(FailureReason::NodeFull) => {
                     return Err(Problem::from(codes::NODE_FULL).retry_after(600));
                 }
                 _ => {}
             }
-            let is_decided = state != State::Pending;
-            if is_decided || tokio::time::timeout_at(until, watch.changed()).await.is_err() {
-                let body = json!({ "message_id": wish.id, "state": state });
-                return Ok(answer_json(StatusCode::ACCEPTED, &body));
+            let is_decided = state != MessageState::Pending;
+            if is_decided || tokio::time::timeout_at(deadline, watch.changed()).await.is_err() {
+                let body = json!({ "message_id": request.id, "state": state });
+                return Ok(json_response(StatusCode::ACCEPTED, &body));
             }
         }
     }
 
     /// `POST messages/bulk`: all of them are taken, or none. What becomes of each is told as of any other.
-    pub(crate) async fn send_bulk(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
-        let Bulk { messages } =
-            call.json("Send {\"messages\": […]}, each as for /messages.").await?;
-        if !(1..=BULK_MAX).contains(&messages.len()) {
-            return Err(wrong("messages", "out_of_range", format!("must be 1 to {BULK_MAX}")));
+    pub(crate) async fn send_bulk(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let BulkSendBody { messages } =
+            ctx.json("Send {\"messages\": […]}, each as for /messages.").await?;
+        if !(1..=MAX_BULK_MESSAGES).contains(&messages.len()) {
+            return Err(invalid_field(
+                "messages",
+                "out_of_range",
+                format!("must be 1 to {MAX_BULK_MESSAGES}"),
+            ));
         }
-        let id = hex::encode(call.once(&name, &self.entities)?.0);
-        let wishes = messages.into_iter().enumerate();
-        let wishes = wishes.map(|(at, body)| self.wish(&name, format!("{id}-{at}"), body));
-        let wishes = wishes.collect::<Result<Vec<_>, _>>()?;
-        let ids: BTreeSet<_> = wishes.iter().map(|wish| wish.id.as_str()).collect();
-        if ids.len() < wishes.len() {
-            return Err(wrong("messages", "invalid", "must have a message_id each, or none"));
+        let id = hex::encode(ctx.idempotency_key(&account_name, &self.entities)?.0);
+        let requests = messages.into_iter().enumerate();
+        let requests = requests.map(|(index, body)| {
+            self.parse_send_request(&account_name, format!("{id}-{index}"), body)
+        });
+        let requests = requests.collect::<Result<Vec<_>, _>>()?;
+        let ids: BTreeSet<_> = requests.iter().map(|request| request.id.as_str()).collect();
+        if ids.len() < requests.len() {
+            return Err(invalid_field(
+                "messages",
+                "invalid",
+                "must have a message_id each, or none",
+            ));
         }
-        self.send_all(&name, &wishes, call).await?;
-        let told = |wish: &Wish| json!({ "message_id": wish.id, "state": State::Pending });
-        let told: Vec<_> = wishes.iter().map(told).collect();
-        Ok(answer_json(StatusCode::ACCEPTED, &json!({ "messages": told })))
+        self.submit_messages(&account_name, &requests, ctx).await?;
+        let accepted = |request: &SendRequest| json!({ "message_id": request.id, "state": MessageState::Pending });
+        let accepted: Vec<_> = requests.iter().map(accepted).collect();
+        Ok(json_response(StatusCode::ACCEPTED, &json!({ "messages": accepted })))
     }
 
     /// The ids of messages name them: each is taken once, however often it is sent. The name of the request keeps what is
     /// refused, for this body alone: another one under the same name meets the ids of the first.
-    async fn send_all(&self, name: &str, wishes: &[Wish], call: &Call) -> Result<(), Problem> {
-        let body = serde_json::to_vec(wishes).expect("they are texts, numbers and bytes");
-        let once = call.once(&format!("{name} {}", blake3::hash(&body)), &self.entities)?;
-        let send = |rows: &mut Rows<'_>| rules::answer(rows, (name, &self.plans), wishes);
-        Ok(self.entities.change(&account(name), once, self.deadline(), send).await??)
+    async fn submit_messages(
+        &self,
+        account_name: &str,
+        requests: &[SendRequest],
+        ctx: &RequestContext,
+    ) -> Result<(), Problem> {
+        let body = serde_json::to_vec(requests).expect("they are texts, numbers and bytes");
+        let idempotency_key = ctx
+            .idempotency_key(&format!("{account_name} {}", blake3::hash(&body)), &self.entities)?;
+        let send = |txn: &mut Transaction<'_>| {
+            rules::send_idempotent(txn, (account_name, &self.plans), requests)
+        };
+        Ok(self
+            .entities
+            .transact(&account_entity(account_name), idempotency_key, self.deadline(), send)
+            .await??)
     }
 
-    async fn kept(&self, name: &str, id: &str) -> Result<Option<Kept>, Problem> {
-        let read = |rows: &mut Rows<'_>| rules::message(rows, id);
-        Ok(self.entities.read(&account(name), self.deadline(), read).await?)
+    async fn read_message(
+        &self,
+        account_name: &str,
+        id: &str,
+    ) -> Result<Option<MessageRow>, Problem> {
+        let read = |txn: &mut Transaction<'_>| rules::get_message(txn, id);
+        Ok(self.entities.read(&account_entity(account_name), self.deadline(), read).await?)
     }
 
     /// What is to be sent, under this id where it brings none.
-    fn wish(&self, account: &str, id: String, body: Body) -> Result<Wish, Problem> {
-        let to = nodes::number("target_node_id", &body.target_node_id)?;
-        let hops = body.max_hops.unwrap_or(HOPS_DEFAULT);
-        if hops > HOPS_MAX {
-            return Err(wrong("max_hops", "out_of_range", format!("must be 0 to {HOPS_MAX}")));
+    fn parse_send_request(
+        &self,
+        account: &str,
+        id: String,
+        body: SendBody,
+    ) -> Result<SendRequest, Problem> {
+        let to = nodes::parse_node_id("target_node_id", &body.target_node_id)?;
+        let hops = body.max_hops.unwrap_or(DEFAULT_HOPS);
+        if hops > MAX_HOPS {
+            return Err(invalid_field(
+                "max_hops",
+                "out_of_range",
+                format!("must be 0 to {MAX_HOPS}"),
+            ));
         }
         // Gateways transmit in the order in which messages came, and by the answer alone it is known what arrived.
         if body.priority.is_some_and(|priority| priority != "normal") {
-            return Err(wrong(
+            return Err(invalid_field(
                 "priority",
                 "unknown_value",
                 "must be \"normal\": there is no other",
             ));
         }
         if body.want_ack == Some(false) {
-            return Err(wrong(
+            return Err(invalid_field(
                 "want_ack",
                 "unknown_value",
                 "must be true: each message is acknowledged",
             ));
         }
         let id = body.message_id.unwrap_or(id);
-        if id.is_empty() || id.len() > ID_BYTES_MAX || !id.bytes().all(|b| b.is_ascii_graphic()) {
-            let detail = format!("must be 1 to {ID_BYTES_MAX} letters, digits and signs");
-            return Err(wrong("message_id", "invalid", detail));
+        if id.is_empty()
+            || id.len() > MAX_MESSAGE_ID_BYTES
+            || !id.bytes().all(|b| b.is_ascii_graphic())
+        {
+            let detail = format!("must be 1 to {MAX_MESSAGE_ID_BYTES} letters, digits and signs");
+            return Err(invalid_field("message_id", "invalid", detail));
         }
         let contents = match body.text {
             Some(text) if body.sealed.is_empty() => {
-                self.check_text(&text)?;
-                vec![Content::text(&format!("{account} {id}"), text)]
+                self.validate_text(&text)?;
+                vec![PacketContent::plaintext(&format!("{account} {id}"), text)]
             }
-            _ => contents(body.sealed)?,
+            _ => decode_packets(body.sealed)?,
         };
-        let hops = u8::try_from(hops.min(self.config.hops_max)).unwrap_or_default();
-        Ok(Wish { id, to, contents, hops })
+        let hops = u8::try_from(hops.min(self.config.max_hops)).unwrap_or_default();
+        Ok(SendRequest { id, to, contents, hops })
     }
 
     /// What can be read is looked at: it goes over the air in the name of a gateway's owner.
-    fn check_text(&self, text: &str) -> Result<(), Problem> {
+    fn validate_text(&self, text: &str) -> Result<(), Problem> {
         // A line of its own could say that somebody else wrote it.
         if text.trim().is_empty() || text.contains(char::is_control) {
-            return Err(wrong("text", "invalid", "must be one line that says something"));
+            return Err(invalid_field("text", "invalid", "must be one line that says something"));
         }
-        if self.config.has_refused_word(text) { Err(codes::TEXT_REFUSED.into()) } else { Ok(()) }
+        if self.config.contains_blocked_word(text) {
+            Err(codes::TEXT_REFUSED.into())
+        } else {
+            Ok(())
+        }
     }
 
     /// `GET messages/{message}`.
-    pub(crate) async fn message(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
-        let (id, kept) = self.found(&name, call).await?;
-        Ok(answer_json(StatusCode::OK, &describe(&id, &kept)))
+    pub(crate) async fn get_message(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let (id, row) = self.message_from_path(&account_name, ctx).await?;
+        Ok(json_response(StatusCode::OK, &message_json(&id, &row)))
     }
 
     /// `DELETE messages/{message}`.
-    pub(crate) async fn delete_message(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
-        let id = call.parameter("message").unwrap_or_default().to_owned();
-        let delete = |rows: &mut Rows<'_>| forget::delete(rows, &id);
-        let (once, deadline) = (self.entities.once(), self.deadline());
-        match self.entities.change(&account(&name), once, deadline, delete).await? {
-            Deleted::Done => Ok(answer_json(StatusCode::OK, &json!({ "message_id": id }))),
-            Deleted::Waits => Err(codes::MESSAGE_WAITS.into()),
-            Deleted::Missing => Err(missing()),
+    pub(crate) async fn delete_message(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let id = ctx.path_param("message").unwrap_or_default().to_owned();
+        let delete = |txn: &mut Transaction<'_>| forget::delete_message(txn, &id);
+        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
+        match self
+            .entities
+            .transact(&account_entity(&account_name), idempotency_key, deadline, delete)
+            .await?
+        {
+            DeleteOutcome::Deleted => {
+                Ok(json_response(StatusCode::OK, &json!({ "message_id": id })))
+            }
+            DeleteOutcome::StillQueued => Err(codes::MESSAGE_WAITS.into()),
+            DeleteOutcome::NotFound => Err(message_not_found()),
         }
     }
 
     /// `GET accounts/{account}/messages/{message}`, for operators: where it is, and nothing of what it says.
-    pub(crate) async fn look_up(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.account_or_sub(call.parameter("account").unwrap_or_default()).await?;
-        let (id, kept) = self.found(&name, call).await?;
-        Ok(answer_json(StatusCode::OK, &describe_briefly(&id, &kept)))
+    pub(crate) async fn admin_get_message(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name =
+            self.resolve_account_or_subject(ctx.path_param("account").unwrap_or_default()).await?;
+        let (id, row) = self.message_from_path(&account_name, ctx).await?;
+        Ok(json_response(StatusCode::OK, &message_metadata_json(&id, &row)))
     }
 
-    async fn found(&self, name: &str, call: &Call) -> Result<(String, Kept), Problem> {
-        let id = call.parameter("message").unwrap_or_default();
-        let kept = if id.len() <= ID_BYTES_MAX { self.kept(name, id).await? } else { None };
-        Ok((id.to_owned(), kept.ok_or_else(missing)?))
+    async fn message_from_path(
+        &self,
+        account_name: &str,
+        ctx: &RequestContext,
+    ) -> Result<(String, MessageRow), Problem> {
+        let id = ctx.path_param("message").unwrap_or_default();
+        let row = if id.len() <= MAX_MESSAGE_ID_BYTES {
+            self.read_message(account_name, id).await?
+        } else {
+            None
+        };
+        Ok((id.to_owned(), row.ok_or_else(message_not_found)?))
     }
 }
 
-fn missing() -> Problem {
+fn message_not_found() -> Problem {
     Problem::from(codes::NOT_FOUND).detail("The account has no message of this id.")
 }
 
-fn contents(sealed: Vec<Packet>) -> Result<Vec<Content>, Problem> {
-    if !(1..=SEALED_MAX).contains(&sealed.len()) {
-        let detail = format!("must be 1 to {SEALED_MAX} packets");
-        return Err(wrong("sealed", "out_of_range", detail));
+fn decode_packets(packets: Vec<EncryptedPacket>) -> Result<Vec<PacketContent>, Problem> {
+    if !(1..=MAX_PACKETS_PER_MESSAGE).contains(&packets.len()) {
+        let detail = format!("must be 1 to {MAX_PACKETS_PER_MESSAGE} packets");
+        return Err(invalid_field("sealed", "out_of_range", detail));
     }
-    let contents = sealed.into_iter().map(|Packet { packet_id: packet, payload }| {
-        let payload = from_base64(&payload).filter(|it| SEALED_BYTES.contains(&it.len()));
+    let contents = packets.into_iter().map(|EncryptedPacket { packet_id: packet, payload }| {
+        let payload =
+            decode_base64(&payload).filter(|bytes| ENCRYPTED_PAYLOAD_BYTES.contains(&bytes.len()));
         let payload = payload.filter(|_| packet != 0)?;
-        Some(Content::sealed(packet, payload))
+        Some(PacketContent::encrypted(packet, payload))
     });
     contents.collect::<Option<Vec<_>>>().ok_or_else(|| {
-        let text =
+        let detail =
             "must be packets with their ids, sealed, in Base64: texts of at most 200 bytes fit";
-        wrong("sealed", "invalid", text)
+        invalid_field("sealed", "invalid", detail)
     })
 }
 
 /// A message without what it says.
-pub(crate) fn describe_briefly(id: &str, kept: &Kept) -> Value {
-    let step = |(state, at): &(State, u64)| json!({ "state": state, "at": at, "evidence": state.evidence() });
-    let states: Vec<_> = kept.states.iter().map(step).collect();
+pub(crate) fn message_metadata_json(id: &str, row: &MessageRow) -> Value {
+    let transition_json = |(state, at): &(MessageState, u64)| json!({ "state": state, "at": at, "evidence": state.evidence() });
+    let states: Vec<_> = row.history.iter().map(transition_json).collect();
     let mut message = json!({
         "message_id": id,
-        "node_id": NodeNumber(kept.node),
-        "direction": if kept.heard.is_some() { "in" } else { "out" },
-        "state": kept.state(),
-        "is_late": kept.is_late,
+        "node_id": NodeNum(row.node),
+        "direction": if row.rx.is_some() { "in" } else { "out" },
+        "state": row.state(),
+        "is_late": row.is_delayed,
         "states": states,
-        "at": kept.states.first().map(|(_, at)| at),
-        "seq": kept.change,
+        "at": row.history.first().map(|(_, at)| at),
+        "seq": row.change_seq,
     });
-    if let Some(reason) = kept.reason {
+    if let Some(reason) = row.reason {
         message["reason"] = json!(reason);
     }
-    if let Some(heard) = kept.heard {
-        message["hops"] = heard.hops.into();
-        message["rssi"] = heard.rssi.into();
-        message["snr"] = json!(heard.snr);
+    if let Some(rx) = row.rx {
+        message["hops"] = rx.hops.into();
+        message["rssi"] = rx.rssi.into();
+        message["snr"] = json!(rx.snr);
     }
-    if let Some(gateway) = kept.heard.map(|heard| heard.gateway).or(kept.gateway) {
-        message["gateway_node_id"] = json!(NodeNumber(gateway));
+    if let Some(gateway) = row.rx.map(|rx| rx.gateway).or(row.gateway) {
+        message["gateway_node_id"] = json!(NodeNum(gateway));
     }
     message
 }
 
 /// A message as its account sees it.
-pub(super) fn describe(id: &str, kept: &Kept) -> Value {
-    let mut message = describe_briefly(id, kept);
-    match kept.content.as_text() {
+pub(super) fn message_json(id: &str, row: &MessageRow) -> Value {
+    let mut message = message_metadata_json(id, row);
+    match row.content.as_text() {
         Some(text) => message["text"] = text.into(),
         None => {
             message["sealed"] = json!({
-                "packet_id": kept.content.packet,
-                "payload": STANDARD.encode(&kept.content.payload),
+                "packet_id": row.content.packet_id,
+                "payload": STANDARD.encode(&row.content.payload),
             });
         }
     }
-    message["public_key"] = json!(kept.key.map(|key| STANDARD.encode(key)));
+    message["public_key"] = json!(row.radio_key.map(|key| STANDARD.encode(key)));
     message
 }
 
-impl From<Refusal> for Problem {
-    fn from(refusal: Refusal) -> Self {
-        match refusal {
-            Refusal::NoNode => codes::NODE_MISSING.into(),
-            Refusal::IdUsed => codes::ID_USED.into(),
-            Refusal::TooFast(ms) => {
-                let seconds = u32::try_from(ms.div_ceil(1000)).unwrap_or(u32::MAX);
+impl From<SendError> for Problem {
+    fn from(error: SendError) -> Self {
+        match error {
+            SendError::NoNode => codes::NODE_MISSING.into(),
+            SendError::DuplicateId => codes::ID_USED.into(),
+            SendError::RateLimited(wait_ms) => {
+                let seconds = u32::try_from(wait_ms.div_ceil(1000)).unwrap_or(u32::MAX);
                 Self::from(codes::RATE_LIMITED)
                     .detail("A message every ten seconds, five at once.")
                     .retry_after(seconds)
             }
-            Refusal::Plan(plans::Refusal::NoPlan) => codes::PLAN_NEEDED.into(),
-            Refusal::Plan(plans::Refusal::NotNamed) => codes::NODE_NOT_NAMED.into(),
-            Refusal::Plan(plans::Refusal::Spent(until_ms)) => {
-                Self::from(codes::QUOTA_SPENT).with("month_ends", until_ms / 1000)
+            SendError::Quota(plans::QuotaError::NoPlan) => codes::PLAN_NEEDED.into(),
+            SendError::Quota(plans::QuotaError::NodeNotAllowed) => codes::NODE_NOT_NAMED.into(),
+            SendError::Quota(plans::QuotaError::Exhausted(until_ms)) => {
+                Self::from(codes::QUOTA_SPENT).extension("month_ends", until_ms / 1000)
             }
-            Refusal::Plan(plans::Refusal::NoApi) => codes::API_NEEDED.into(),
-            Refusal::Blocked => codes::BLOCKED.into(),
-            Refusal::TooLong(room) => {
-                wrong("text", "out_of_range", format!("must be at most {room} bytes in UTF-8"))
+            SendError::Quota(plans::QuotaError::ApiNotIncluded) => codes::API_NEEDED.into(),
+            SendError::Blocked => codes::BLOCKED.into(),
+            SendError::TextTooLong(max_bytes) => invalid_field(
+                "text",
+                "out_of_range",
+                format!("must be at most {max_bytes} bytes in UTF-8"),
+            ),
+            SendError::AccountFull => {
+                Self::from(codes::ACCOUNT_FULL).extension("messages", MAX_MESSAGES)
             }
-            Refusal::Full => Self::from(codes::ACCOUNT_FULL).with("messages", MESSAGES_MAX),
-            Refusal::Stop(stop) => stop.into(),
+            SendError::Txn(error) => error.into(),
         }
     }
 }

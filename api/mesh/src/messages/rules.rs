@@ -3,436 +3,510 @@
 use std::time::Duration;
 
 use heliograph_contracts::entities::{
-    Domain, EntityKind, Failure, Message, Row, Rows, Stop, time_until,
+    EntityHandler, EntityKind, EntityMessage, HandlerError, Row, Transaction, TxnError, time_until,
 };
 use serde::{Deserialize, Serialize};
 
 use super::{
     forget,
-    rows::{Brought, Changed, Content, Heard, Kept, Reason, State},
+    rows::{
+        FailureReason, InboundRateRow, MessageIdRow, MessageRow, MessageState, PacketContent,
+        RxMetadata,
+    },
     talks,
 };
 use crate::{
-    accounts::rows::{ACCOUNT, Account, VirtualNode},
-    air::signed,
-    blocks::blocks,
-    nodes::{self, Offer},
-    plans::{self, Granted, Plans, grants, refunds},
+    accounts::rows::{ACCOUNT_KIND, AccountRow, VirtualNode},
+    air::prefix_sender_name,
+    blocks::is_blocked,
+    nodes::{self, DeliveryRequest},
+    plans::{self, PlanCatalog, PlanGrant, grants, refunds},
 };
 
 /// A web user sends one message in this time, over a long time.
-const PACE: Duration = Duration::from_secs(10);
+const SEND_INTERVAL: Duration = Duration::from_secs(10);
 /// So many at once.
-const BURST: u64 = 5;
+const SEND_BURST: u64 = 5;
 /// How long a message is kept.
-const KEPT: Duration = Duration::from_secs(90 * 24 * 60 * 60);
+const MESSAGE_TTL: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 /// What one account keeps.
-pub(crate) const MESSAGES_MAX: u32 = 10_000;
+pub(crate) const MAX_MESSAGES: u32 = 10_000;
 /// How many messages it has when it takes no more from radios: they cannot keep it from writing.
-const RECEIVED_MAX: u32 = 8_000;
+const MAX_MESSAGES_FOR_INBOUND: u32 = 8_000;
 
 /// A gateway brings one account a message in this time, over a long time, and so many before their time.
-const BROUGHT: Duration = Duration::from_secs(30);
-const BROUGHT_AHEAD: u64 = 30;
+const INBOUND_INTERVAL: Duration = Duration::from_secs(30);
+const INBOUND_BURST_TOLERANCE: u64 = 30;
 /// How often a browser is woken at most: there is one more message, or there are ten.
-const WAKES: Duration = Duration::from_secs(60);
+const MIN_PUSH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The longest text that a gateway sends in its own name, with the name of who wrote it.
-const TEXT_BYTES_MAX: usize = 200;
+const MAX_TEXT_BYTES: usize = 200;
 
 /// What an account is told.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Told {
+pub(crate) enum AccountMessage {
     /// A message of this id waits for its turn. This is the radio's key.
     Queued(String, Option<[u8; 32]>),
     /// It is in this state now, by the word of this gateway.
-    Is(String, State, Option<Reason>, Option<u32>),
+    #[serde(rename = "Is")]
+    StateChanged(String, MessageState, Option<FailureReason>, Option<u32>),
     /// No gateway is there for it, or one is again.
-    IsLate(String, bool),
+    #[serde(rename = "IsLate")]
+    DelayChanged(String, bool),
     /// The time of a message is over.
-    Forget(String),
+    #[serde(rename = "Forget")]
+    ExpireMessage(String),
     /// The time of a challenge is over.
-    SignedIn(String),
+    #[serde(rename = "SignedIn")]
+    ExpireChallenge(String),
     /// Somebody has paid for so many months of a plan.
-    Paid(String, u32),
+    #[serde(rename = "Paid")]
+    OrderPaid(String, u32),
     /// They have not, after all.
-    Unpaid,
+    #[serde(rename = "Unpaid")]
+    OrderReversed,
     /// The account's plan may be over, and another one waits.
-    GoOn,
+    #[serde(rename = "GoOn")]
+    ResumePlan,
     /// A gateway has brought nothing for so long that it may bring as much as any.
-    Idle(u32),
+    #[serde(rename = "Idle")]
+    ExpireInboundRate(u32),
     /// An account has given this one a part in its plan, or taken it back.
-    Shared(String, Option<Granted>),
+    #[serde(rename = "Shared")]
+    PlanShared(String, Option<PlanGrant>),
     /// The account has left: its messages up to this change are to go.
-    Sweep(u64),
+    #[serde(rename = "Sweep")]
+    SweepMessages(u64),
     /// What was said with this radio before the message of this number is to go.
-    Empty(u32, u64),
+    #[serde(rename = "Empty")]
+    DeleteConversation(u32, u64),
 }
-impl Row for Told {}
+impl Row for AccountMessage {}
 
 /// What a web user wants sent.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Wish {
+pub(crate) struct SendRequest {
     /// Its id.
     pub(crate) id: String,
     /// To which radio.
     pub(crate) to: u32,
     /// What it says; the later ones for when the radio could not take the earlier.
-    pub(crate) contents: Vec<Content>,
+    pub(crate) contents: Vec<PacketContent>,
     /// Over how many radios it may go.
     pub(crate) hops: u8,
 }
 
 /// Why a message is not taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub(crate) enum Refusal {
+pub(crate) enum SendError {
     /// The account has no node yet.
     #[error("the account has no node")]
     NoNode,
     /// The id was used for another message.
     #[error("the message id was used")]
-    IdUsed,
+    #[serde(rename = "IdUsed")]
+    DuplicateId,
     /// Too many messages: wait so many milliseconds.
     #[error("too many messages")]
-    TooFast(u64),
+    #[serde(rename = "TooFast")]
+    RateLimited(u64),
     /// A text in clear has room for so many bytes, beside the name of who wrote it.
     #[error("the text is too long")]
-    TooLong(usize),
+    #[serde(rename = "TooLong")]
+    TextTooLong(usize),
     /// The account keeps as much as it may.
     #[error("the account is full")]
-    Full,
+    #[serde(rename = "Full")]
+    AccountFull,
     /// One of the two wants nothing of the other.
     #[error("one of the two wants nothing of the other")]
     Blocked,
     /// Its plan does not have it.
     #[error("the account's plan does not have it")]
-    Plan(plans::Refusal),
-    /// See [`Stop`].
+    #[serde(rename = "Plan")]
+    Quota(plans::QuotaError),
+    /// See [`Txn`].
     #[serde(skip)]
     #[error(transparent)]
-    Stop(#[from] Stop),
+    Txn(#[from] TxnError),
 }
 
 /// Keys of rows may stand on the disk as they are: a hash says nothing.
-pub(super) fn place(id: &str) -> String {
+pub(super) fn message_key(id: &str) -> String {
     let hash = blake3::hash(id.as_bytes()).to_hex();
     format!("m/{}", &hash[..32])
 }
 
-pub(super) fn change(number: u64) -> String {
-    format!("c/{number:016x}")
+pub(super) fn change_key(seq: u64) -> String {
+    format!("c/{seq:016x}")
 }
 
 /// Takes messages, all or none, and has them offered to their radios. What is there already is not sent again. Together
 /// they are one turn of the account's.
 pub(crate) fn send(
-    rows: &mut Rows<'_>,
-    (from, plans): (&str, &Plans),
-    wishes: &[Wish],
-) -> Result<(), Refusal> {
-    let mut fresh = Vec::new();
-    for wish in wishes {
-        match rows.get::<Kept>(place(&wish.id))? {
-            None => fresh.push(wish),
-            Some(known)
-                if known.node == wish.to && wish.contents.first() == Some(&known.content) => {}
-            Some(_) => return Err(Refusal::IdUsed),
+    txn: &mut Transaction<'_>,
+    (account_name, plans): (&str, &PlanCatalog),
+    requests: &[SendRequest],
+) -> Result<(), SendError> {
+    let mut new_requests = Vec::new();
+    for request in requests {
+        match txn.get::<MessageRow>(message_key(&request.id))? {
+            None => new_requests.push(request),
+            Some(existing)
+                if existing.node == request.to
+                    && request.contents.first() == Some(&existing.content) => {}
+            Some(_) => return Err(SendError::DuplicateId),
         }
     }
-    if fresh.is_empty() {
+    if new_requests.is_empty() {
         return Ok(());
     }
-    let mut account: Account = rows.get("")?.unwrap_or_default();
-    let Some(node) = account.node.clone() else { return Err(Refusal::NoNode) };
-    let now = rows.now()?;
-    account.due_ms = turn(account.due_ms, now, (PACE, BURST - 1)).map_err(Refusal::TooFast)?;
-    if account.messages as usize + fresh.len() > MESSAGES_MAX as usize {
-        return Err(Refusal::Full);
+    let mut account: AccountRow = txn.get("")?.unwrap_or_default();
+    let Some(node) = account.node.clone() else { return Err(SendError::NoNode) };
+    let now = txn.now()?;
+    account.send_due_ms =
+        check_rate_limit(account.send_due_ms, now, (SEND_INTERVAL, SEND_BURST - 1))
+            .map_err(SendError::RateLimited)?;
+    if account.message_count as usize + new_requests.len() > MAX_MESSAGES as usize {
+        return Err(SendError::AccountFull);
     }
-    let plan = plans.of(&account, now);
-    if wishes.len() > 1 && plan.is_some_and(|plan| !plan.api) {
-        return Err(Refusal::Plan(plans::Refusal::NoApi));
+    let plan = plans.for_account(&account, now);
+    if requests.len() > 1 && plan.is_some_and(|plan| !plan.api) {
+        return Err(SendError::Quota(plans::QuotaError::ApiNotIncluded));
     }
-    let room = TEXT_BYTES_MAX.saturating_sub(signed(&node.name, "").len());
-    let is_long = |content: &Content| content.as_text().is_some_and(|text| text.len() > room);
-    if fresh.iter().any(|wish| wish.contents.iter().any(is_long)) {
-        return Err(Refusal::TooLong(room));
+    let max_text_bytes = MAX_TEXT_BYTES.saturating_sub(prefix_sender_name(&node.name, "").len());
+    let is_too_long =
+        |content: &PacketContent| content.as_text().is_some_and(|text| text.len() > max_text_bytes);
+    if new_requests.iter().any(|request| request.contents.iter().any(is_too_long)) {
+        return Err(SendError::TextTooLong(max_text_bytes));
     }
-    let mut months = Vec::with_capacity(fresh.len());
-    for wish in &fresh {
-        if blocks(rows, wish.to)? {
-            return Err(Refusal::Blocked);
+    let mut periods = Vec::with_capacity(new_requests.len());
+    for request in &new_requests {
+        if is_blocked(txn, request.to)? {
+            return Err(SendError::Blocked);
         }
-        months.push(match plan {
+        periods.push(match plan {
             Some(plan) => {
-                let spent = plans::rules::spend(rows, &mut account, (plan, wish.to))?;
-                Some(spent.map_err(Refusal::Plan)?)
+                let charged = plans::rules::charge_outbound(txn, &mut account, (plan, request.to))?;
+                Some(charged.map_err(SendError::Quota)?)
             }
             None => None,
         });
     }
-    // Nothing is refused any more: see [`answer`].
-    for (turn, (wish, month)) in fresh.into_iter().zip(months).enumerate() {
-        offer(rows, &mut account, (from, &node), wish);
-        let kept = Kept {
-            states: vec![(State::Pending, rows.wall_clock()?)],
-            month,
+    // Nothing is refused any more: see [`send_idempotent`].
+    for (index, (request, period)) in new_requests.into_iter().zip(periods).enumerate() {
+        request_delivery(txn, &mut account, (account_name, &node), request);
+        let row = MessageRow {
+            history: vec![(MessageState::Pending, txn.wall_clock()?)],
+            charged_period: period,
             // The others cost no turn, so there is none to give back.
-            took_turn: turn == 0,
-            ..Kept::new(wish.to, wish.contents[0].clone())
+            used_rate_limit: index == 0,
+            ..MessageRow::new(request.to, request.contents[0].clone())
         };
-        keep(rows, &mut account, &wish.id, kept)?;
+        insert_message(txn, &mut account, &request.id, row)?;
     }
-    rows.put("", &account);
+    txn.put("", &account);
     Ok(())
 }
 
 /// The same for who may ask again: a refusal is an answer, and stays it, unless it says to wait.
-pub(crate) fn answer(
-    rows: &mut Rows<'_>,
-    whose: (&str, &Plans),
-    wishes: &[Wish],
-) -> Result<Result<(), Refusal>, Refusal> {
-    match send(rows, whose, wishes) {
-        Err(wait @ (Refusal::TooFast(_) | Refusal::Full | Refusal::Stop(_))) => Err(wait),
-        answer => Ok(answer),
+pub(crate) fn send_idempotent(
+    txn: &mut Transaction<'_>,
+    sender: (&str, &PlanCatalog),
+    requests: &[SendRequest],
+) -> Result<Result<(), SendError>, SendError> {
+    match send(txn, sender, requests) {
+        Err(
+            retryable @ (SendError::RateLimited(_) | SendError::AccountFull | SendError::Txn(_)),
+        ) => Err(retryable),
+        result => Ok(result),
     }
 }
 
 /// Takes a turn (GCRA): one comes in each `pace`, and `ahead` of them may be taken before their time. Answers when the
 /// next is due, or how long it is until this one can be had; all in milliseconds.
-fn turn(due_ms: u64, now: u64, (pace, ahead): (Duration, u64)) -> Result<u64, u64> {
-    let longest = pace.saturating_mul(u32::try_from(ahead + 1).unwrap_or(u32::MAX));
-    let (due_ms, pace) = (now + time_until(due_ms, now, longest), pace.as_millis() as u64);
-    match (due_ms - now).saturating_sub(pace * ahead) {
-        0 => Ok(due_ms + pace),
-        over => Err(over),
+fn check_rate_limit(
+    due_ms: u64,
+    now: u64,
+    (interval, tolerance): (Duration, u64),
+) -> Result<u64, u64> {
+    let max_delay = interval.saturating_mul(u32::try_from(tolerance + 1).unwrap_or(u32::MAX));
+    let (due_ms, interval) =
+        (now + time_until(due_ms, now, max_delay), interval.as_millis() as u64);
+    match (due_ms - now).saturating_sub(interval * tolerance) {
+        0 => Ok(due_ms + interval),
+        wait_ms => Err(wait_ms),
     }
 }
 
-fn offer(
-    rows: &mut Rows<'_>,
-    account: &mut Account,
-    (from, node): (&str, &VirtualNode),
-    wish: &Wish,
+fn request_delivery(
+    txn: &mut Transaction<'_>,
+    account: &mut AccountRow,
+    (account_name, node): (&str, &VirtualNode),
+    request: &SendRequest,
 ) {
     let VirtualNode { number, key, name } = node.clone();
-    let offer = Offer {
-        to: wish.to,
-        account: from.to_owned(),
-        message: wish.id.clone(),
-        sender: nodes::Sender { number, key, name, packet: account.next_packet() },
-        contents: wish.contents.clone(),
-        hops: wish.hops,
+    let delivery = DeliveryRequest {
+        to: request.to,
+        account: account_name.to_owned(),
+        message_id: request.id.clone(),
+        sender: nodes::SenderInfo { number, key, name, announcement_id: account.next_packet_id() },
+        contents: request.contents.clone(),
+        hops: request.hops,
     };
-    rows.post(&nodes::node(wish.to), &nodes::Told::Offer(offer));
+    txn.send_to_entity(&nodes::node_entity(request.to), &nodes::NodeMessage::Deliver(delivery));
 }
 
 /// A radio's message, as a gateway heard it.
 #[derive(Clone, Debug)]
-pub(crate) struct Inbound {
+pub(crate) struct InboundMessage {
     /// The radio.
     pub(crate) from: u32,
     /// The radio's key.
     pub(crate) key: Option<[u8; 32]>,
     /// What it says.
-    pub(crate) content: Content,
+    pub(crate) content: PacketContent,
     /// How it was heard.
-    pub(crate) heard: Heard,
+    pub(crate) rx: RxMetadata,
 }
 
 /// What came of a radio's message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Received {
+pub(crate) struct ReceiveOutcome {
     /// The packet id to acknowledge it with; `None` where it is not taken: the account has another node by now, wants
     /// nothing of the radio, is full, or has a plan with fewer.
-    pub(crate) packet: Option<u32>,
+    pub(crate) ack_id: Option<u32>,
     /// Whether to wake the account's browser.
-    pub(crate) wakes: bool,
+    pub(crate) should_push: bool,
 }
 
 /// Takes a radio's message for the node of this number, once.
 pub(crate) fn receive(
-    rows: &mut Rows<'_>,
-    plans: &Plans,
+    txn: &mut Transaction<'_>,
+    plans: &PlanCatalog,
     to: u32,
-    inbound: &Inbound,
-) -> Result<Received, Stop> {
-    let mut account: Account = rows.get("")?.unwrap_or_default();
+    inbound: &InboundMessage,
+) -> Result<ReceiveOutcome, TxnError> {
+    let mut account: AccountRow = txn.get("")?.unwrap_or_default();
     let is_owner = account.node.as_ref().is_some_and(|node| node.number == to);
-    if !is_owner || blocks(rows, inbound.from)? {
-        return Ok(Received::default());
+    if !is_owner || is_blocked(txn, inbound.from)? {
+        return Ok(ReceiveOutcome::default());
     }
-    let mut id = format!("{:08x}{:08x}", inbound.from, inbound.content.packet);
-    let packet = Some(account.next_packet());
-    let mut known = rows.get::<Kept>(place(&id))?;
-    if known.as_ref().is_some_and(|known| known.content != inbound.content) {
+    let mut id = format!("{:08x}{:08x}", inbound.from, inbound.content.packet_id);
+    let ack_id = Some(account.next_packet_id());
+    let mut existing = txn.get::<MessageRow>(message_key(&id))?;
+    if existing.as_ref().is_some_and(|existing| existing.content != inbound.content) {
         // Somebody invented one of the two: the browser finds out by the key.
         let hash = blake3::hash(&inbound.content.payload).to_hex();
         id = format!("{id}-{}", &hash[..8]);
-        known = rows.get::<Kept>(place(&id))?;
+        existing = txn.get::<MessageRow>(message_key(&id))?;
     }
-    if known.is_some() {
+    if existing.is_some() {
         // The acknowledgement got lost.
-        rows.put("", &account);
-        return Ok(Received { packet, wakes: false });
+        txn.put("", &account);
+        return Ok(ReceiveOutcome { ack_id, should_push: false });
     }
-    let now = rows.now()?;
-    if account.messages >= RECEIVED_MAX || !may_bring(rows, inbound.heard.gateway, now)? {
-        return Ok(Received::default());
-    }
-    if let Some(plan) = plans.of(&account, now)
-        && !plans::rules::receive(&mut account, plan, now)
+    let now = txn.now()?;
+    if account.message_count >= MAX_MESSAGES_FOR_INBOUND
+        || !check_inbound_rate(txn, inbound.rx.gateway, now)?
     {
-        return Ok(Received::default());
+        return Ok(ReceiveOutcome::default());
     }
-    let wakes = time_until(account.woken_ms + WAKES.as_millis() as u64, now, WAKES) == 0;
-    if wakes {
-        account.woken_ms = now;
+    if let Some(plan) = plans.for_account(&account, now)
+        && !plans::rules::charge_inbound(&mut account, plan, now)
+    {
+        return Ok(ReceiveOutcome::default());
     }
-    let kept = Kept {
-        states: vec![(State::Received, rows.wall_clock()?)],
-        key: inbound.key,
-        heard: Some(inbound.heard),
-        ..Kept::new(inbound.from, inbound.content.clone())
+    let should_push = time_until(
+        account.last_push_ms + MIN_PUSH_INTERVAL.as_millis() as u64,
+        now,
+        MIN_PUSH_INTERVAL,
+    ) == 0;
+    if should_push {
+        account.last_push_ms = now;
+    }
+    let row = MessageRow {
+        history: vec![(MessageState::Received, txn.wall_clock()?)],
+        radio_key: inbound.key,
+        rx: Some(inbound.rx),
+        ..MessageRow::new(inbound.from, inbound.content.clone())
     };
-    keep(rows, &mut account, &id, kept)?;
-    rows.put("", &account);
-    Ok(Received { packet, wakes })
+    insert_message(txn, &mut account, &id, row)?;
+    txn.put("", &account);
+    Ok(ReceiveOutcome { ack_id, should_push })
 }
 
 /// Whether a gateway may bring the account one more message: people type slowly, and who invents messages does not.
-fn may_bring(rows: &mut Rows<'_>, gateway: u32, now: u64) -> Result<bool, Stop> {
-    let place = format!("i/{gateway:08x}");
-    let due_ms = rows.get::<Brought>(&place)?.map_or(0, |Brought(due_ms)| due_ms);
-    let Ok(due_ms) = turn(due_ms, now, (BROUGHT, BROUGHT_AHEAD)) else { return Ok(false) };
-    rows.put(&place, &Brought(due_ms));
-    rows.later(&place, Duration::from_millis(due_ms - now), &Told::Idle(gateway));
+fn check_inbound_rate(txn: &mut Transaction<'_>, gateway: u32, now: u64) -> Result<bool, TxnError> {
+    let key = format!("i/{gateway:08x}");
+    let due_ms = txn.get::<InboundRateRow>(&key)?.map_or(0, |InboundRateRow(due_ms)| due_ms);
+    let Ok(due_ms) = check_rate_limit(due_ms, now, (INBOUND_INTERVAL, INBOUND_BURST_TOLERANCE))
+    else {
+        return Ok(false);
+    };
+    txn.put(&key, &InboundRateRow(due_ms));
+    txn.set_timer(
+        &key,
+        Duration::from_millis(due_ms - now),
+        &AccountMessage::ExpireInboundRate(gateway),
+    );
     Ok(true)
 }
 
 /// Messages that changed after this number, the oldest change first.
-pub(crate) fn changes(
-    rows: &mut Rows<'_>,
-    after: u64,
+pub(crate) fn list_changes(
+    txn: &mut Transaction<'_>,
+    after_seq: u64,
     limit: usize,
-) -> Result<Vec<(String, Kept)>, Stop> {
-    let from = change(after.saturating_add(1));
-    let changed = rows.scan::<Changed>(from, "c0", limit)?;
-    let mut messages = Vec::with_capacity(changed.len());
-    for (_, Changed(id)) in changed {
-        if let Some(kept) = rows.get::<Kept>(place(&id))? {
-            messages.push((id, kept));
+) -> Result<Vec<(String, MessageRow)>, TxnError> {
+    let start = change_key(after_seq.saturating_add(1));
+    let entries = txn.scan::<MessageIdRow>(start, "c0", limit)?;
+    let mut messages = Vec::with_capacity(entries.len());
+    for (_, MessageIdRow(id)) in entries {
+        if let Some(row) = txn.get::<MessageRow>(message_key(&id))? {
+            messages.push((id, row));
         }
     }
     Ok(messages)
 }
 
 /// The number of the account's last change.
-pub(crate) fn last_change(rows: &mut Rows<'_>) -> Result<u64, Stop> {
-    Ok(rows.get::<Account>("")?.map_or(0, |account| account.changes))
+pub(crate) fn last_change_seq(txn: &mut Transaction<'_>) -> Result<u64, TxnError> {
+    Ok(txn.get::<AccountRow>("")?.map_or(0, |account| account.last_change_seq))
 }
 
 /// One message.
-pub(crate) fn message(rows: &mut Rows<'_>, id: &str) -> Result<Option<Kept>, Stop> {
-    rows.get(place(id))
+pub(crate) fn get_message(
+    txn: &mut Transaction<'_>,
+    id: &str,
+) -> Result<Option<MessageRow>, TxnError> {
+    txn.get(message_key(id))
 }
 
 /// Adds a message.
-fn keep(rows: &mut Rows<'_>, account: &mut Account, id: &str, mut kept: Kept) -> Result<(), Stop> {
-    account.messages += 1;
-    kept.number = account.changes + 1;
-    talks::add(rows, id, &kept)?;
-    rows.later(place(id), KEPT, &Told::Forget(id.to_owned()));
-    note(rows, account, id, kept);
+fn insert_message(
+    txn: &mut Transaction<'_>,
+    account: &mut AccountRow,
+    id: &str,
+    mut row: MessageRow,
+) -> Result<(), TxnError> {
+    account.message_count += 1;
+    row.created_seq = account.last_change_seq + 1;
+    talks::add_message(txn, id, &row)?;
+    txn.set_timer(message_key(id), MESSAGE_TTL, &AccountMessage::ExpireMessage(id.to_owned()));
+    record_change(txn, account, id, row);
     Ok(())
 }
 
 /// Writes how a message is now, as the account's last change.
-fn note(rows: &mut Rows<'_>, account: &mut Account, id: &str, mut kept: Kept) {
-    if kept.change > 0 {
-        rows.delete(change(kept.change));
+fn record_change(
+    txn: &mut Transaction<'_>,
+    account: &mut AccountRow,
+    id: &str,
+    mut row: MessageRow,
+) {
+    if row.change_seq > 0 {
+        txn.delete(change_key(row.change_seq));
     }
-    account.changes += 1;
-    kept.change = account.changes;
-    rows.put(change(kept.change), &Changed(id.to_owned()));
-    rows.put(place(id), &kept);
+    account.last_change_seq += 1;
+    row.change_seq = account.last_change_seq;
+    txn.put(change_key(row.change_seq), &MessageIdRow(id.to_owned()));
+    txn.put(message_key(id), &row);
 }
 
-fn told(rows: &mut Rows<'_>, from: &str, told: Told) -> Result<(), Stop> {
-    match told {
-        Told::Queued(id, key) => amend(rows, &id, |_, kept, now| {
-            kept.key = key;
-            kept.states.push((State::Queued, now));
+fn handle_message(
+    txn: &mut Transaction<'_>,
+    source: &str,
+    message: AccountMessage,
+) -> Result<(), TxnError> {
+    match message {
+        AccountMessage::Queued(id, key) => update_message(txn, &id, |_, row, now| {
+            row.radio_key = key;
+            row.history.push((MessageState::Queued, now));
         }),
-        Told::Is(id, state, reason, gateway) => amend(rows, &id, |account, kept, now| {
-            if state == State::Failed {
-                refund(account, kept);
-            }
-            kept.states.push((state, now));
-            (kept.reason, kept.is_late) = (reason, false);
-            kept.gateway = gateway.or(kept.gateway);
-        }),
-        Told::IsLate(id, is_late) => amend(rows, &id, |_, kept, _| kept.is_late = is_late),
-        Told::Forget(id) => forget::message(rows, &id),
-        Told::SignedIn(drawn) => {
-            rows.delete(format!("s/{drawn}"));
+        AccountMessage::StateChanged(id, state, reason, gateway) => {
+            update_message(txn, &id, |account, row, now| {
+                if state == MessageState::Failed {
+                    refund(account, row);
+                }
+                row.history.push((state, now));
+                (row.reason, row.is_delayed) = (reason, false);
+                row.gateway = gateway.or(row.gateway);
+            })
+        }
+        AccountMessage::DelayChanged(id, is_delayed) => {
+            update_message(txn, &id, |_, row, _| row.is_delayed = is_delayed)
+        }
+        AccountMessage::ExpireMessage(id) => forget::remove_message(txn, &id),
+        AccountMessage::ExpireChallenge(nonce) => {
+            txn.delete(format!("s/{nonce}"));
             Ok(())
         }
-        Told::Paid(plan, months) => grants::pay(rows, from, (&plan, months)),
-        Told::Unpaid => grants::revoke(rows, from),
-        Told::GoOn => grants::go_on(rows),
-        Told::Idle(gateway) => {
-            rows.delete(format!("i/{gateway:08x}"));
+        AccountMessage::OrderPaid(plan, periods) => {
+            grants::apply_payment(txn, source, (&plan, periods))
+        }
+        AccountMessage::OrderReversed => grants::reverse_payment(txn, source),
+        AccountMessage::ResumePlan => grants::resume_if_expired(txn),
+        AccountMessage::ExpireInboundRate(gateway) => {
+            txn.delete(format!("i/{gateway:08x}"));
             Ok(())
         }
-        Told::Shared(whose, granted) => plans::rules::share(rows, whose, granted),
-        Told::Sweep(until) => forget::sweep(rows, until),
-        Told::Empty(node, before) => forget::talk(rows, node, before),
+        AccountMessage::PlanShared(owner, grant) => {
+            plans::rules::set_shared_grant(txn, owner, grant)
+        }
+        AccountMessage::SweepMessages(until_seq) => forget::sweep_messages(txn, until_seq),
+        AccountMessage::DeleteConversation(node, before_seq) => {
+            forget::delete_conversation(txn, node, before_seq)
+        }
     }
 }
 
 /// Changes a message that is still kept, given the time in milliseconds.
-fn amend(
-    rows: &mut Rows<'_>,
+fn update_message(
+    txn: &mut Transaction<'_>,
     id: &str,
-    change: impl FnOnce(&mut Account, &mut Kept, u64),
-) -> Result<(), Stop> {
-    let mut account: Account = rows.get("")?.unwrap_or_default();
-    let Some(mut kept) = rows.get::<Kept>(place(id))? else { return Ok(()) };
-    let was_paid = kept.month.is_some();
-    change(&mut account, &mut kept, rows.wall_clock()?);
-    if was_paid && kept.month.is_none() {
-        refunds::tell(rows, 1);
+    update: impl FnOnce(&mut AccountRow, &mut MessageRow, u64),
+) -> Result<(), TxnError> {
+    let mut account: AccountRow = txn.get("")?.unwrap_or_default();
+    let Some(mut row) = txn.get::<MessageRow>(message_key(id))? else { return Ok(()) };
+    let was_charged = row.charged_period.is_some();
+    update(&mut account, &mut row, txn.wall_clock()?);
+    if was_charged && row.charged_period.is_none() {
+        refunds::record(txn, 1);
     }
-    note(rows, &mut account, id, kept);
-    rows.put("", &account);
+    record_change(txn, &mut account, id, row);
+    txn.put("", &account);
     Ok(())
 }
 
 /// Gives back what a message has cost that fails now.
-fn refund(account: &mut Account, kept: &mut Kept) {
+fn refund(account: &mut AccountRow, row: &mut MessageRow) {
     // What was refused has cost nothing.
-    if kept.state() == State::Pending && std::mem::take(&mut kept.took_turn) {
-        account.due_ms = account.due_ms.saturating_sub(PACE.as_millis() as u64);
+    if row.state() == MessageState::Pending && std::mem::take(&mut row.used_rate_limit) {
+        account.send_due_ms = account.send_due_ms.saturating_sub(SEND_INTERVAL.as_millis() as u64);
     }
     // Neither has what was never on the air.
-    let was_sent = kept.states.iter().any(|(state, _)| *state == State::Transmitted);
-    if !was_sent && let Some(month) = kept.month.take() {
-        plans::rules::give_back(account, month);
+    let was_transmitted = row.history.iter().any(|(state, _)| *state == MessageState::Transmitted);
+    if !was_transmitted && let Some(period) = row.charged_period.take() {
+        plans::rules::refund_to_period(account, period);
     }
 }
 
 /// Accounts, which are told what becomes of their messages.
-pub(crate) struct Accounts;
+pub(crate) struct AccountHandler;
 
-impl Domain for Accounts {
+impl EntityHandler for AccountHandler {
     fn kind(&self) -> EntityKind {
-        ACCOUNT
+        ACCOUNT_KIND
     }
 
-    fn receive(&self, rows: &mut Rows<'_>, message: &Message) -> Result<(), Failure> {
-        Ok(told(rows, message.from.key.as_str(), message.read()?)?)
+    fn on_message(
+        &self,
+        txn: &mut Transaction<'_>,
+        message: &EntityMessage,
+    ) -> Result<(), HandlerError> {
+        Ok(handle_message(txn, message.from.key.as_str(), message.decode()?)?)
     }
 }
 

@@ -11,8 +11,8 @@ use std::{
 
 use bytes::{Buf as _, BytesMut};
 use futures_util::{FutureExt as _, future::BoxFuture};
-use heliograph_mesh_wire::NodeNumber;
-use heliograph_server::{Claim, Io, Visitor};
+use heliograph_mesh_wire::NodeNum;
+use heliograph_server::{ConnectionContext, Io, MemoryReservation};
 use heliograph_websocket::with_read_buffer;
 use rmqtt_codec::error::DecodeError;
 use tokio::{
@@ -21,19 +21,19 @@ use tokio::{
 };
 
 use super::{
-    Downlink, Gates, Link, Login, Peer,
-    codec::{Codec, Connect, Reason, UNKNOWN_PROTOCOL, Welcome},
-    seats::Seat,
-    session::{End, Session, UPLINKS_MAX, Work, keep_alive},
+    Downlink, GatewayLink, Login, MqttPeer, SessionRegistry,
+    codec::{CONNACK_UNSUPPORTED_PROTOCOL, ConnAck, Connect, MqttCodec, Reason},
+    seats::SessionGuard,
+    session::{CloseReason, MAX_PENDING_UPLINKS, MqttSession, SessionEvent, negotiate_keep_alive},
 };
 
 /// What is read at once: a few packets of a node.
-const READ_BYTES: usize = 4096;
+const READ_BUFFER_BYTES: usize = 4096;
 /// Steps that a connection takes before it yields its thread. A step handles up to 2,048 packets,
 /// and an ordinary packet takes about three steps.
 const STEPS_PER_POLL: usize = 4;
 /// From the first byte to our answer: nodes wait 15 seconds for it.
-const SIGN_IN_TIMEOUT: Duration = Duration::from_secs(12);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long a gateway may take nothing of what is written to it.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long our last words may take.
@@ -42,42 +42,46 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Speaks MQTT on a connection until it ends.
 pub(crate) fn serve(
     stream: Box<dyn Io>,
-    visitor: &Visitor,
-    gates: Arc<Gates>,
+    connection: &ConnectionContext,
+    registry: Arc<SessionRegistry>,
 ) -> impl Future<Output = ()> + use<> {
-    talk(
+    run_connection(
         stream,
-        Box::new(Peer { address: Some(visitor.address()), source: visitor.source() }),
-        gates,
-        visitor.budget().claim(),
-        Box::pin(visitor.called()),
+        Box::new(MqttPeer {
+            address: Some(connection.address()),
+            client_addr: connection.client_addr(),
+        }),
+        registry,
+        connection.budget().reservation(),
+        Box::pin(connection.drain_requested()),
     )
 }
 
 /// Serves a gateway until it leaves, or `called` is over. No `async fn`: that keeps room for its arguments twice.
-pub(super) fn talk(
+pub(super) fn run_connection(
     stream: Box<dyn Io>,
-    peer: Box<Peer>,
-    gates: Arc<Gates>,
-    mut claim: Claim,
-    mut called: BoxFuture<'static, ()>,
+    peer: Box<MqttPeer>,
+    registry: Arc<SessionRegistry>,
+    mut reservation: MemoryReservation,
+    mut drain_requested: BoxFuture<'static, ()>,
 ) -> impl Future<Output = ()> {
-    let mut socket = Socket {
+    let mut socket = BufferedSocket {
         stream,
-        out: BytesMut::new(),
+        write_buf: BytesMut::new(),
         is_flushed: true,
-        stuck_since: None,
-        is_gone: false,
+        stalled_since: None,
+        is_write_closed: false,
     };
     async move {
         // In a box: what it needs is needed once.
-        let signed_in =
-            Box::pin(timeout(SIGN_IN_TIMEOUT, sign_in(&mut socket, peer, &gates))).await;
-        if let Ok(Ok(Some(mut gateway))) = signed_in
-            && let Ok(End::With(reason)) =
-                attend(&mut socket, &mut gateway, &mut claim, &mut called).await
+        let accepted =
+            Box::pin(timeout(HANDSHAKE_TIMEOUT, handshake(&mut socket, peer, &registry))).await;
+        if let Ok(Ok(Some(mut gateway))) = accepted
+            && let Ok(CloseReason::ByServer(reason)) =
+                drive_session(&mut socket, &mut gateway, &mut reservation, &mut drain_requested)
+                    .await
         {
-            gateway.session.goodbye(reason, &mut socket.out);
+            gateway.session.encode_disconnect(reason, &mut socket.write_buf);
         }
         // Whoever is gone takes no last words.
         let _ = timeout(CLOSE_TIMEOUT, socket.close()).await;
@@ -85,25 +89,25 @@ pub(super) fn talk(
 }
 
 /// A gateway that was let in.
-struct Gateway {
-    session: Session,
-    link: Arc<dyn Link>,
-    seat: Seat,
+struct GatewayConnection {
+    session: MqttSession,
+    link: Arc<dyn GatewayLink>,
+    guard: SessionGuard,
 }
 
 /// Reads who it is, and lets it in or says why not.
-async fn sign_in(
-    socket: &mut Socket,
-    peer: Box<Peer>,
-    gates: &Arc<Gates>,
-) -> io::Result<Option<Box<Gateway>>> {
+async fn handshake(
+    socket: &mut BufferedSocket,
+    peer: Box<MqttPeer>,
+    registry: &Arc<SessionRegistry>,
+) -> io::Result<Option<Box<GatewayConnection>>> {
     let mut input = BytesMut::new();
     let mut codec = loop {
-        match Codec::find(&mut input) {
+        match MqttCodec::detect(&mut input) {
             Ok(Some(codec)) => break codec,
             Ok(None) => socket.read_more(&mut input).await?,
             Err(DecodeError::InvalidProtocol) => {
-                socket.out.extend_from_slice(&UNKNOWN_PROTOCOL);
+                socket.write_buf.extend_from_slice(&CONNACK_UNSUPPORTED_PROTOCOL);
                 return Ok(None);
             }
             // No MQTT at all.
@@ -111,100 +115,107 @@ async fn sign_in(
         }
     };
     let connect = loop {
-        match codec.connect(&mut input) {
+        match codec.decode_connect(&mut input) {
             Ok(Some(connect)) => break connect,
             Ok(None) => socket.read_more(&mut input).await?,
             Err(reason) => {
-                codec.refuse_packet(reason, &mut socket.out);
+                codec.reject_connect(reason, &mut socket.write_buf);
                 return Ok(None);
             }
         }
     };
-    let Connect { client_id, user, password, .. } = &connect;
-    let [client_id, user] = [client_id.clone(), user.clone()];
-    let login = Login { client_id, user, password: password.clone(), peer: *peer };
-    let Some(node) = login.node() else {
-        codec.refuse_id(&mut socket.out);
+    let Connect { client_id, username, password, .. } = &connect;
+    let [client_id, username] = [client_id.clone(), username.clone()];
+    let login = Login { client_id, username, password: password.clone(), peer: *peer };
+    let Some(node) = login.node_number() else {
+        codec.reject_client_id(&mut socket.write_buf);
         return Ok(None);
     };
-    match gates.keeper.admit(login).await {
+    match registry.authenticator.authenticate_gateway(login).await {
         Ok(link) => {
-            let seat = gates.sit(node);
-            welcome(&mut codec, &connect, node, &mut socket.out);
-            let session = Session::new(codec, &connect, node, input, Instant::now());
-            Ok(Some(Box::new(Gateway { session, link, seat })))
+            let guard = registry.register(node);
+            send_connack(&mut codec, &connect, node, &mut socket.write_buf);
+            let session = MqttSession::new(codec, &connect, node, input, Instant::now());
+            Ok(Some(Box::new(GatewayConnection { session, link, guard })))
         }
-        Err(refused) => {
-            codec.refuse(refused, &mut socket.out);
+        Err(error) => {
+            codec.reject_login(error, &mut socket.write_buf);
             Ok(None)
         }
     }
 }
 
-fn welcome(codec: &mut Codec, connect: &Connect, node: NodeNumber, out: &mut BytesMut) {
-    let (_, keep_alive) = keep_alive(connect.keep_alive);
-    let client_id = connect.client_id.is_empty().then(|| node.to_string());
-    let window = u16::try_from(UPLINKS_MAX).expect("it is small");
-    codec.welcome(Welcome { keep_alive, client_id, window }, out);
+fn send_connack(codec: &mut MqttCodec, connect: &Connect, node: NodeNum, out: &mut BytesMut) {
+    let (_, keep_alive) = negotiate_keep_alive(connect.keep_alive);
+    let assigned_client_id = connect.client_id.is_empty().then(|| node.to_string());
+    let receive_max = u16::try_from(MAX_PENDING_UPLINKS).expect("it is small");
+    codec.encode_connack(ConnAck { keep_alive, assigned_client_id, receive_max }, out);
 }
 
 /// Moves packets between the socket, the session and the link, until one of them ends. Polled by hand: `select!` would
 /// keep 300 bytes more for each gateway.
-fn attend<'a>(
-    socket: &'a mut Socket,
-    Gateway { session, link, seat }: &'a mut Gateway,
-    claim: &'a mut Claim,
-    called: &'a mut BoxFuture<'static, ()>,
-) -> impl Future<Output = io::Result<End>> + 'a {
-    let link: &'a dyn Link = &**link;
+fn drive_session<'a>(
+    socket: &'a mut BufferedSocket,
+    GatewayConnection { session, link, guard }: &'a mut GatewayConnection,
+    reservation: &'a mut MemoryReservation,
+    drain_requested: &'a mut BoxFuture<'static, ()>,
+) -> impl Future<Output = io::Result<CloseReason>> + 'a {
+    let link: &'a dyn GatewayLink = &**link;
     let mut timer = Box::pin(sleep_until(session.deadline()));
-    let mut work: Option<BoxFuture<'a, ()>> = None;
-    let mut next: Option<BoxFuture<'a, Downlink>> = None;
+    let mut pending_work: Option<BoxFuture<'a, ()>> = None;
+    let mut next_downlink: Option<BoxFuture<'a, Downlink>> = None;
     poll_fn(move |cx| {
         for _ in 0..STEPS_PER_POLL {
             let now = Instant::now();
-            match session.work(&mut socket.out, now) {
-                Ok(Some(Work::Hear(published))) => work = Some(link.heard(published)),
-                Ok(Some(Work::Taken(id))) => work = Some(link.taken(id)),
+            match session.next_event(&mut socket.write_buf, now) {
+                Ok(Some(SessionEvent::Publish(published))) => {
+                    pending_work = Some(link.on_publish(published))
+                }
+                Ok(Some(SessionEvent::DownlinkAcked(id))) => {
+                    pending_work = Some(link.on_downlink_acked(id))
+                }
                 Ok(None) => {}
                 Err(end) => return Poll::Ready(Ok(end)),
             }
             // Before it is given anything.
-            if let Some(asked) = session.asks() {
-                link.asks(asked);
+            if let Some(filters) = session.take_changed_filters() {
+                link.on_filters_changed(filters);
             }
-            if claim.hold(session.held_bytes() + socket.out.len()).is_err() {
-                return Poll::Ready(Ok(End::With(Reason::ServerBusy)));
+            if reservation.try_resize(session.buffered_bytes() + socket.write_buf.len()).is_err() {
+                return Poll::Ready(Ok(CloseReason::ByServer(Reason::ServerBusy)));
             }
             // Whoever has to go hears nothing new first.
-            if called.poll_unpin(cx).is_ready() {
-                return Poll::Ready(Ok(End::With(Reason::UseAnotherServer)));
+            if drain_requested.poll_unpin(cx).is_ready() {
+                return Poll::Ready(Ok(CloseReason::ByServer(Reason::UseAnotherServer)));
             }
-            if seat.lost().poll_unpin(cx).is_ready() {
-                return Poll::Ready(Ok(End::With(Reason::SessionTakenOver)));
+            if guard.taken_over().poll_unpin(cx).is_ready() {
+                return Poll::Ready(Ok(CloseReason::ByServer(Reason::SessionTakenOver)));
             }
-            if work.take_if(|work| work.poll_unpin(cx).is_ready()).is_some() {
-                session.worked(&mut socket.out);
-            } else if let Poll::Ready(moved) = socket.poll(session, cx) {
-                // Before what is new: what it says may make room.
-                if moved == Moved::End {
-                    session.is_over();
-                }
-            } else if socket.out.is_empty()
-                && session.has_room()
-                && let Poll::Ready(downlink) =
-                    next.get_or_insert_with(|| link.next()).poll_unpin(cx)
+            if pending_work.take_if(|pending_work| pending_work.poll_unpin(cx).is_ready()).is_some()
             {
-                next = None;
-                session.send(downlink, &mut socket.out, now);
+                session.complete_event(&mut socket.write_buf);
+            } else if let Poll::Ready(progress) = socket.poll(session, cx) {
+                // Before what is new: what it says may make room.
+                if progress == Progress::Eof {
+                    session.on_client_closed();
+                }
+            } else if socket.write_buf.is_empty()
+                && session.can_send()
+                && let Poll::Ready(downlink) =
+                    next_downlink.get_or_insert_with(|| link.next_downlink()).poll_unpin(cx)
+            {
+                next_downlink = None;
+                session.send(downlink, &mut socket.write_buf, now);
             } else {
-                let stuck = socket.deadline();
-                timer.as_mut().reset(stuck.into_iter().fold(session.deadline(), Instant::min));
+                let write_deadline = socket.write_deadline();
+                timer
+                    .as_mut()
+                    .reset(write_deadline.into_iter().fold(session.deadline(), Instant::min));
                 if now < timer.deadline() {
                     ready!(timer.poll_unpin(cx));
-                } else if stuck.is_some_and(|deadline| now >= deadline) {
+                } else if write_deadline.is_some_and(|deadline| now >= deadline) {
                     return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
-                } else if let Err(end) = session.expire(&mut socket.out, now) {
+                } else if let Err(end) = session.on_timeout(&mut socket.write_buf, now) {
                     return Poll::Ready(Ok(end));
                 }
             }
@@ -215,66 +226,68 @@ fn attend<'a>(
 }
 
 #[derive(PartialEq, Eq)]
-enum Moved {
-    Some,
-    End,
+enum Progress {
+    Transferred,
+    Eof,
 }
 
-struct Socket {
+struct BufferedSocket {
     stream: Box<dyn Io>,
     /// What is to be written.
-    out: BytesMut,
+    write_buf: BytesMut,
     /// TLS holds records back until flushed.
     is_flushed: bool,
     /// Since when it takes nothing.
-    stuck_since: Option<Instant>,
+    stalled_since: Option<Instant>,
     /// The other side takes nothing more. What it said before is still read.
-    is_gone: bool,
+    is_write_closed: bool,
 }
 
-impl Socket {
-    fn deadline(&self) -> Option<Instant> {
-        self.stuck_since.map(|since| since + WRITE_TIMEOUT)
+impl BufferedSocket {
+    fn write_deadline(&self) -> Option<Instant> {
+        self.stalled_since.map(|since| since + WRITE_TIMEOUT)
     }
 
     /// Writes what there is and reads what the session takes. Ready once something moved.
-    fn poll(&mut self, session: &mut Session, cx: &mut Context<'_>) -> Poll<Moved> {
-        let has_written = match self.is_gone {
+    fn poll(&mut self, session: &mut MqttSession, cx: &mut Context<'_>) -> Poll<Progress> {
+        let has_written = match self.is_write_closed {
             true => false,
-            false => self.poll_write(cx).map(|wrote| self.is_gone = wrote.is_err()).is_ready(),
+            false => {
+                self.poll_write(cx).map(|result| self.is_write_closed = result.is_err()).is_ready()
+            }
         };
-        if self.is_gone {
-            self.out.clear();
+        if self.is_write_closed {
+            self.write_buf.clear();
         }
-        if session.takes_input(&self.out) {
+        if session.wants_input(&self.write_buf) {
             match self.poll_read(cx, |bytes| session.feed(bytes)) {
                 // How it ended is nothing to what came before.
-                Poll::Ready(Ok(0) | Err(_)) => return Poll::Ready(Moved::End),
-                Poll::Ready(Ok(_)) => return Poll::Ready(Moved::Some),
+                Poll::Ready(Ok(0) | Err(_)) => return Poll::Ready(Progress::Eof),
+                Poll::Ready(Ok(_)) => return Poll::Ready(Progress::Transferred),
                 Poll::Pending => {}
             }
         }
-        if has_written { Poll::Ready(Moved::Some) } else { Poll::Pending }
+        if has_written { Poll::Ready(Progress::Transferred) } else { Poll::Pending }
     }
 
     /// Ready once something was written, never while there is nothing.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut has_written = false;
-        while !self.out.is_empty() {
-            match Pin::new(&mut self.stream).poll_write(cx, &self.out)? {
+        while !self.write_buf.is_empty() {
+            match Pin::new(&mut self.stream).poll_write(cx, &self.write_buf)? {
                 Poll::Ready(0) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 Poll::Ready(bytes) => {
-                    self.out.advance(bytes);
-                    (self.is_flushed, self.stuck_since, has_written) = (false, None, true);
+                    self.write_buf.advance(bytes);
+                    (self.is_flushed, self.stalled_since, has_written) = (false, None, true);
                 }
                 Poll::Pending => {
-                    self.stuck_since.get_or_insert_with(Instant::now);
+                    self.stalled_since.get_or_insert_with(Instant::now);
                     break;
                 }
             }
         }
-        if !self.is_flushed && self.out.is_empty() {
-            self.out = BytesMut::new();
+        if !self.is_flushed && self.write_buf.is_empty() {
+            self.write_buf = BytesMut::new();
             self.is_flushed = Pin::new(&mut self.stream).poll_flush(cx)?.is_ready();
         }
         if has_written { Poll::Ready(Ok(())) } else { Poll::Pending }
@@ -284,20 +297,20 @@ impl Socket {
     fn poll_read(
         &mut self,
         cx: &mut Context<'_>,
-        take: impl FnOnce(&[u8]),
+        on_data: impl FnOnce(&[u8]),
     ) -> Poll<io::Result<usize>> {
         with_read_buffer(|buffer| {
-            let mut read = ReadBuf::new(&mut buffer[..READ_BYTES]);
+            let mut read = ReadBuf::new(&mut buffer[..READ_BUFFER_BYTES]);
             ready!(Pin::new(&mut self.stream).poll_read(cx, &mut read))?;
-            take(read.filled());
+            on_data(read.filled());
             Poll::Ready(Ok(read.filled().len()))
         })
     }
 
     async fn read_more(&mut self, input: &mut BytesMut) -> io::Result<()> {
-        let take =
+        let read =
             |cx: &mut Context<'_>| self.poll_read(cx, |bytes| input.extend_from_slice(bytes));
-        match poll_fn(take).await? {
+        match poll_fn(read).await? {
             0 => Err(io::ErrorKind::UnexpectedEof.into()),
             _ => Ok(()),
         }
@@ -305,7 +318,7 @@ impl Socket {
 
     /// Writes the last words, and reads on until the other side is gone, too: else they could be lost.
     async fn close(&mut self) -> io::Result<()> {
-        while !self.out.is_empty() {
+        while !self.write_buf.is_empty() {
             poll_fn(|cx| self.poll_write(cx)).await?;
         }
         poll_fn(|cx| Pin::new(&mut self.stream).poll_shutdown(cx)).await?;

@@ -2,37 +2,45 @@
 //! corpus.
 
 use bytes::BytesMut;
-use heliograph_mesh_wire::NodeNumber;
+use heliograph_mesh_wire::NodeNum;
 use tokio::time::Instant;
 
 use super::{
-    codec::{Codec, PACKET_BYTES_MAX},
-    session::{End, Session, UPLINKS_MAX, Work},
+    codec::{MAX_PACKET_BYTES, MqttCodec},
+    session::{CloseReason, MAX_PENDING_UPLINKS, MqttSession, SessionEvent},
 };
 
 /// How a node introduces itself, and a phone for it.
-const NODE: &[u8] = b"\x10\x19\0\x04MQTT\x04\xc2\0\x0f\0\x09!a1b2c3d4\0\0\0\0";
-const PHONE: &[u8] = b"\x10\x17\0\x04MQTT\x05\x02\0\x1e\0\0\x0a-!a1b2c3d4";
+const NODE_CONNECT: &[u8] = b"\x10\x19\0\x04MQTT\x04\xc2\0\x0f\0\x09!a1b2c3d4\0\0\0\0";
+const PHONE_CONNECT: &[u8] = b"\x10\x17\0\x04MQTT\x05\x02\0\x1e\0\0\x0a-!a1b2c3d4";
 
 /// What is to be done for bytes that come in such pieces, and how it ends.
-fn talk(hello: &[u8], bytes: &[u8], piece: usize, now: Instant) -> (Vec<Work>, Option<End>) {
-    let mut input = BytesMut::from(hello);
-    let codec = Codec::find(&mut input).ok().flatten();
+fn run_session(
+    connect_packet: &[u8],
+    bytes: &[u8],
+    chunk_size: usize,
+    now: Instant,
+) -> (Vec<SessionEvent>, Option<CloseReason>) {
+    let mut input = BytesMut::from(connect_packet);
+    let codec = MqttCodec::detect(&mut input).ok().flatten();
     let mut codec = codec.expect("it begins as MQTT does");
-    let connect = codec.connect(&mut input).ok().flatten().expect("it is whole");
-    let gateway = NodeNumber(0xa1b2_c3d4);
-    let mut session = Session::new(codec, &connect, gateway, input, now);
-    let (mut out, mut done) = (BytesMut::new(), Vec::new());
-    for piece in bytes.chunks(piece) {
-        session.feed(piece);
+    let connect = codec.decode_connect(&mut input).ok().flatten().expect("it is whole");
+    let gateway = NodeNum(0xa1b2_c3d4);
+    let mut session = MqttSession::new(codec, &connect, gateway, input, now);
+    let (mut out, mut completed) = (BytesMut::new(), Vec::new());
+    for chunk_size in bytes.chunks(chunk_size) {
+        session.feed(chunk_size);
         loop {
-            let work = session.work(&mut out, now);
-            assert!(session.held_bytes() < UPLINKS_MAX * PACKET_BYTES_MAX as usize + bytes.len());
+            let work = session.next_event(&mut out, now);
+            assert!(
+                session.buffered_bytes()
+                    < MAX_PENDING_UPLINKS * MAX_PACKET_BYTES as usize + bytes.len()
+            );
             match work {
-                Err(end) => return (done, Some(end)),
+                Err(end) => return (completed, Some(end)),
                 Ok(Some(work)) => {
-                    done.push(work);
-                    session.worked(&mut out);
+                    completed.push(work);
+                    session.complete_event(&mut out);
                 }
                 // Nothing was said, so nothing waits for room.
                 Ok(None) if out.is_empty() => break,
@@ -40,20 +48,23 @@ fn talk(hello: &[u8], bytes: &[u8], piece: usize, now: Instant) -> (Vec<Work>, O
             }
         }
     }
-    (done, None)
+    (completed, None)
 }
 
 /// However packets are cut, the same is done; nothing that comes does harm.
-pub fn packets(input: &[u8]) {
-    let Some((piece, bytes)) = input.split_first() else { return };
+pub fn fuzz_packets(input: &[u8]) {
+    let Some((chunk_size, bytes)) = input.split_first() else { return };
     let now = Instant::now();
-    for hello in [NODE, PHONE] {
-        let whole = talk(hello, bytes, bytes.len().max(1), now);
-        assert_eq!(talk(hello, bytes, usize::from(*piece).max(1), now), whole);
+    for connect_packet in [NODE_CONNECT, PHONE_CONNECT] {
+        let unchunked = run_session(connect_packet, bytes, bytes.len().max(1), now);
+        assert_eq!(
+            run_session(connect_packet, bytes, usize::from(*chunk_size).max(1), now),
+            unchunked
+        );
     }
-    let mut first = BytesMut::from(bytes);
-    if let Ok(Some(mut codec)) = Codec::find(&mut first) {
-        let _ = codec.connect(&mut first);
+    let mut buffer = BytesMut::from(bytes);
+    if let Ok(Some(mut codec)) = MqttCodec::detect(&mut buffer) {
+        let _ = codec.decode_connect(&mut buffer);
     }
 }
 
@@ -68,14 +79,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn corpus_of_mqtt_passes() {
-        corpus::run("mqtt", packets);
+    fn mqtt_fuzz_corpus_passes() {
+        corpus::run("mqtt", fuzz_packets);
     }
 
     proptest! {
         #[test]
-        fn noise_does_no_harm(noise in proptest::collection::vec(any::<u8>(), 0..200)) {
-            packets(&noise);
+        fn random_input_does_not_panic(noise in proptest::collection::vec(any::<u8>(), 0..200)) {
+            fuzz_packets(&noise);
         }
     }
 }

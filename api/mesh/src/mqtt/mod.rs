@@ -22,62 +22,62 @@ use std::{fmt, net::IpAddr, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use heliograph_mesh_wire::{NodeNumber, documents};
-use heliograph_server::Source;
+use heliograph_mesh_wire::{NodeNum, documents};
+use heliograph_server::ClientAddr;
 use zeroize::Zeroizing;
 
 pub(crate) use connection::serve;
-pub(crate) use seats::Gates;
-pub(crate) use topics::Filters;
+pub(crate) use seats::SessionRegistry;
 #[cfg(test)]
-pub(crate) use topics::Wish;
+pub(crate) use topics::SubscriptionOptions;
+pub(crate) use topics::TopicFilters;
 
 /// How a gateway signs in.
 pub(crate) struct Login {
     /// The node's id, with more around it where a phone connects for it.
     pub(crate) client_id: String,
     /// Empty where none was sent.
-    pub(crate) user: String,
+    pub(crate) username: String,
     /// Empty where none was sent.
     pub(crate) password: Zeroizing<String>,
     /// Where it comes from.
-    pub(crate) peer: Peer,
+    pub(crate) peer: MqttPeer,
 }
 
 /// The remote end of an MQTT connection.
 #[derive(Clone, Copy)]
-pub(crate) struct Peer {
+pub(crate) struct MqttPeer {
     /// The address to compare with the trusted networks. `None` over WebSocket, which always needs
     /// a password.
     pub(crate) address: Option<IpAddr>,
     /// The client's network, for rate limits.
-    pub(crate) source: Source,
+    pub(crate) client_addr: ClientAddr,
 }
 
 #[cfg(test)]
-impl Peer {
+impl MqttPeer {
     fn loopback() -> Self {
-        Self { address: None, source: IpAddr::from([127, 0, 0, 1]).into() }
+        Self { address: None, client_addr: IpAddr::from([127, 0, 0, 1]).into() }
     }
 }
 
 impl Login {
     /// The node that signs in: its id stands in the client id or in the user name. Where both have one they must be
     /// the same, or a password of one node would open the door for another.
-    pub(crate) fn node(&self) -> Option<NodeNumber> {
-        match (node_within(&self.client_id), node_within(&self.user)) {
-            (Some(one), Some(other)) if one != other => None,
-            (one, other) => one.or(other),
+    pub(crate) fn node_number(&self) -> Option<NodeNum> {
+        match (find_node_id(&self.client_id), find_node_id(&self.username)) {
+            (Some(from_client_id), Some(from_username)) if from_client_id != from_username => None,
+            (from_client_id, from_username) => from_client_id.or(from_username),
         }
     }
 }
 
 /// The first node id in a text, with no digit of another number behind it.
-fn node_within(text: &str) -> Option<NodeNumber> {
-    text.match_indices('!').find_map(|(at, _)| {
-        let is_over = !text.as_bytes().get(at + 9).is_some_and(u8::is_ascii_hexdigit);
-        let node: Option<NodeNumber> = text.get(at..at + 9)?.parse().ok();
-        node.filter(|node| is_over && node.is_one_node())
+fn find_node_id(text: &str) -> Option<NodeNum> {
+    text.match_indices('!').find_map(|(index, _)| {
+        let is_terminated = !text.as_bytes().get(index + 9).is_some_and(u8::is_ascii_hexdigit);
+        let node: Option<NodeNum> = text.get(index..index + 9)?.parse().ok();
+        node.filter(|node| is_terminated && node.is_unicast())
     })
 }
 
@@ -90,54 +90,57 @@ impl fmt::Debug for Login {
 
 /// Why a gateway may not come in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refused {
+pub(crate) enum LoginError {
     /// A wrong name or password. Phones ask their user then, and try no more by themselves.
-    BadLogin,
+    BadCredentials,
     /// The cluster is unavailable, or too many logins have failed. Radios retry after 30 s.
     Unavailable,
 }
 
 /// Who lets gateways in.
-pub(crate) trait Gatekeeper: Send + Sync + 'static {
+pub(crate) trait Authenticator: Send + Sync + 'static {
     /// Lets a gateway in. It waits 15 seconds for an answer.
-    fn admit(&self, login: Login) -> BoxFuture<'_, Result<Arc<dyn Link>, Refused>>;
+    fn authenticate_gateway(
+        &self,
+        login: Login,
+    ) -> BoxFuture<'_, Result<Arc<dyn GatewayLink>, LoginError>>;
 }
 
 /// A gateway that is connected. Dropped when its connection ends.
-pub(crate) trait Link: Send + Sync + 'static {
+pub(crate) trait GatewayLink: Send + Sync + 'static {
     /// Something that it published in its own name, under a topic with its own id. Answered once it is
     /// safe; only then the gateway is told so.
-    fn heard(&self, published: Published) -> BoxFuture<'_, ()>;
+    fn on_publish(&self, published: GatewayPublish) -> BoxFuture<'_, ()>;
 
     /// What it asks for, which has changed.
-    fn asks(&self, asked: Filters);
+    fn on_filters_changed(&self, filters: TopicFilters);
 
     /// The next envelope for the radio, when it is time for it, of what it asks for. What was given out is not given out
     /// again on this connection. Cancel-safe.
-    fn next(&self) -> BoxFuture<'_, Downlink>;
+    fn next_downlink(&self) -> BoxFuture<'_, Downlink>;
 
     /// The gateway has taken that one.
-    fn taken(&self, id: u64) -> BoxFuture<'_, ()>;
+    fn on_downlink_acked(&self, id: u64) -> BoxFuture<'_, ()>;
 }
 
 /// What a gateway published.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Published {
+pub(crate) enum GatewayPublish {
     /// Something that it heard.
     Envelope(Bytes),
     /// A text that was written to it.
-    Text(documents::Inbound),
+    Text(documents::InboundText),
     /// What became of a text that it sent in its own name.
-    Outcome(documents::Status),
+    TextStatus(documents::TextStatus),
 }
 
 /// Something for a gateway.
 #[derive(Clone)]
 pub(crate) struct Downlink {
-    /// By which [`Link::taken`] names it.
+    /// By which [`GatewayLink::on_downlink_acked`] names it.
     pub(crate) id: u64,
     /// `…/2/e/{channel}/{sender}`; what stands before is replaced by what the gateway has there. Texts that it sends in
-    /// its own name are under [`documents::OUTBOUND`].
+    /// its own name are under [`documents::OUTBOUND_TOPIC_PREFIX`].
     pub(crate) topic: String,
     /// What it is to transmit.
     pub(crate) payload: Bytes,
@@ -149,19 +152,19 @@ pub(crate) struct Downlink {
 mod tests {
     use super::*;
 
-    fn node(client_id: &str, user: &str) -> Option<u32> {
+    fn node(client_id: &str, username: &str) -> Option<u32> {
         let password = Zeroizing::default();
         let login = Login {
             client_id: client_id.into(),
-            user: user.into(),
+            username: username.into(),
             password,
-            peer: Peer::loopback(),
+            peer: MqttPeer::loopback(),
         };
-        login.node().map(|node| node.0)
+        login.node_number().map(|node| node.0)
     }
 
     #[test]
-    fn a_login_names_its_node() {
+    fn node_id_is_parsed_from_client_id_or_username() {
         assert_eq!(node("!a1b2c3d4", ""), Some(0xa1b2_c3d4));
         assert_eq!(node("!a1b2c3d4", "meshdev"), Some(0xa1b2_c3d4));
         let phone = "MeshtasticAndroidMqttProxy-!a1b2c3d4-5f0c88aa-1111-2222";
@@ -170,10 +173,10 @@ mod tests {
         assert_eq!(node("hey! it is !a1b2c3d4", ""), Some(0xa1b2_c3d4));
         assert_eq!(node("!a1b2c3d4", "!a1b2c3d4"), Some(0xa1b2_c3d4));
         assert_eq!(node("!a1b2c3d4", "!a1b2c3d5"), None, "whose password is it?");
-        for none in
+        for invalid in
             ["", "!", "!a1b2c3d", "!a1b2c3d4e", "a1b2c3d4", "!ffffffff", "!00000003", "!é1b2c3d4"]
         {
-            assert_eq!(node(none, ""), None, "{none}");
+            assert_eq!(node(invalid, ""), None, "{invalid}");
         }
     }
 }

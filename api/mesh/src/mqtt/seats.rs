@@ -7,61 +7,61 @@ use std::{
     sync::Arc,
 };
 
-use heliograph_mesh_wire::NodeNumber;
+use heliograph_mesh_wire::NodeNum;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::Gatekeeper;
+use super::Authenticator;
 
 /// Who lets gateways in, and which are there.
-pub(crate) struct Gates {
-    pub(super) keeper: Arc<dyn Gatekeeper>,
+pub(crate) struct SessionRegistry {
+    pub(super) authenticator: Arc<dyn Authenticator>,
     /// As many as there are connections: the port bounds those.
-    taken: Mutex<HashMap<NodeNumber, Taken>>,
+    sessions: Mutex<HashMap<NodeNum, SessionEntry>>,
 }
 
-struct Taken {
+struct SessionEntry {
     /// Dropped with the next connection, which tells this one.
-    _told: oneshot::Sender<()>,
-    turn: u64,
+    _takeover_tx: oneshot::Sender<()>,
+    generation: u64,
 }
 
-impl Gates {
+impl SessionRegistry {
     /// The gates of one node.
-    pub(crate) fn new(keeper: Arc<dyn Gatekeeper>) -> Arc<Self> {
-        Arc::new(Self { keeper, taken: Mutex::default() })
+    pub(crate) fn new(authenticator: Arc<dyn Authenticator>) -> Arc<Self> {
+        Arc::new(Self { authenticator, sessions: Mutex::default() })
     }
 
     /// Sits down as that gateway; whoever sat there has to go.
-    pub(super) fn sit(self: &Arc<Self>, gateway: NodeNumber) -> Seat {
-        let (told, lost) = oneshot::channel();
-        let mut taken = self.taken.lock();
-        let turn = taken.get(&gateway).map_or(0, |before| before.turn + 1);
-        taken.insert(gateway, Taken { _told: told, turn });
-        Seat { gates: Arc::clone(self), gateway, turn, lost }
+    pub(super) fn register(self: &Arc<Self>, gateway: NodeNum) -> SessionGuard {
+        let (takeover_tx, taken_over) = oneshot::channel();
+        let mut sessions = self.sessions.lock();
+        let generation = sessions.get(&gateway).map_or(0, |previous| previous.generation + 1);
+        sessions.insert(gateway, SessionEntry { _takeover_tx: takeover_tx, generation });
+        SessionGuard { registry: Arc::clone(self), gateway, generation, taken_over }
     }
 }
 
 /// The place of a gateway that is connected.
-pub(super) struct Seat {
-    gates: Arc<Gates>,
-    gateway: NodeNumber,
-    turn: u64,
-    lost: oneshot::Receiver<()>,
+pub(super) struct SessionGuard {
+    registry: Arc<SessionRegistry>,
+    gateway: NodeNum,
+    generation: u64,
+    taken_over: oneshot::Receiver<()>,
 }
 
-impl Seat {
+impl SessionGuard {
     /// Waits until the same gateway connects again. To be asked no more after that.
-    pub(super) fn lost(&mut self) -> impl Future<Output = ()> + Unpin + '_ {
-        futures_util::FutureExt::map(&mut self.lost, |_| ())
+    pub(super) fn taken_over(&mut self) -> impl Future<Output = ()> + Unpin + '_ {
+        futures_util::FutureExt::map(&mut self.taken_over, |_| ())
     }
 }
 
-impl Drop for Seat {
+impl Drop for SessionGuard {
     fn drop(&mut self) {
-        let mut taken = self.gates.taken.lock();
-        if let Entry::Occupied(entry) = taken.entry(self.gateway)
-            && entry.get().turn == self.turn
+        let mut sessions = self.registry.sessions.lock();
+        if let Entry::Occupied(entry) = sessions.entry(self.gateway)
+            && entry.get().generation == self.generation
         {
             entry.remove();
         }
@@ -73,30 +73,36 @@ mod tests {
     use futures_util::{FutureExt as _, future::BoxFuture};
 
     use super::*;
-    use crate::mqtt::{Link, Login, Refused};
+    use crate::mqtt::{GatewayLink, Login, LoginError};
 
-    struct Nobody;
+    struct RejectAll;
 
-    impl Gatekeeper for Nobody {
-        fn admit(&self, _: Login) -> BoxFuture<'_, Result<Arc<dyn Link>, Refused>> {
-            Box::pin(async { Err(Refused::BadLogin) })
+    impl Authenticator for RejectAll {
+        fn authenticate_gateway(
+            &self,
+            _: Login,
+        ) -> BoxFuture<'_, Result<Arc<dyn GatewayLink>, LoginError>> {
+            Box::pin(async { Err(LoginError::BadCredentials) })
         }
     }
 
     #[test]
-    fn the_last_one_stays() {
-        let gates = Gates::new(Arc::new(Nobody));
-        let mut first = gates.sit(NodeNumber(7));
-        let mut other = gates.sit(NodeNumber(8));
-        assert_eq!(first.lost().now_or_never(), None);
-        let mut second = gates.sit(NodeNumber(7));
-        assert_eq!(first.lost().now_or_never(), Some(()));
+    fn newest_session_replaces_previous_one() {
+        let registry = SessionRegistry::new(Arc::new(RejectAll));
+        let mut first = registry.register(NodeNum(7));
+        let mut other = registry.register(NodeNum(8));
+        assert_eq!(first.taken_over().now_or_never(), None);
+        let mut second = registry.register(NodeNum(7));
+        assert_eq!(first.taken_over().now_or_never(), Some(()));
         drop(first);
-        assert_eq!(second.lost().now_or_never(), None, "the first one took its place away");
-        let mut third = gates.sit(NodeNumber(7));
-        assert_eq!(second.lost().now_or_never(), Some(()));
-        assert_eq!((third.lost().now_or_never(), other.lost().now_or_never()), (None, None));
+        assert_eq!(second.taken_over().now_or_never(), None, "the first one took its place away");
+        let mut third = registry.register(NodeNum(7));
+        assert_eq!(second.taken_over().now_or_never(), Some(()));
+        assert_eq!(
+            (third.taken_over().now_or_never(), other.taken_over().now_or_never()),
+            (None, None)
+        );
         drop((second, third, other));
-        assert!(gates.taken.lock().is_empty());
+        assert!(registry.sessions.lock().is_empty());
     }
 }

@@ -6,175 +6,178 @@ use std::{collections::VecDeque, num::NonZeroU16, time::Duration};
 
 use bytes::BytesMut;
 use heliograph_mesh_wire::{
-    Envelope, NodeNumber,
-    documents::{Inbound, Status},
+    Envelope, NodeNum,
+    documents::{InboundText, TextStatus},
 };
 use tokio::time::Instant;
 
 use super::{
-    Downlink, Published,
-    codec::{Codec, Connect, Packet, Publish, Reason, Taken, packet_bytes},
-    topics::{Filters, Topic},
+    Downlink, GatewayPublish,
+    codec::{ClientPacket, Connect, MqttCodec, Publish, Reason, Taken, max_encoded_len},
+    topics::{Topic, TopicFilters},
 };
 
 /// What a gateway may have sent and not been answered: as much as it keeps itself while it is offline.
-pub(super) const UPLINKS_MAX: usize = 16;
+pub(super) const MAX_PENDING_UPLINKS: usize = 16;
 /// Envelopes on their way to a gateway, which has room for 16 packets and drops the rest in silence.
-const WINDOW: usize = 4;
+const MAX_IN_FLIGHT: usize = 4;
 /// What a node takes. A larger packet is never acknowledged; phones for it take more.
-const NODE_PACKET_BYTES_MAX: usize = 1024;
+const MAX_NODE_PACKET_BYTES: usize = 1024;
 /// Bytes to a gateway that wait for it: beyond, it is not listened to.
-const OUT_BYTES_MAX: usize = 16 * 1024;
+const MAX_WRITE_BUFFER_BYTES: usize = 16 * 1024;
 /// The longest that a gateway may be silent. Nodes say something every 15 seconds, phones every 60.
-const KEEP_ALIVE_MAX: u16 = 1200;
+const MAX_KEEP_ALIVE_SECS: u16 = 1200;
 /// After which a node gets an envelope again that it has not acknowledged; it answers in milliseconds.
-const REPEAT_AFTER: Duration = Duration::from_secs(10);
+const PUBACK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often it is waited for that.
-const WAITS_MAX: u8 = 3;
+const MAX_PUBLISH_ATTEMPTS: u8 = 3;
 
 /// How a connection ends from our side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum CloseReason {
     /// It said goodbye.
-    Left,
+    ByClient,
     /// We do, with a reason that version 5 tells.
-    With(Reason),
+    ByServer(Reason),
 }
 
 /// What has to be done outside, before the next.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Work {
+pub(super) enum SessionEvent {
     /// The gateway published this.
-    Hear(Published),
+    Publish(GatewayPublish),
     /// The gateway has taken that one.
-    Taken(u64),
+    DownlinkAcked(u64),
 }
 
 /// Something that was published, and what to do with it.
-struct Uplink {
+struct PendingUplink {
     publish: Publish,
-    verdict: Taken,
+    ack_reason: Taken,
     /// Where anybody wants to know it.
-    published: Option<Published>,
+    decoded: Option<GatewayPublish>,
 }
 
-enum Job {
-    Uplink(Uplink),
-    Taken(u64),
+enum Task {
+    Uplink(PendingUplink),
+    DownlinkAcked(u64),
 }
 
 /// An envelope that waits for its acknowledgement.
-struct Given {
+struct InFlightPublish {
     id: u64,
     publish: Publish,
-    waits: u8,
-    until: Instant,
+    attempts: u8,
+    deadline: Instant,
 }
 
 /// A gateway that is signed in.
-pub(super) struct Session {
-    codec: Codec,
-    gateway: NodeNumber,
-    packet_bytes_max: usize,
-    window: usize,
-    filters: Filters,
+pub(super) struct MqttSession {
+    codec: MqttCodec,
+    gateway: NodeNum,
+    max_packet_bytes: usize,
+    max_in_flight: usize,
+    filters: TopicFilters,
     /// Whether nobody knows yet what they are now.
-    are_new: bool,
+    filters_changed: bool,
     /// What came and could not be read yet.
     input: BytesMut,
-    jobs: VecDeque<Job>,
+    tasks: VecDeque<Task>,
     /// The first of `jobs` is at work.
-    is_at_work: bool,
-    given: VecDeque<Given>,
-    last_id: u16,
-    silence_max: Duration,
-    heard_at: Instant,
+    is_processing: bool,
+    in_flight: VecDeque<InFlightPublish>,
+    last_packet_id: u16,
+    idle_timeout: Duration,
+    last_received_at: Instant,
     /// How it ends, once what was published before is worked off.
-    end: Option<End>,
+    close_reason: Option<CloseReason>,
 }
 
 /// What a keep-alive means: the seconds that count, and whether they are others than the client said.
-pub(super) fn keep_alive(asked: u16) -> (u16, Option<u16>) {
-    let counts = if asked == 0 { KEEP_ALIVE_MAX } else { asked.min(KEEP_ALIVE_MAX) };
-    (counts, (counts != asked).then_some(counts))
+pub(super) fn negotiate_keep_alive(requested: u16) -> (u16, Option<u16>) {
+    let effective =
+        if requested == 0 { MAX_KEEP_ALIVE_SECS } else { requested.min(MAX_KEEP_ALIVE_SECS) };
+    (effective, (effective != requested).then_some(effective))
 }
 
-impl Session {
+impl MqttSession {
     /// A gateway that was let in; `input` came with its first packet.
     pub(super) fn new(
-        codec: Codec,
+        codec: MqttCodec,
         connect: &Connect,
-        gateway: NodeNumber,
+        gateway: NodeNum,
         input: BytesMut,
         now: Instant,
     ) -> Self {
-        let is_node = connect.client_id.parse::<NodeNumber>().is_ok();
-        let largest = if is_node { NODE_PACKET_BYTES_MAX } else { usize::MAX };
-        let told = usize::try_from(connect.packet_bytes_max).unwrap_or(usize::MAX);
-        let (seconds, _) = keep_alive(connect.keep_alive);
+        let is_node = connect.client_id.parse::<NodeNum>().is_ok();
+        let device_limit = if is_node { MAX_NODE_PACKET_BYTES } else { usize::MAX };
+        let client_limit = usize::try_from(connect.max_packet_bytes).unwrap_or(usize::MAX);
+        let (seconds, _) = negotiate_keep_alive(connect.keep_alive);
         Self {
             codec,
             gateway,
-            packet_bytes_max: largest.min(told),
-            window: WINDOW.min(connect.window.into()),
-            filters: Filters::default(),
-            are_new: false,
+            max_packet_bytes: device_limit.min(client_limit),
+            max_in_flight: MAX_IN_FLIGHT.min(connect.receive_max.into()),
+            filters: TopicFilters::default(),
+            filters_changed: false,
             input,
-            jobs: VecDeque::new(),
-            is_at_work: false,
-            given: VecDeque::new(),
-            last_id: 0,
+            tasks: VecDeque::new(),
+            is_processing: false,
+            in_flight: VecDeque::new(),
+            last_packet_id: 0,
             // As the protocol says.
-            silence_max: Duration::from_secs(seconds.into()) * 3 / 2,
-            heard_at: now,
-            end: None,
+            idle_timeout: Duration::from_secs(seconds.into()) * 3 / 2,
+            last_received_at: now,
+            close_reason: None,
         }
     }
 
     /// Whether it takes more from the socket, while `out` waits to be written.
-    pub(super) fn takes_input(&self, out: &BytesMut) -> bool {
-        self.jobs.len() < UPLINKS_MAX && out.len() < OUT_BYTES_MAX && self.end.is_none()
+    pub(super) fn wants_input(&self, out: &BytesMut) -> bool {
+        self.tasks.len() < MAX_PENDING_UPLINKS
+            && out.len() < MAX_WRITE_BUFFER_BYTES
+            && self.close_reason.is_none()
     }
 
     /// Whether there is room for another envelope to the gateway.
-    pub(super) fn has_room(&self) -> bool {
-        !self.filters.is_empty() && self.given.len() < self.window
+    pub(super) fn can_send(&self) -> bool {
+        !self.filters.is_empty() && self.in_flight.len() < self.max_in_flight
     }
 
     /// What the gateway asks for, where that has changed since.
-    pub(super) fn asks(&mut self) -> Option<Filters> {
-        std::mem::take(&mut self.are_new).then(|| self.filters.clone())
+    pub(super) fn take_changed_filters(&mut self) -> Option<TopicFilters> {
+        std::mem::take(&mut self.filters_changed).then(|| self.filters.clone())
     }
 
     /// What it holds, about.
-    pub(super) fn held_bytes(&self) -> usize {
-        let uplinks = self.jobs.iter().map(|job| match job {
-            Job::Uplink(uplink) => packet_bytes(&uplink.publish),
-            Job::Taken(_) => 0,
+    pub(super) fn buffered_bytes(&self) -> usize {
+        let uplinks = self.tasks.iter().map(|task| match task {
+            Task::Uplink(uplink) => max_encoded_len(&uplink.publish),
+            Task::DownlinkAcked(_) => 0,
         });
         uplinks.sum::<usize>() + self.input.len()
     }
 
-    /// Takes what came from the socket; [`Session::work`] looks at it.
+    /// Takes what came from the socket; [`MqttSession::next_event`] looks at it.
     pub(super) fn feed(&mut self, bytes: &[u8]) {
         self.input.extend_from_slice(bytes);
     }
 
     /// The gateway sends no more.
-    pub(super) fn is_over(&mut self) {
-        self.end.get_or_insert(End::Left);
+    pub(super) fn on_client_closed(&mut self) {
+        self.close_reason.get_or_insert(CloseReason::ByClient);
     }
 
     /// Reads what came, as far as there is room for it.
-    fn read(&mut self, out: &mut BytesMut, now: Instant) {
-        while self.takes_input(out) {
-            match self.codec.read(&mut self.input) {
+    fn decode_input(&mut self, out: &mut BytesMut, now: Instant) {
+        while self.wants_input(out) {
+            match self.codec.decode(&mut self.input) {
                 Ok(Some(packet)) => {
-                    self.heard_at = now;
-                    self.take(packet, out);
+                    self.last_received_at = now;
+                    self.on_packet(packet, out);
                 }
                 Ok(None) => break,
-                Err(reason) => self.end = Some(End::With(reason)),
+                Err(reason) => self.close_reason = Some(CloseReason::ByServer(reason)),
             }
         }
         if self.input.is_empty() {
@@ -183,84 +186,93 @@ impl Session {
         }
     }
 
-    fn take(&mut self, packet: Packet, out: &mut BytesMut) {
+    fn on_packet(&mut self, packet: ClientPacket, out: &mut BytesMut) {
         match packet {
-            Packet::Publish(publish) => {
-                let (verdict, published) = self.judge(&publish);
-                self.jobs.push_back(Job::Uplink(Uplink { publish, verdict, published }));
+            ClientPacket::Publish(publish) => {
+                let (ack_reason, decoded) = self.validate_publish(&publish);
+                self.tasks.push_back(Task::Uplink(PendingUplink { publish, ack_reason, decoded }));
             }
-            Packet::Taken(id) => {
+            ClientPacket::PubAck(id) => {
                 // One that nobody waits for is a repeat's second.
-                if let Some(at) = self.given.iter().position(|given| given.publish.id == Some(id))
-                    && let Some(given) = self.given.remove(at)
+                if let Some(index) = self
+                    .in_flight
+                    .iter()
+                    .position(|in_flight| in_flight.publish.packet_id == Some(id))
+                    && let Some(in_flight) = self.in_flight.remove(index)
                 {
-                    self.jobs.push_back(Job::Taken(given.id));
+                    self.tasks.push_back(Task::DownlinkAcked(in_flight.id));
                 }
             }
-            Packet::Subscribe(id, filters) => {
+            ClientPacket::Subscribe(id, filters) => {
                 let results: Vec<_> = filters
                     .iter()
-                    .map(|(filter, wish)| self.filters.add(filter, *wish).map(|()| *wish))
+                    .map(|(filter, options)| self.filters.add(filter, *options).map(|()| *options))
                     .collect();
-                self.codec.subscribed(id, &results, out);
-                self.are_new = true;
+                self.codec.encode_suback(id, &results, out);
+                self.filters_changed = true;
             }
-            Packet::Unsubscribe(id, filters) => {
-                let were: Vec<_> =
+            ClientPacket::Unsubscribe(id, filters) => {
+                let existed: Vec<_> =
                     filters.iter().map(|filter| self.filters.remove(filter)).collect();
-                self.codec.unsubscribed(id, &were, out);
-                self.are_new = true;
+                self.codec.encode_unsuback(id, &existed, out);
+                self.filters_changed = true;
             }
-            Packet::Ping => self.codec.pong(out),
-            Packet::Goodbye => self.is_over(),
+            ClientPacket::PingReq => self.codec.encode_pingresp(out),
+            ClientPacket::Disconnect => self.on_client_closed(),
         }
     }
 
     /// What the gateway is answered, and whether anybody wants to know what it published. It speaks for itself alone:
     /// the topic, the envelope and the login name one node.
-    fn judge(&self, publish: &Publish) -> (Taken, Option<Published>) {
+    fn validate_publish(&self, publish: &Publish) -> (Taken, Option<GatewayPublish>) {
         let payload = &publish.payload;
-        let read = match Topic::read(&publish.topic) {
+        let parsed = match Topic::parse(&publish.topic) {
             None => return (Taken::TopicNameInvalid, None),
-            Some(Topic::Unused) => return (Taken::Success, None),
-            Some(Topic::Text) => serde_json::from_slice(payload)
-                .ok()
-                .map(|text: Inbound| (text.gateway_node_id == self.gateway, Published::Text(text))),
-            Some(Topic::Outcome) => serde_json::from_slice(payload).ok().map(|status: Status| {
-                (status.gateway_node_id == self.gateway, Published::Outcome(status))
+            Some(Topic::Ignored) => return (Taken::Success, None),
+            Some(Topic::Text) => serde_json::from_slice(payload).ok().map(|text: InboundText| {
+                (text.gateway_node_id == self.gateway, GatewayPublish::Text(text))
             }),
-            Some(topic) => Envelope::read(payload).ok().map(|envelope| {
+            Some(Topic::TextStatus) => {
+                serde_json::from_slice(payload).ok().map(|status: TextStatus| {
+                    (status.gateway_node_id == self.gateway, GatewayPublish::TextStatus(status))
+                })
+            }
+            Some(topic) => Envelope::parse(payload).ok().map(|envelope| {
                 let is_own = envelope.gateway_id.parse() == Ok(self.gateway)
                     && (topic == Topic::Map || topic == Topic::Envelope(self.gateway));
-                (is_own, Published::Envelope(payload.clone()))
+                (is_own, GatewayPublish::Envelope(payload.clone()))
             }),
         };
-        match read {
+        match parsed {
             None => (Taken::PayloadFormatInvalid, None),
             Some((false, _)) => (Taken::NotAuthorized, None),
-            Some((true, published)) => (Taken::Success, Some(published)),
+            Some((true, decoded)) => (Taken::Success, Some(decoded)),
         }
     }
 
-    /// Reads what there is room for, and says what is to be done next, one at a time: [`Session::worked`] follows.
-    pub(super) fn work(&mut self, out: &mut BytesMut, now: Instant) -> Result<Option<Work>, End> {
-        self.read(out, now);
-        while !self.is_at_work {
-            match self.jobs.front() {
-                None => return self.end.map_or(Ok(None), Err),
-                Some(Job::Taken(id)) => {
-                    self.is_at_work = true;
-                    return Ok(Some(Work::Taken(*id)));
+    /// Reads what there is room for, and says what is to be done next, one at a time: [`MqttSession::complete_event`] follows.
+    pub(super) fn next_event(
+        &mut self,
+        out: &mut BytesMut,
+        now: Instant,
+    ) -> Result<Option<SessionEvent>, CloseReason> {
+        self.decode_input(out, now);
+        while !self.is_processing {
+            match self.tasks.front() {
+                None => return self.close_reason.map_or(Ok(None), Err),
+                Some(Task::DownlinkAcked(id)) => {
+                    self.is_processing = true;
+                    return Ok(Some(SessionEvent::DownlinkAcked(*id)));
                 }
-                Some(Job::Uplink(uplink)) => match &uplink.published {
-                    Some(published) => {
-                        let work = Work::Hear(published.clone());
-                        self.is_at_work = true;
-                        return Ok(Some(work));
+                Some(Task::Uplink(uplink)) => match &uplink.decoded {
+                    Some(decoded) => {
+                        let event = SessionEvent::Publish(decoded.clone());
+                        self.is_processing = true;
+                        return Ok(Some(event));
                     }
                     None => {
-                        self.worked(out);
-                        self.read(out, now);
+                        self.complete_event(out);
+                        self.decode_input(out, now);
                     }
                 },
             }
@@ -269,104 +281,111 @@ impl Session {
     }
 
     /// The last work is done.
-    pub(super) fn worked(&mut self, out: &mut BytesMut) {
-        self.is_at_work = false;
-        if let Some(Job::Uplink(uplink)) = self.jobs.pop_front() {
-            let Uplink { publish, verdict, .. } = uplink;
-            if let Some(id) = publish.id {
-                self.codec.taken(id, verdict, out);
+    pub(super) fn complete_event(&mut self, out: &mut BytesMut) {
+        self.is_processing = false;
+        if let Some(Task::Uplink(uplink)) = self.tasks.pop_front() {
+            let PendingUplink { publish, ack_reason, .. } = uplink;
+            if let Some(id) = publish.packet_id {
+                self.codec.encode_puback(id, ack_reason, out);
             }
-            if verdict == Taken::Success {
+            if ack_reason == Taken::Success {
                 self.echo(publish, out);
             }
         }
-        if self.jobs.is_empty() {
-            self.jobs = VecDeque::new();
+        if self.tasks.is_empty() {
+            self.tasks = VecDeque::new();
         }
     }
 
     /// A node takes its own packet as the word that it got here. Once is enough: nothing depends on it.
     fn echo(&mut self, publish: Publish, out: &mut BytesMut) {
-        let comes_back = self.filters.wish(&publish.topic).is_some_and(|wish| wish.comes_back);
-        if comes_back && packet_bytes(&publish) <= self.packet_bytes_max {
-            let echo = Publish { id: None, is_repeat: false, ..publish };
-            self.codec.publish(echo, out);
+        let should_echo =
+            self.filters.options_for(&publish.topic).is_some_and(|options| options.echo);
+        if should_echo && max_encoded_len(&publish) <= self.max_packet_bytes {
+            let echo = Publish { packet_id: None, dup: false, ..publish };
+            self.codec.encode_publish(echo, out);
         }
     }
 
-    /// Sends an envelope to the gateway, which asks for it: see [`Session::asks`].
+    /// Sends an envelope to the gateway, which asks for it: see [`MqttSession::take_changed_filters`].
     pub(super) fn send(&mut self, downlink: Downlink, out: &mut BytesMut, now: Instant) {
         let (id, needs_ack) = (downlink.id, downlink.needs_ack);
-        if !self.give(downlink, out, now) && needs_ack {
+        if !self.publish_downlink(downlink, out, now) && needs_ack {
             // Nobody will say a word about it: else it would hold its place for ever.
-            self.jobs.push_back(Job::Taken(id));
+            self.tasks.push_back(Task::DownlinkAcked(id));
         }
     }
 
     /// Answers whether the gateway is to acknowledge it.
-    fn give(&mut self, downlink: Downlink, out: &mut BytesMut, now: Instant) -> bool {
-        let Some((topic, wish)) = self.filters.address(&downlink.topic) else { return false };
+    fn publish_downlink(&mut self, downlink: Downlink, out: &mut BytesMut, now: Instant) -> bool {
+        let Some((topic, options)) = self.filters.resolve_topic(&downlink.topic) else {
+            return false;
+        };
         let Downlink { id, payload, needs_ack, .. } = downlink;
-        let is_acknowledged = needs_ack && wish.is_acknowledged;
-        let packet_id = is_acknowledged.then(|| self.next_id());
-        let publish = Publish { topic, payload, id: packet_id, is_repeat: false };
-        if packet_bytes(&publish) > self.packet_bytes_max {
+        let requires_ack = needs_ack && options.requires_ack;
+        let packet_id = requires_ack.then(|| self.next_packet_id());
+        let publish = Publish { topic, payload, packet_id: packet_id, dup: false };
+        if max_encoded_len(&publish) > self.max_packet_bytes {
             // Never so with what nodes and their users write.
             tracing::warn!("an envelope is too large for its gateway");
             return false;
         }
-        self.codec.publish(publish.clone(), out);
-        if is_acknowledged {
-            let until = now + REPEAT_AFTER;
-            self.given.push_back(Given { id, publish, waits: 1, until });
+        self.codec.encode_publish(publish.clone(), out);
+        if requires_ack {
+            let deadline = now + PUBACK_TIMEOUT;
+            self.in_flight.push_back(InFlightPublish { id, publish, attempts: 1, deadline });
         }
-        is_acknowledged
+        requires_ack
     }
 
-    fn next_id(&mut self) -> NonZeroU16 {
+    fn next_packet_id(&mut self) -> NonZeroU16 {
         loop {
-            self.last_id = self.last_id.wrapping_add(1);
-            if let Some(id) = NonZeroU16::new(self.last_id)
-                && self.given.iter().all(|given| given.publish.id != Some(id))
+            self.last_packet_id = self.last_packet_id.wrapping_add(1);
+            if let Some(id) = NonZeroU16::new(self.last_packet_id)
+                && self.in_flight.iter().all(|in_flight| in_flight.publish.packet_id != Some(id))
             {
                 return id;
             }
         }
     }
 
-    /// When [`Session::expire`] has something to do.
+    /// When [`MqttSession::on_timeout`] has something to do.
     pub(super) fn deadline(&self) -> Instant {
-        let silence = self.heard_at + self.silence_max;
-        self.given.iter().map(|given| given.until).fold(silence, Instant::min)
+        let idle_deadline = self.last_received_at + self.idle_timeout;
+        self.in_flight.iter().map(|in_flight| in_flight.deadline).fold(idle_deadline, Instant::min)
     }
 
     /// Repeats what was not acknowledged, and ends what seems dead.
-    pub(super) fn expire(&mut self, out: &mut BytesMut, now: Instant) -> Result<(), End> {
-        if now >= self.heard_at + self.silence_max {
-            if self.takes_input(out) {
-                return Err(End::With(Reason::KeepAliveTimeout));
+    pub(super) fn on_timeout(
+        &mut self,
+        out: &mut BytesMut,
+        now: Instant,
+    ) -> Result<(), CloseReason> {
+        if now >= self.last_received_at + self.idle_timeout {
+            if self.wants_input(out) {
+                return Err(CloseReason::ByServer(Reason::KeepAliveTimeout));
             }
             // It is we who did not listen.
-            self.heard_at = now;
+            self.last_received_at = now;
         }
-        for given in self.given.iter_mut().filter(|given| now >= given.until) {
-            if given.waits == WAITS_MAX {
+        for in_flight in self.in_flight.iter_mut().filter(|in_flight| now >= in_flight.deadline) {
+            if in_flight.attempts == MAX_PUBLISH_ATTEMPTS {
                 // What is next would wait as well. All begins anew with its next connection.
-                return Err(End::With(Reason::UnspecifiedError));
+                return Err(CloseReason::ByServer(Reason::UnspecifiedError));
             }
-            given.waits += 1;
-            given.until = now + REPEAT_AFTER;
+            in_flight.attempts += 1;
+            in_flight.deadline = now + PUBACK_TIMEOUT;
             // Version 5 forbids to repeat, and a socket that takes nothing has it already.
             if !self.codec.is_v5() && out.is_empty() {
-                let again = Publish { is_repeat: true, ..given.publish.clone() };
-                self.codec.publish(again, out);
+                let retransmit = Publish { dup: true, ..in_flight.publish.clone() };
+                self.codec.encode_publish(retransmit, out);
             }
         }
         Ok(())
     }
 
     /// Writes why the connection ends.
-    pub(super) fn goodbye(&mut self, reason: Reason, out: &mut BytesMut) {
-        self.codec.goodbye(reason, out);
+    pub(super) fn encode_disconnect(&mut self, reason: Reason, out: &mut BytesMut) {
+        self.codec.encode_disconnect(reason, out);
     }
 }

@@ -4,175 +4,184 @@
 use std::sync::Arc;
 
 use heliograph_mesh_wire::{
-    NodeNumber, PKI_CHANNEL,
-    documents::{INBOUND, OUTBOUND, STATUS},
+    NodeNum, PKI_CHANNEL,
+    documents::{INBOUND_TOPIC, OUTBOUND_TOPIC_PREFIX, STATUS_TOPIC},
 };
 
 /// Filters of one gateway. A node has eight channels, and one filter for what is sealed.
-const FILTERS_MAX: usize = 32;
+const MAX_FILTERS: usize = 32;
 /// The longest filter. Nodes have at most 31 bytes before the channel.
-const FILTER_BYTES_MAX: usize = 128;
+const MAX_FILTER_BYTES: usize = 128;
 /// What stands before the channel.
-const ENVELOPES: &str = "/2/e/";
+const ENVELOPE_INFIX: &str = "/2/e/";
 /// What nodes publish beside envelopes, today or before: the same packets as JSON, or that they are there.
-const OTHERS: [&str; 3] = ["/2/json/", "/2/stat/", "/2/c/"];
-const MAP: &str = "/2/map/";
+const IGNORED_INFIXES: [&str; 3] = ["/2/json/", "/2/stat/", "/2/c/"];
+const MAP_SUFFIX: &str = "/2/map/";
 /// Where nodes publish that are as they came out of the box and have no region.
 const DEFAULT_ROOT: &str = "msh";
 
 /// How topics begin whose second part tells what they are, and filters for many of them.
-const FIRST_LEVELS: [&str; 5] = ["#", "+", DEFAULT_ROOT, "mesh", "kosmo"];
+const ALLOWED_FIRST_LEVELS: [&str; 5] = ["#", "+", DEFAULT_ROOT, "mesh", "kosmo"];
 /// What is in all topics of nodes, whatever they have before it.
-const VERSION: &str = "/2/";
+const VERSION_INFIX: &str = "/2/";
 
 /// What a gateway publishes under a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Topic {
     /// What it heard; the topic names it.
-    Envelope(NodeNumber),
+    Envelope(NodeNum),
     /// What it tells a map.
     Map,
     /// A text that was written to it.
     Text,
     /// What became of a text that it sent in its own name.
-    Outcome,
+    TextStatus,
     /// What nobody needs.
-    Unused,
+    Ignored,
 }
 
 impl Topic {
     /// Reads a topic. None: no node publishes there.
-    pub(super) fn read(topic: &str) -> Option<Self> {
-        if let Some((_, rest)) = topic.split_once(ENVELOPES) {
+    pub(super) fn parse(topic: &str) -> Option<Self> {
+        if let Some((_, rest)) = topic.split_once(ENVELOPE_INFIX) {
             let (channel, gateway) = rest.rsplit_once('/')?;
             return gateway.parse().ok().filter(|_| !channel.is_empty()).map(Self::Envelope);
         }
         match topic {
-            INBOUND => return Some(Self::Text),
-            STATUS => return Some(Self::Outcome),
-            _ if topic.ends_with(MAP) => return Some(Self::Map),
+            INBOUND_TOPIC => return Some(Self::Text),
+            STATUS_TOPIC => return Some(Self::TextStatus),
+            _ if topic.ends_with(MAP_SUFFIX) => return Some(Self::Map),
             _ => {}
         }
-        OTHERS.iter().any(|other| topic.contains(other)).then_some(Self::Unused)
+        IGNORED_INFIXES.iter().any(|other| topic.contains(other)).then_some(Self::Ignored)
     }
 }
 
 /// Why somebody cannot subscribe to a filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Unfit {
+pub(crate) enum SubscribeError {
     /// It is none.
-    NoFilter,
+    InvalidFilter,
     /// It would be shared with others.
-    Shared,
+    SharedSubscription,
     /// Nothing is published there.
-    Foreign,
+    NotMeshTopic,
     /// There are too many.
-    TooMany,
+    TooManyFilters,
 }
 
 /// One subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Wish {
+pub(crate) struct SubscriptionOptions {
     /// Whether what is sent there is acknowledged.
-    pub(crate) is_acknowledged: bool,
+    pub(crate) requires_ack: bool,
     /// Whether what the gateway publishes itself comes back to it.
-    pub(crate) comes_back: bool,
+    pub(crate) echo: bool,
 }
 
 /// What a gateway has subscribed to. Cloning shares it.
 #[derive(Clone, Default)]
-pub(crate) struct Filters(Arc<[(Box<str>, Wish)]>);
+pub(crate) struct TopicFilters(Arc<[(Box<str>, SubscriptionOptions)]>);
 
-impl Filters {
+impl TopicFilters {
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Adds a filter, in place of the same one before.
-    pub(crate) fn add(&mut self, filter: &str, wish: Wish) -> Result<(), Unfit> {
+    pub(crate) fn add(
+        &mut self,
+        filter: &str,
+        options: SubscriptionOptions,
+    ) -> Result<(), SubscribeError> {
         if filter.starts_with("$share/") {
-            return Err(Unfit::Shared);
+            return Err(SubscribeError::SharedSubscription);
         }
-        if filter.len() > FILTER_BYTES_MAX || !is_filter(filter) {
-            return Err(Unfit::NoFilter);
+        if filter.len() > MAX_FILTER_BYTES || !is_valid_filter(filter) {
+            return Err(SubscribeError::InvalidFilter);
         }
         let first = filter.split('/').next().unwrap_or_default();
-        if !FIRST_LEVELS.contains(&first) && !filter.contains(VERSION) {
-            return Err(Unfit::Foreign);
+        if !ALLOWED_FIRST_LEVELS.contains(&first) && !filter.contains(VERSION_INFIX) {
+            return Err(SubscribeError::NotMeshTopic);
         }
-        if let Some(at) = self.0.iter().position(|(known, _)| **known == *filter) {
-            Arc::make_mut(&mut self.0)[at].1 = wish;
+        if let Some(index) = self.0.iter().position(|(existing, _)| **existing == *filter) {
+            Arc::make_mut(&mut self.0)[index].1 = options;
             return Ok(());
         }
-        if self.0.len() >= FILTERS_MAX {
-            return Err(Unfit::TooMany);
+        if self.0.len() >= MAX_FILTERS {
+            return Err(SubscribeError::TooManyFilters);
         }
-        self.0 = self.0.iter().cloned().chain([(filter.into(), wish)]).collect();
+        self.0 = self.0.iter().cloned().chain([(filter.into(), options)]).collect();
         Ok(())
     }
 
     /// Whether the gateway sends texts in its own name, to any radio. Who wants everything does not say so.
-    pub(crate) fn take_texts(&self) -> bool {
-        let all = format!("{OUTBOUND}+");
-        self.0.iter().any(|(filter, _)| filter.starts_with(OUTBOUND) && matches(filter, &all))
+    pub(crate) fn accepts_text(&self) -> bool {
+        let wildcard = format!("{OUTBOUND_TOPIC_PREFIX}+");
+        self.0.iter().any(|(filter, _)| {
+            filter.starts_with(OUTBOUND_TOPIC_PREFIX) && matches(filter, &wildcard)
+        })
     }
 
     /// Whether the gateway takes what is sealed, and on this channel who wrote it and what is acknowledged.
-    pub(crate) fn take_sealed(&self, channel: &str) -> bool {
+    pub(crate) fn accepts_encrypted(&self, channel: &str) -> bool {
         // As a sender that only a wildcard fits.
-        let takes = |channel| self.address(&format!("{ENVELOPES}{channel}/+")).is_some();
-        takes(PKI_CHANNEL) && takes(channel)
+        let accepts =
+            |channel| self.resolve_topic(&format!("{ENVELOPE_INFIX}{channel}/+")).is_some();
+        accepts(PKI_CHANNEL) && accepts(channel)
     }
 
     /// What the gateway has before its topics, as far as it says so.
     pub(crate) fn root(&self) -> Option<&str> {
-        self.0.iter().find_map(|(filter, _)| Some(filter.split_once(ENVELOPES)?.0))
+        self.0.iter().find_map(|(filter, _)| Some(filter.split_once(ENVELOPE_INFIX)?.0))
     }
 
     /// Whether it was there.
     pub(super) fn remove(&mut self, filter: &str) -> bool {
         let before = self.0.len();
-        self.0 = self.0.iter().filter(|(known, _)| **known != *filter).cloned().collect();
+        self.0 = self.0.iter().filter(|(existing, _)| **existing != *filter).cloned().collect();
         self.0.len() < before
     }
 
     /// What is wished for a topic: acknowledged where one filter asks for it, and back where one allows it.
-    pub(super) fn wish(&self, topic: &str) -> Option<Wish> {
-        let fitting = self.0.iter().filter(|(filter, _)| matches(filter, topic));
-        fitting.map(|(_, wish)| *wish).reduce(|one, other| Wish {
-            is_acknowledged: one.is_acknowledged || other.is_acknowledged,
-            comes_back: one.comes_back || other.comes_back,
+    pub(super) fn options_for(&self, topic: &str) -> Option<SubscriptionOptions> {
+        let matching = self.0.iter().filter(|(filter, _)| matches(filter, topic));
+        matching.map(|(_, options)| *options).reduce(|merged, other| SubscriptionOptions {
+            requires_ack: merged.requires_ack || other.requires_ack,
+            echo: merged.echo || other.echo,
         })
     }
 
     /// The topic of an envelope as this gateway calls it: what it has before `/2/e/` is its own choice, and phones
     /// look at it. None: it did not ask for that channel.
-    pub(super) fn address(&self, topic: &str) -> Option<(String, Wish)> {
-        if topic.starts_with(OUTBOUND) {
-            return self.wish(topic).map(|wish| (topic.to_owned(), wish));
+    pub(super) fn resolve_topic(&self, topic: &str) -> Option<(String, SubscriptionOptions)> {
+        if topic.starts_with(OUTBOUND_TOPIC_PREFIX) {
+            return self.options_for(topic).map(|options| (topic.to_owned(), options));
         }
-        let (_, rest) = topic.split_once(ENVELOPES)?;
-        let named = self.0.iter().filter_map(|(filter, _)| Some(filter.split_once(ENVELOPES)?.0));
-        let mut roots = named.filter(|root| !root.contains(['+', '#'])).chain([DEFAULT_ROOT]);
+        let (_, rest) = topic.split_once(ENVELOPE_INFIX)?;
+        let declared_roots =
+            self.0.iter().filter_map(|(filter, _)| Some(filter.split_once(ENVELOPE_INFIX)?.0));
+        let mut roots =
+            declared_roots.filter(|root| !root.contains(['+', '#'])).chain([DEFAULT_ROOT]);
         roots.find_map(|root| {
-            let address = format!("{root}{ENVELOPES}{rest}");
-            self.wish(&address).map(|wish| (address, wish))
+            let resolved = format!("{root}{ENVELOPE_INFIX}{rest}");
+            self.options_for(&resolved).map(|options| (resolved, options))
         })
     }
 }
 
 /// `+` and `#` stand for whole levels, `#` at the end alone.
-fn is_filter(filter: &str) -> bool {
+fn is_valid_filter(filter: &str) -> bool {
     let mut levels = filter.split('/').peekable();
-    let mut is_right = !filter.is_empty() && !filter.contains('\0');
+    let mut is_valid = !filter.is_empty() && !filter.contains('\0');
     while let Some(level) = levels.next() {
-        is_right &= match level {
+        is_valid &= match level {
             "+" => true,
             "#" => levels.peek().is_none(),
             _ => !level.contains(['+', '#']),
         };
     }
-    is_right
+    is_valid
 }
 
 fn matches(filter: &str, topic: &str) -> bool {
@@ -197,20 +206,20 @@ fn matches(filter: &str, topic: &str) -> bool {
 mod tests {
     use super::*;
 
-    const WISH: Wish = Wish { is_acknowledged: true, comes_back: true };
+    const OPTIONS: SubscriptionOptions = SubscriptionOptions { requires_ack: true, echo: true };
 
     #[test]
-    fn topics_are_those_of_nodes() {
-        let gateway = Some(Topic::Envelope(NodeNumber(0x658e_a130)));
-        assert_eq!(Topic::read("msh/EU_868/2/e/LongFast/!658ea130"), gateway);
-        assert_eq!(Topic::read("my/own/root/2/e/PKI/!658EA130"), gateway);
-        assert_eq!(Topic::read("msh/2/e/a/b/!658ea130"), gateway, "a channel may have a stroke");
-        assert_eq!(Topic::read("msh/EU_868/2/map/"), Some(Topic::Map));
-        assert_eq!(Topic::read("kosmo/mesh/inbound"), Some(Topic::Text));
-        assert_eq!(Topic::read("kosmo/mesh/status"), Some(Topic::Outcome));
-        assert_eq!(Topic::read("msh/2/json/mqtt/!658ea130"), Some(Topic::Unused));
-        assert_eq!(Topic::read("msh/2/stat/!658ea130"), Some(Topic::Unused));
-        for none in [
+    fn only_meshtastic_and_bridge_topics_parse() {
+        let gateway = Some(Topic::Envelope(NodeNum(0x658e_a130)));
+        assert_eq!(Topic::parse("msh/EU_868/2/e/LongFast/!658ea130"), gateway);
+        assert_eq!(Topic::parse("my/own/root/2/e/PKI/!658EA130"), gateway);
+        assert_eq!(Topic::parse("msh/2/e/a/b/!658ea130"), gateway, "a channel may have a stroke");
+        assert_eq!(Topic::parse("msh/EU_868/2/map/"), Some(Topic::Map));
+        assert_eq!(Topic::parse("kosmo/mesh/inbound"), Some(Topic::Text));
+        assert_eq!(Topic::parse("kosmo/mesh/status"), Some(Topic::TextStatus));
+        assert_eq!(Topic::parse("msh/2/json/mqtt/!658ea130"), Some(Topic::Ignored));
+        assert_eq!(Topic::parse("msh/2/stat/!658ea130"), Some(Topic::Ignored));
+        for invalid in [
             "",
             "/will",
             "msh/2/e/!658ea130",
@@ -218,12 +227,12 @@ mod tests {
             "msh/2/e/LongFast/658ea130",
             "home/temperature",
         ] {
-            assert_eq!(Topic::read(none), None, "{none}");
+            assert_eq!(Topic::parse(invalid), None, "{invalid}");
         }
     }
 
     #[test]
-    fn filters_match_as_mqtt_says() {
+    fn filter_matching_follows_mqtt_spec() {
         for (filter, topic, expected) in [
             ("msh/2/e/LongFast/+", "msh/2/e/LongFast/!658ea130", true),
             ("msh/2/e/LongFast/+", "msh/2/e/LongFast", false),
@@ -241,24 +250,31 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_filter_is_refused() {
-        let mut filters = Filters::default();
-        for wrong in ["", "a/#/b", "a+", "a/b#", "a\0", &"a".repeat(FILTER_BYTES_MAX + 1)] {
-            assert_eq!(filters.add(wrong, WISH), Err(Unfit::NoFilter), "{wrong}");
+    fn invalid_shared_and_excess_filters_are_rejected() {
+        let mut filters = TopicFilters::default();
+        for invalid in ["", "a/#/b", "a+", "a/b#", "a\0", &"a".repeat(MAX_FILTER_BYTES + 1)] {
+            assert_eq!(
+                filters.add(invalid, OPTIONS),
+                Err(SubscribeError::InvalidFilter),
+                "{invalid}"
+            );
         }
-        assert_eq!(filters.add("$share/us/msh/#", WISH), Err(Unfit::Shared));
+        assert_eq!(
+            filters.add("$share/us/msh/#", OPTIONS),
+            Err(SubscribeError::SharedSubscription)
+        );
         assert!(filters.is_empty());
-        for number in 0..FILTERS_MAX {
-            assert_eq!(filters.add(&format!("msh/{number}"), WISH), Ok(()));
+        for number in 0..MAX_FILTERS {
+            assert_eq!(filters.add(&format!("msh/{number}"), OPTIONS), Ok(()));
         }
-        assert_eq!(filters.add("msh/more", WISH), Err(Unfit::TooMany));
-        assert_eq!(filters.add("msh/7", WISH), Ok(()), "it was there");
+        assert_eq!(filters.add("msh/more", OPTIONS), Err(SubscribeError::TooManyFilters));
+        assert_eq!(filters.add("msh/7", OPTIONS), Ok(()), "it was there");
         assert!(filters.remove("msh/7") && !filters.remove("msh/7"));
     }
 
     #[test]
-    fn gateways_ask_for_what_is_of_the_mesh() {
-        let mut filters = Filters::default();
+    fn only_mesh_topic_filters_are_accepted() {
+        let mut filters = TopicFilters::default();
         for filter in [
             "msh/EU_868/2/e/LongFast/+",
             "msh/EU_868/2/json/mqtt/+",
@@ -270,32 +286,32 @@ mod tests {
             "mesh/outbound/+",
             "kosmo/mesh/status",
         ] {
-            assert_eq!(filters.add(filter, WISH), Ok(()), "{filter}");
+            assert_eq!(filters.add(filter, OPTIONS), Ok(()), "{filter}");
         }
         for filter in ["home/#", "home/temperature", "$SYS/#", "/will"] {
-            assert_eq!(filters.add(filter, WISH), Err(Unfit::Foreign), "{filter}");
+            assert_eq!(filters.add(filter, OPTIONS), Err(SubscribeError::NotMeshTopic), "{filter}");
         }
     }
 
     #[test]
-    fn envelopes_go_where_the_gateway_looks() {
-        let address = |filter: &str, topic: &str| {
-            let mut filters = Filters::default();
-            filters.add(filter, WISH).unwrap();
-            filters.address(topic).map(|(address, _)| address)
+    fn downlink_topic_uses_subscribed_root() {
+        let resolve = |filter: &str, topic: &str| {
+            let mut filters = TopicFilters::default();
+            filters.add(filter, OPTIONS).unwrap();
+            filters.resolve_topic(topic).map(|(resolve, _)| resolve)
         };
         let topic = "/2/e/PKI/!580e288e";
-        assert_eq!(address("msh/EU_868/2/e/PKI/+", topic).unwrap(), "msh/EU_868/2/e/PKI/!580e288e");
-        assert_eq!(address("#", topic).unwrap(), "msh/2/e/PKI/!580e288e");
-        assert_eq!(address("+/2/e/+/+", topic).unwrap(), "msh/2/e/PKI/!580e288e");
-        assert_eq!(address("msh/EU_868/2/e/LongFast/+", topic), None);
+        assert_eq!(resolve("msh/EU_868/2/e/PKI/+", topic).unwrap(), "msh/EU_868/2/e/PKI/!580e288e");
+        assert_eq!(resolve("#", topic).unwrap(), "msh/2/e/PKI/!580e288e");
+        assert_eq!(resolve("+/2/e/+/+", topic).unwrap(), "msh/2/e/PKI/!580e288e");
+        assert_eq!(resolve("msh/EU_868/2/e/LongFast/+", topic), None);
         let topic = "mesh/outbound/!580e288e";
-        assert_eq!(address("mesh/outbound/+", topic).unwrap(), topic);
-        assert_eq!(address("msh/EU_868/2/e/PKI/+", topic), None);
+        assert_eq!(resolve("mesh/outbound/+", topic).unwrap(), topic);
+        assert_eq!(resolve("msh/EU_868/2/e/PKI/+", topic), None);
     }
 
     #[test]
-    fn who_wants_everything_or_one_radios_takes_no_texts() {
+    fn text_support_requires_explicit_outbound_wildcard() {
         for (filter, expected) in [
             ("#", false),
             ("+/outbound/+", false),
@@ -303,9 +319,9 @@ mod tests {
             ("mesh/outbound/+", true),
             ("mesh/outbound/#", true),
         ] {
-            let mut filters = Filters::default();
-            filters.add(filter, WISH).unwrap();
-            assert_eq!(filters.take_texts(), expected, "{filter}");
+            let mut filters = TopicFilters::default();
+            filters.add(filter, OPTIONS).unwrap();
+            assert_eq!(filters.accepts_text(), expected, "{filter}");
         }
     }
 }

@@ -7,8 +7,8 @@ mod routes;
 pub(crate) mod rows;
 pub(crate) mod rules;
 
-pub(crate) use obey::obey;
-pub(crate) use partner::partner;
-pub(crate) use routes::number;
-pub(crate) use rows::{Offer, Partner, Sender, node};
-pub(crate) use rules::{Nodes, Told};
+pub(crate) use obey::apply_command;
+pub(crate) use partner::find_reply_target;
+pub(crate) use routes::parse_node_id;
+pub(crate) use rows::{DeliveryRequest, ReplyTarget, SenderInfo, node_entity};
+pub(crate) use rules::{NodeHandler, NodeMessage};

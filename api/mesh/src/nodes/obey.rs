@@ -1,65 +1,71 @@
 //! What the person at a radio wants of the relay: to hear of nobody, or of somebody again.
 
-use heliograph_contracts::entities::{Rows, Stop};
+use heliograph_contracts::entities::{Transaction, TxnError};
 
 use super::{
-    rows::{Leg, Node},
-    rules::{give_up, outstanding, refuses},
+    rows::{DeliveryPhase, NodeRow},
+    rules::{abandon_delivery, is_sender_blocked, list_deliveries},
 };
 use crate::{
-    blocks::{ALL, BLOCKED, BLOCKED_MAX, Block, SURELY_BLOCKED},
-    messages::rows::Reason,
+    blocks::{ALL_WEB_USERS, AUTHENTICATED_BLOCKS, BLOCKED_NODES, BlockChange, MAX_BLOCKED_NODES},
+    messages::rows::FailureReason,
 };
 
 /// What the owner of a radio said last to the relay, as far as it is remembered.
-const OBEYED_MAX: usize = 32;
+const MAX_REMEMBERED_COMMANDS: usize = 32;
 
 /// Does what the person at the radio wants, by a packet of this id, once; `is_sure` if it was sealed, and no gateway can
 /// have made it up. Answers whether a web user can write there whom they want to hear of: everybody may be blocked as well.
-pub(crate) fn obey(
-    rows: &mut Rows<'_>,
-    packet: u32,
-    block: Option<Block>,
-    is_sure: bool,
-) -> Result<bool, Stop> {
-    let mut node: Node = rows.get("")?.unwrap_or_default();
-    if !node.obeyed.contains(&packet) {
-        if node.obeyed.len() == OBEYED_MAX {
-            node.obeyed.remove(0);
+pub(crate) fn apply_command(
+    txn: &mut Transaction<'_>,
+    packet_id: u32,
+    change: Option<BlockChange>,
+    is_authenticated: bool,
+) -> Result<bool, TxnError> {
+    let mut node: NodeRow = txn.get("")?.unwrap_or_default();
+    if !node.command_packet_ids.contains(&packet_id) {
+        if node.command_packet_ids.len() == MAX_REMEMBERED_COMMANDS {
+            node.command_packet_ids.remove(0);
         }
-        node.obeyed.push(packet);
-        rows.put("", &node);
-        change_blocks(rows, block, is_sure)?;
+        node.command_packet_ids.push(packet_id);
+        txn.put("", &node);
+        apply_block_change(txn, change, is_authenticated)?;
     }
-    Ok(!BLOCKED.has(rows, ALL)?)
+    Ok(!BLOCKED_NODES.contains(txn, ALL_WEB_USERS)?)
 }
 
-fn change_blocks(rows: &mut Rows<'_>, block: Option<Block>, is_sure: bool) -> Result<(), Stop> {
-    match block {
+fn apply_block_change(
+    txn: &mut Transaction<'_>,
+    change: Option<BlockChange>,
+    is_authenticated: bool,
+) -> Result<(), TxnError> {
+    match change {
         None => {}
-        Some(Block::Lift(lifted)) => {
-            for number in BLOCKED.all(rows)? {
-                let is_meant = lifted == ALL || lifted == number;
-                if is_meant && (is_sure || !SURELY_BLOCKED.has(rows, number)?) {
-                    BLOCKED.remove(rows, number);
-                    SURELY_BLOCKED.remove(rows, number);
+        Some(BlockChange::Unblock(unblocked)) => {
+            for number in BLOCKED_NODES.list(txn)? {
+                let is_target = unblocked == ALL_WEB_USERS || unblocked == number;
+                if is_target && (is_authenticated || !AUTHENTICATED_BLOCKS.contains(txn, number)?) {
+                    BLOCKED_NODES.remove(txn, number);
+                    AUTHENTICATED_BLOCKS.remove(txn, number);
                 }
             }
         }
-        Some(Block::Set(number)) => {
+        Some(BlockChange::Block(number)) => {
             // Who has had enough of so many means all.
-            let number = if BLOCKED.add(rows, number, BLOCKED_MAX - 1)? {
+            let number = if BLOCKED_NODES.insert(txn, number, MAX_BLOCKED_NODES - 1)? {
                 number
             } else {
-                BLOCKED.add(rows, ALL, BLOCKED_MAX)?;
-                ALL
+                BLOCKED_NODES.insert(txn, ALL_WEB_USERS, MAX_BLOCKED_NODES)?;
+                ALL_WEB_USERS
             };
-            if is_sure {
-                SURELY_BLOCKED.add(rows, number, BLOCKED_MAX)?;
+            if is_authenticated {
+                AUTHENTICATED_BLOCKS.insert(txn, number, MAX_BLOCKED_NODES)?;
             }
-            for (_, found) in outstanding(rows, "")? {
-                if found.leg != Leg::Over && refuses(rows, &found.offer)? {
-                    give_up(rows, found, Reason::Blocked);
+            for (_, delivery) in list_deliveries(txn, "")? {
+                if delivery.phase != DeliveryPhase::Abandoned
+                    && is_sender_blocked(txn, &delivery.request)?
+                {
+                    abandon_delivery(txn, delivery, FailureReason::Blocked);
                 }
             }
         }

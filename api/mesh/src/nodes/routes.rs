@@ -4,126 +4,140 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures_util::{StreamExt as _, stream};
-use heliograph_contracts::entities::Rows;
-use heliograph_mesh_wire::NodeNumber;
-use heliograph_server::{Answer, Call, Problem, answer_json};
+use heliograph_contracts::entities::Transaction;
+use heliograph_mesh_wire::NodeNum;
+use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{
-    node,
-    rows::{Node, Place, User},
+    node_entity,
+    rows::{GeoPosition, NodeRow, NodeUser},
 };
-use crate::{accounts::routes::wrong, codes, desk::Desk, gateways};
+use crate::{accounts::routes::invalid_field, codes, desk::MeshState, gateways};
 
 /// Gateways that are asked at a time whom they hear.
-const ASKED_MAX: usize = 8;
+const MAX_CONCURRENT_READS: usize = 8;
 /// For how long people are told the same.
-const FRESH: Duration = Duration::from_secs(2);
+const NODE_LIST_TTL: Duration = Duration::from_secs(2);
 
 /// A radio as all gateways together know it.
-struct Known {
-    user: User,
-    at_ms: u64,
+struct RadioSummary {
+    user: NodeUser,
+    last_heard_ms: u64,
     hops: u8,
-    gateways: usize,
-    place: Option<Place>,
-    takes_texts: bool,
+    gateway_count: usize,
+    position: Option<GeoPosition>,
+    supports_text: bool,
 }
 
 /// A node's number as clients write it.
-pub(crate) fn number(field: &'static str, text: &str) -> Result<u32, Problem> {
-    match text.parse::<NodeNumber>() {
-        Ok(number) if number.is_one_node() => Ok(number.0),
-        _ => Err(wrong(field, "invalid", "must be a node's id, like !a1b2c3d4")),
+pub(crate) fn parse_node_id(field: &'static str, text: &str) -> Result<u32, Problem> {
+    match text.parse::<NodeNum>() {
+        Ok(number) if number.is_unicast() => Ok(number.0),
+        _ => Err(invalid_field(field, "invalid", "must be a node's id, like !a1b2c3d4")),
     }
 }
 
-impl Desk {
+impl MeshState {
     /// `GET nodes`.
-    pub(crate) async fn nodes(&self, call: &mut Call) -> Result<Answer, Problem> {
-        self.authorize(call).await?;
+    pub(crate) async fn list_nodes(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        self.authorize(ctx).await?;
         // One asks for all who come meanwhile.
-        let mut told = self.nodes.lock().await;
-        let nodes = match &*told {
-            Some((at, nodes)) if at.elapsed() < FRESH => Arc::clone(nodes),
+        let mut cache = self.node_list_cache.lock().await;
+        let nodes = match &*cache {
+            Some((cached_at, nodes)) if cached_at.elapsed() < NODE_LIST_TTL => Arc::clone(nodes),
             _ => {
-                let nodes = Arc::new(json!({ "nodes": self.all_nodes().await? }));
-                *told = Some((Instant::now(), Arc::clone(&nodes)));
+                let nodes = Arc::new(json!({ "nodes": self.collect_nodes().await? }));
+                *cache = Some((Instant::now(), Arc::clone(&nodes)));
                 nodes
             }
         };
-        drop(told);
-        Ok(answer_json(StatusCode::OK, &*nodes))
+        drop(cache);
+        Ok(json_response(StatusCode::OK, &*nodes))
     }
 
-    async fn all_nodes(&self) -> Result<Vec<Value>, Problem> {
+    async fn collect_nodes(&self) -> Result<Vec<Value>, Problem> {
         let deadline = self.deadline();
-        let list = gateways::rows::list();
-        let all = self.entities.read(&list, deadline, gateways::rules::all).await?;
-        let neighbours = |(gateway, _)| async move {
-            let entity = gateways::gateway(gateway);
-            self.entities.read(&entity, deadline, gateways::rules::neighbours).await
+        let list = gateways::rows::gateway_list_entity();
+        let gateway_list =
+            self.entities.read(&list, deadline, gateways::rules::list_gateways).await?;
+        let read_neighbors = |(gateway, _)| async move {
+            let entity = gateways::gateway_entity(gateway);
+            self.entities.read(&entity, deadline, gateways::rules::list_neighbors).await
         };
-        let mut found = stream::iter(all).map(neighbours).buffer_unordered(ASKED_MAX);
-        let mut nodes = BTreeMap::<u32, Known>::new();
-        while let Some(heard) = found.next().await {
-            for (number, heard) in heard? {
-                let (at_ms, hops) = (heard.at_ms, heard.hops);
-                let (user, takes_texts) = (heard.user, false);
-                let known = Known { user, at_ms, hops, gateways: 0, place: None, takes_texts };
-                let node = nodes.entry(number).or_insert(known);
+        let mut reads =
+            stream::iter(gateway_list).map(read_neighbors).buffer_unordered(MAX_CONCURRENT_READS);
+        let mut nodes = BTreeMap::<u32, RadioSummary>::new();
+        while let Some(neighbor) = reads.next().await {
+            for (number, neighbor) in neighbor? {
+                let (last_heard_ms, hops) = (neighbor.last_heard_ms, neighbor.hops);
+                let (user, supports_text) = (neighbor.user, false);
+                let summary = RadioSummary {
+                    user,
+                    last_heard_ms,
+                    hops,
+                    gateway_count: 0,
+                    position: None,
+                    supports_text,
+                };
+                let node = nodes.entry(number).or_insert(summary);
                 // The last word on it.
-                if node.place.is_none() || at_ms > node.at_ms {
-                    node.place = heard.place.or(node.place);
+                if node.position.is_none() || last_heard_ms > node.last_heard_ms {
+                    node.position = neighbor.position.or(node.position);
                 }
-                node.at_ms = node.at_ms.max(at_ms);
+                node.last_heard_ms = node.last_heard_ms.max(last_heard_ms);
                 node.hops = node.hops.min(hops);
-                node.gateways += 1;
-                node.takes_texts |= heard.takes_texts;
+                node.gateway_count += 1;
+                node.supports_text |= neighbor.supports_text;
             }
         }
         let mut nodes: Vec<_> = nodes.into_iter().collect();
-        nodes.sort_by_key(|(_, known)| std::cmp::Reverse(known.at_ms));
-        Ok(nodes.iter().map(|(number, known)| describe(*number, known)).collect())
+        nodes.sort_by_key(|(_, summary)| std::cmp::Reverse(summary.last_heard_ms));
+        Ok(nodes.iter().map(|(number, summary)| radio_json(*number, summary)).collect())
     }
 
     /// `GET nodes/{node}`.
-    pub(crate) async fn node(&self, call: &mut Call) -> Result<Answer, Problem> {
-        self.authorize(call).await?;
-        let number = number("node_id", call.parameter("node").unwrap_or_default())?;
-        let read = |rows: &mut Rows<'_>| rows.get::<Node>("");
-        let known = self.entities.read(&node(number), self.deadline(), read).await?;
-        let known = known.unwrap_or_default();
-        let user = known.user.filter(User::is_public);
-        let (Some(user), Some(last)) = (user, known.heard.first()) else {
+    pub(crate) async fn get_node(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        self.authorize(ctx).await?;
+        let number = parse_node_id("node_id", ctx.path_param("node").unwrap_or_default())?;
+        let read = |txn: &mut Transaction<'_>| txn.get::<NodeRow>("");
+        let radio = self.entities.read(&node_entity(number), self.deadline(), read).await?;
+        let radio = radio.unwrap_or_default();
+        let user = radio.user.filter(NodeUser::is_public);
+        let (Some(user), Some(last)) = (user, radio.heard_by.first()) else {
             return Err(codes::NODE_UNKNOWN.into());
         };
-        let known = Known {
+        let radio = RadioSummary {
             user,
-            at_ms: last.at_ms,
-            hops: last.heard.hops,
-            gateways: known.heard.len(),
-            place: known.place,
-            takes_texts: known.heard.iter().any(|it| it.takes_texts),
+            last_heard_ms: last.at_ms,
+            hops: last.rx.hops,
+            gateway_count: radio.heard_by.len(),
+            position: radio.position,
+            supports_text: radio.heard_by.iter().any(|sighting| sighting.supports_text),
         };
-        Ok(answer_json(StatusCode::OK, &describe(number, &known)))
+        Ok(json_response(StatusCode::OK, &radio_json(number, &radio)))
     }
 }
 
-fn describe(number: u32, known: &Known) -> Value {
+fn radio_json(number: u32, summary: &RadioSummary) -> Value {
     let degrees = |number: i32| f64::from(number) / 1e7;
-    let place = |place: Place| json!([degrees(place.latitude), degrees(place.longitude)]);
+    let position_json = |position_json: GeoPosition| {
+        json!([degrees(position_json.latitude), degrees(position_json.longitude)])
+    };
     json!({
-        "node_id": NodeNumber(number),
-        "long_name": known.user.long_name,
-        "short_name": known.user.short_name,
-        "public_key": known.user.key.map(|key| STANDARD.encode(key)),
-        "last_heard": known.at_ms / 1000,
-        "hops": known.hops,
-        "gateways": known.gateways,
-        "takes_texts": known.takes_texts,
-        "position": known.place.map(place),
+        "node_id": NodeNum(number),
+        "long_name": summary.user.long_name,
+        "short_name": summary.user.short_name,
+        "public_key": summary.user.key.map(|key| STANDARD.encode(key)),
+        "last_heard": summary.last_heard_ms / 1000,
+        "hops": summary.hops,
+        "gateways": summary.gateway_count,
+        "takes_texts": summary.supports_text,
+        "position": summary.position.map(position_json),
     })
 }

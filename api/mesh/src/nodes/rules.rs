@@ -4,456 +4,578 @@
 use std::time::Duration;
 
 use heliograph_contracts::entities::{
-    Domain, EntityKind, Failure, Message, Row, Rows, Stop, time_until,
+    EntityHandler, EntityKind, EntityMessage, HandlerError, Row, Transaction, TxnError, time_until,
 };
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Partner,
-    route::{ask_gateway, hand_over},
-    rows::{Hearer, Leg, NODE, Node, Offer, Outstanding, User, Way},
+    ReplyTarget,
+    route::{assign_next_gateway, send_job},
+    rows::{
+        DeliveryId, DeliveryPhase, DeliveryRequest, GatewaySighting, NODE_KIND, NodeRow, NodeUser,
+        PendingDelivery,
+    },
 };
 use crate::{
-    accounts::rows::{GONE, SERVICE, account},
-    air::Said,
-    blocks::{BLOCKED, blocks},
+    accounts::rows::{DELETED_ACCOUNT, SERVICE_ACCOUNT, account_entity},
+    air::UplinkPayload,
+    blocks::{BLOCKED_NODES, is_blocked},
     gateways,
     messages::{
         self,
-        rows::{Heard, Reason, State},
+        rows::{FailureReason, MessageState, RxMetadata},
     },
-    numbers::number,
+    numbers::parse_hex_number,
 };
 
-/// How often all web users together may write to one radio within [`WINDOW`]: nobody is to be harassed.
-const WRITTEN_MAX: usize = 10;
-const WINDOW: Duration = Duration::from_secs(60 * 60);
+/// How often all web users together may write to one radio within [`RATE_LIMIT_WINDOW`]: nobody is to be harassed.
+const MAX_SENDS_PER_WINDOW: usize = 10;
+const RATE_LIMIT_WINDOW: Duration = Duration::from_secs(60 * 60);
 /// What may wait for one radio.
-const OUTSTANDING_MAX: usize = 50;
+const MAX_PENDING_DELIVERIES: usize = 50;
 /// Beyond which the relay answers nothing there: it may be somebody else who asks.
-const ANSWERS_MAX: usize = 3;
+const MAX_PENDING_FOR_SERVICE_REPLY: usize = 3;
 /// How long a message may be on its way.
-const TIME: Duration = Duration::from_secs(24 * 60 * 60);
+const DELIVERY_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long a radio may take to answer: over seven others that takes half a minute.
-const ANSWER: Duration = Duration::from_secs(40);
+const ACK_TIMEOUT: Duration = Duration::from_secs(40);
 /// The same where the gateway's radio repeats the text itself, three times. Nobody else does then: people would read it twice.
-const ANSWER_TO_RADIO: Duration = Duration::from_secs(3 * 60);
+const PLAINTEXT_ACK_TIMEOUT: Duration = Duration::from_secs(3 * 60);
 /// How often one packet is transmitted. Radios themselves try three times.
-const TIMES: u32 = 3;
+const MAX_ATTEMPTS: u32 = 3;
 /// Gateways that are remembered of a radio, and asked for one message.
-const GATEWAYS_MAX: usize = 4;
+const MAX_GATEWAYS_PER_RADIO: usize = 4;
 /// Between two rounds of asking gateways that all were asked: one may have been full, or dead.
-const ROUND: Duration = Duration::from_secs(10 * 60);
+const REASSIGN_INTERVAL: Duration = Duration::from_secs(10 * 60);
 /// How long a message that was on the air waits for a gateway that repeats it.
-const REPEAT: Duration = Duration::from_secs(15 * 60);
+const RETRANSMIT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// How long a radio is known after it was heard last, unless its owner wants nothing of somebody.
-const KNOWN: Duration = Duration::from_secs(31 * 24 * 60 * 60);
+const RADIO_TTL: Duration = Duration::from_secs(31 * 24 * 60 * 60);
 /// A radio's own errors: <https://meshtastic.org> numbers them.
 const PKI_UNKNOWN_KEY: u32 = 35;
-const UNREADABLE: [u32; 2] = [6, 34];
+const DECRYPT_ERRORS: [u32; 2] = [6, 34];
 const MAX_RETRANSMIT: u32 = 5;
 
 /// What a node is told.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Told {
+pub(crate) enum NodeMessage {
     /// A web user writes to it.
-    Offer(Offer),
+    #[serde(rename = "Offer")]
+    Deliver(DeliveryRequest),
     /// This gateway has taken the packet of this id.
-    Transmitted(Way, u32, u32),
+    Transmitted(DeliveryId, u32, u32),
     /// It is time to look after a message.
-    Due(Way),
+    #[serde(rename = "Due")]
+    Timeout(DeliveryId),
     /// The time of a message is over.
-    Expired(Way),
+    Expired(DeliveryId),
     /// Its account is gone.
-    Left,
+    #[serde(rename = "Left")]
+    AccountDeleted,
     /// It was not heard for long.
-    Silent,
+    #[serde(rename = "Silent")]
+    ExpireRadio,
 }
-impl Row for Told {}
+impl Row for NodeMessage {}
 
 /// The number is taken by another account, or by a radio.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum NotYours {
+pub(crate) enum ClaimError {
     /// See the enum.
     #[error("the node's number is taken")]
     Taken,
-    /// See [`Stop`].
+    /// See [`Txn`].
     #[error(transparent)]
-    Stop(#[from] Stop),
+    Txn(#[from] TxnError),
 }
 
 /// Who wrote the packet that a radio answers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Writer {
+pub(crate) enum PacketOrigin {
     /// The web user with this number. `through` is the gateway that heard the answer.
-    Web { number: u32, through: u32 },
+    WebUser { number: u32, via_gateway: u32 },
     /// This gateway, in its own name.
     Gateway(u32),
 }
 
 /// Takes the number for an account's virtual node.
-pub(crate) fn claim(rows: &mut Rows<'_>, account: &str) -> Result<(), NotYours> {
-    let mut node: Node = rows.get("")?.unwrap_or_default();
+pub(crate) fn claim_number(txn: &mut Transaction<'_>, account: &str) -> Result<(), ClaimError> {
+    let mut node: NodeRow = txn.get("")?.unwrap_or_default();
     if node.account.as_deref() == Some(account) {
         return Ok(());
     }
-    if node.account.is_some() || !node.heard.is_empty() {
-        return Err(NotYours::Taken);
+    if node.account.is_some() || !node.heard_by.is_empty() {
+        return Err(ClaimError::Taken);
     }
     node.account = Some(account.to_owned());
-    rows.put("", &node);
+    txn.put("", &node);
     Ok(())
 }
 
 /// Whether the radio wants nothing of who writes. The relay's own node only answers.
-pub(super) fn refuses(rows: &mut Rows<'_>, offer: &Offer) -> Result<bool, Stop> {
-    Ok(offer.account != SERVICE && blocks(rows, offer.sender.number)?)
+pub(super) fn is_sender_blocked(
+    txn: &mut Transaction<'_>,
+    request: &DeliveryRequest,
+) -> Result<bool, TxnError> {
+    Ok(request.account != SERVICE_ACCOUNT && is_blocked(txn, request.sender.number)?)
 }
 
 /// What a radio is known by.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Radio {
+pub(crate) struct RadioIdentity {
     /// Its key, X25519.
     pub(crate) key: Option<[u8; 32]>,
 }
 
 /// A gateway has heard the node say this. `None` where it is no radio: nobody on the mesh speaks for a web user. What a radio
 /// says of its key the first time counts: whoever has the channel's key can say anything in its name.
-pub(crate) fn hear(
-    rows: &mut Rows<'_>,
-    said: &Said,
-    (heard, takes_texts): (Heard, bool),
-) -> Result<Option<Radio>, Stop> {
-    let known: Option<Node> = rows.get("")?;
-    if known.is_none() && !matches!(said, Said::User(_)) {
+pub(crate) fn record_heard(
+    txn: &mut Transaction<'_>,
+    payload: &UplinkPayload,
+    (rx, supports_text): (RxMetadata, bool),
+) -> Result<Option<RadioIdentity>, TxnError> {
+    let existing: Option<NodeRow> = txn.get("")?;
+    if existing.is_none() && !matches!(payload, UplinkPayload::NodeInfo(_)) {
         // Nobody can write to it yet, and numbers are easily invented.
-        return Ok(Some(Radio { key: None }));
+        return Ok(Some(RadioIdentity { key: None }));
     }
-    let mut node = known.unwrap_or_default();
+    let mut node = existing.unwrap_or_default();
     if node.account.is_some() {
         return Ok(None);
     }
-    rows.later("silent", KNOWN, &Told::Silent);
-    let now = rows.now()?;
-    let own = number(rows.entity().key.as_str().as_bytes());
-    let is_own = |it: &Hearer| {
-        Some(it.heard.gateway) == own && now.saturating_sub(it.at_ms) < KNOWN.as_millis() as u64
+    txn.set_timer("silent", RADIO_TTL, &NodeMessage::ExpireRadio);
+    let now = txn.now()?;
+    let own_number = parse_hex_number(txn.entity().key.as_str().as_bytes());
+    let is_self_report = |sighting: &GatewaySighting| {
+        Some(sighting.rx.gateway) == own_number
+            && now.saturating_sub(sighting.at_ms) < RADIO_TTL.as_millis() as u64
     };
-    let is_gateway = node.heard.iter().any(is_own);
-    let has_other_key = |known: &User, user: &User| known.key.is_some() && known.key != user.key;
+    let is_gateway = node.heard_by.iter().any(is_self_report);
+    let has_other_key =
+        |existing: &NodeUser, user: &NodeUser| existing.key.is_some() && existing.key != user.key;
     // Others who hear a gateway leave its name out where it does not allow it to them.
-    let lacks_name = |known: &User, user: &User| known.is_public() && !user.is_public();
-    if let Said::Place(place) = said {
-        node.place = Some(*place);
+    let would_lose_name =
+        |existing: &NodeUser, user: &NodeUser| existing.is_public() && !user.is_public();
+    if let UplinkPayload::Position(position) = payload {
+        node.position = Some(*position);
     }
-    if let Said::User(user) = said
-        && !node.user.as_ref().is_some_and(|known| {
-            has_other_key(known, user) || is_gateway && lacks_name(known, user)
+    if let UplinkPayload::NodeInfo(user) = payload
+        && !node.user.as_ref().is_some_and(|existing| {
+            has_other_key(existing, user) || is_gateway && would_lose_name(existing, user)
         })
     {
         node.user = Some(user.clone());
     }
-    let is_known = |it: &Hearer| (it.heard.gateway, it.takes_texts) == (heard.gateway, takes_texts);
-    let is_new = !node.heard.iter().any(is_known);
-    node.heard.retain(|known| known.heard.gateway != heard.gateway);
-    node.heard.insert(0, Hearer { heard, at_ms: rows.wall_clock()?, takes_texts });
-    if node.heard.len() > GATEWAYS_MAX {
+    let is_same_gateway = |sighting: &GatewaySighting| {
+        (sighting.rx.gateway, sighting.supports_text) == (rx.gateway, supports_text)
+    };
+    let is_new = !node.heard_by.iter().any(is_same_gateway);
+    node.heard_by.retain(|existing| existing.rx.gateway != rx.gateway);
+    node.heard_by.insert(0, GatewaySighting { rx, at_ms: txn.wall_clock()?, supports_text });
+    if node.heard_by.len() > MAX_GATEWAYS_PER_RADIO {
         // That it is a gateway itself is remembered, however many others hear it.
-        let last = node.heard.iter().rposition(|it| !is_own(it)).unwrap_or_default();
-        node.heard.remove(last);
+        let oldest = node
+            .heard_by
+            .iter()
+            .rposition(|sighting| !is_self_report(sighting))
+            .unwrap_or_default();
+        node.heard_by.remove(oldest);
     }
-    rows.put("", &node);
+    txn.put("", &node);
     if is_new {
-        for (_, mut outstanding) in outstanding(rows, "")? {
-            let was_late = outstanding.gateways.is_empty();
-            if outstanding.leg == Leg::Waits && !outstanding.gateways.contains(&heard.gateway) {
-                ask_gateway(rows, &node, &mut outstanding);
-                if was_late {
-                    tell(rows, &outstanding, messages::Told::IsLate, false);
+        for (_, mut delivery) in list_deliveries(txn, "")? {
+            let was_delayed = delivery.assigned_gateways.is_empty();
+            if delivery.phase == DeliveryPhase::Queued
+                && !delivery.assigned_gateways.contains(&rx.gateway)
+            {
+                assign_next_gateway(txn, &node, &mut delivery);
+                if was_delayed {
+                    notify_account(txn, &delivery, messages::AccountMessage::DelayChanged, false);
                 }
             }
         }
     }
-    Ok(Some(Radio { key: node.user.and_then(|user| user.key) }))
+    Ok(Some(RadioIdentity { key: node.user.and_then(|user| user.key) }))
 }
 
 /// Forgets a radio that is gone, but not what its owner wanted.
-fn silent(rows: &mut Rows<'_>) -> Result<(), Stop> {
-    let node: Node = rows.get("")?.unwrap_or_default();
-    if node.account.is_none() && outstanding(rows, "")?.is_empty() {
-        match BLOCKED.all(rows)?.is_empty() {
-            true => rows.delete(""),
-            false => rows.put("", &Node { obeyed: node.obeyed, ..Node::default() }),
+fn expire_radio(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
+    let node: NodeRow = txn.get("")?.unwrap_or_default();
+    if node.account.is_none() && list_deliveries(txn, "")?.is_empty() {
+        match BLOCKED_NODES.list(txn)?.is_empty() {
+            true => txn.delete(""),
+            false => txn.put(
+                "",
+                &NodeRow { command_packet_ids: node.command_packet_ids, ..NodeRow::default() },
+            ),
         }
     }
     Ok(())
 }
 
 /// The radio has answered to a packet: with an error, or with 0.
-pub(crate) fn answer(
-    rows: &mut Rows<'_>,
-    writer: Writer,
-    packet: u32,
+pub(crate) fn on_routing_status(
+    txn: &mut Transaction<'_>,
+    origin: PacketOrigin,
+    packet_id: u32,
     error: u32,
-) -> Result<(), Stop> {
-    let (sender, gateway, through) = match writer {
-        Writer::Web { number, through } => (format!("{number:08x}"), None, through),
-        Writer::Gateway(number) => (String::new(), Some(number), number),
+) -> Result<(), TxnError> {
+    let (sender_prefix, gateway, via_gateway) = match origin {
+        PacketOrigin::WebUser { number, via_gateway } => {
+            (format!("{number:08x}"), None, via_gateway)
+        }
+        PacketOrigin::Gateway(number) => (String::new(), Some(number), number),
     };
-    let all = outstanding(rows, &sender)?;
-    let is_it = |outstanding: &Outstanding| {
-        let mut contents = outstanding.offer.contents.iter();
-        contents.any(|it| it.packet == packet && it.is_sealed == gateway.is_none())
+    let deliveries = list_deliveries(txn, &sender_prefix)?;
+    let matches_packet = |delivery: &PendingDelivery| {
+        let mut contents = delivery.request.contents.iter();
+        contents.any(|content| {
+            content.packet_id == packet_id && content.is_encrypted == gateway.is_none()
+        })
     };
-    let Some((_, mut found)) = all.into_iter().find(|(_, outstanding)| is_it(outstanding)) else {
+    let Some((_, mut delivery)) =
+        deliveries.into_iter().find(|(_, delivery)| matches_packet(delivery))
+    else {
         return Ok(());
     };
     if error == 0 {
         // By whose word it is known.
-        found.taken_by = Some(through);
-        if found.aired_ms.is_none() && found.leg != Leg::Over {
+        delivery.last_gateway = Some(via_gateway);
+        if delivery.transmitted_at_ms.is_none() && delivery.phase != DeliveryPhase::Abandoned {
             // The radio was quicker than the gateway.
-            state(rows, &found, State::Transmitted, None);
+            notify_state(txn, &delivery, MessageState::Transmitted, None);
         }
-        if let Some(gateway) = gateway.filter(|_| found.offer.account != SERVICE) {
-            let (account, number) = (found.offer.account.clone(), found.offer.sender.number);
-            let partner = Partner { account, number, gateway, at_ms: rows.now()? };
-            let node: Node = rows.get("")?.unwrap_or_default();
-            rows.put("", &Node { partner: Some(partner), ..node });
+        if let Some(gateway) = gateway.filter(|_| delivery.request.account != SERVICE_ACCOUNT) {
+            let (account, number) =
+                (delivery.request.account.clone(), delivery.request.sender.number);
+            let partner = ReplyTarget { account, number, gateway, at_ms: txn.now()? };
+            let node: NodeRow = txn.get("")?.unwrap_or_default();
+            txn.put("", &NodeRow { reply_target: Some(partner), ..node });
         }
-        end(rows, &found);
-        state(rows, &found, State::Delivered, None);
+        remove_delivery(txn, &delivery);
+        notify_state(txn, &delivery, MessageState::Delivered, None);
         return Ok(());
     }
-    let is_current = found.offer.contents.get(found.packet).is_some_and(|it| it.packet == packet);
-    if found.leg == Leg::Over || !is_current {
+    let is_current = delivery
+        .request
+        .contents
+        .get(delivery.packet_index)
+        .is_some_and(|content| content.packet_id == packet_id);
+    if delivery.phase == DeliveryPhase::Abandoned || !is_current {
         return Ok(());
     }
-    found.taken_by = None;
+    delivery.last_gateway = None;
     // It was on the air, or the radio could not say so. A gateway that sends a text itself may have had no room for it.
-    let is_aired = gateway.is_none() || found.aired_ms.is_some();
-    if is_aired && found.aired_ms.replace(rows.now()?).is_none() {
-        state(rows, &found, State::Transmitted, None);
+    let was_transmitted = gateway.is_none() || delivery.transmitted_at_ms.is_some();
+    if was_transmitted && delivery.transmitted_at_ms.replace(txn.now()?).is_none() {
+        notify_state(txn, &delivery, MessageState::Transmitted, None);
     }
     // A radio takes an id once: what it could not read goes on under another.
-    if found.packet + 1 < found.offer.contents.len() {
-        (found.packet, found.times, found.leg) = (found.packet + 1, 0, Leg::Waits);
+    if delivery.packet_index + 1 < delivery.request.contents.len() {
+        (delivery.packet_index, delivery.attempts, delivery.phase) =
+            (delivery.packet_index + 1, 0, DeliveryPhase::Queued);
         // Also the gateway that has just transmitted it, and was not quick enough to say so.
-        withdraw(rows, &found, None);
-        found.gateways.clear();
-        let node: Node = rows.get("")?.unwrap_or_default();
-        ask_gateway(rows, &node, &mut found);
+        cancel_jobs(txn, &delivery, None);
+        delivery.assigned_gateways.clear();
+        let node: NodeRow = txn.get("")?.unwrap_or_default();
+        assign_next_gateway(txn, &node, &mut delivery);
         return Ok(());
     }
     let reason = match error {
-        PKI_UNKNOWN_KEY => Reason::KeyUnknown,
-        MAX_RETRANSMIT => Reason::NoAcknowledgement,
-        error if UNREADABLE.contains(&error) => Reason::NotReadable,
-        _ => Reason::Refused,
+        PKI_UNKNOWN_KEY => FailureReason::KeyUnknown,
+        MAX_RETRANSMIT => FailureReason::NoAcknowledgement,
+        error if DECRYPT_ERRORS.contains(&error) => FailureReason::NotReadable,
+        _ => FailureReason::Rejected,
     };
-    give_up(rows, found, reason);
+    abandon_delivery(txn, delivery, reason);
     Ok(())
 }
 
 /// The radio has written to a gateway that never says what became of texts: the last one has arrived there.
-pub(crate) fn reply(rows: &mut Rows<'_>, gateway: u32) -> Result<(), Stop> {
-    let all = outstanding(rows, "")?.into_iter().map(|(_, outstanding)| outstanding);
-    let is_from_there = |it: &Outstanding| {
-        it.taken_by == Some(gateway) && !it.offer.is_sealed() && it.offer.account != SERVICE
+pub(crate) fn apply_implicit_ack(txn: &mut Transaction<'_>, gateway: u32) -> Result<(), TxnError> {
+    let deliveries = list_deliveries(txn, "")?.into_iter().map(|(_, delivery)| delivery);
+    let is_plaintext_via_gateway = |delivery: &PendingDelivery| {
+        delivery.last_gateway == Some(gateway)
+            && !delivery.request.is_encrypted()
+            && delivery.request.account != SERVICE_ACCOUNT
     };
-    match all.filter(is_from_there).max_by_key(|it| it.aired_ms) {
-        Some(last) => answer(rows, Writer::Gateway(gateway), last.offer.contents[0].packet, 0),
+    match deliveries
+        .filter(is_plaintext_via_gateway)
+        .max_by_key(|delivery| delivery.transmitted_at_ms)
+    {
+        Some(last) => on_routing_status(
+            txn,
+            PacketOrigin::Gateway(gateway),
+            last.request.contents[0].packet_id,
+            0,
+        ),
         None => Ok(()),
     }
 }
 
-fn offer(rows: &mut Rows<'_>, offer: Offer) -> Result<(), Stop> {
-    let mut node: Node = rows.get("")?.unwrap_or_default();
-    let now = rows.now()?;
-    node.written.retain(|at| time_until(at + WINDOW.as_millis() as u64, now, WINDOW) > 0);
-    let waiting = outstanding(rows, "")?;
-    let way = offer.way();
-    let is_used = waiting.iter().any(|(_, outstanding)| outstanding.offer.way() == way);
-    let waiting = waiting.iter().filter(|(_, outstanding)| outstanding.leg != Leg::Over).count();
-    let is_answer = offer.account == SERVICE;
+fn on_delivery_request(
+    txn: &mut Transaction<'_>,
+    request: DeliveryRequest,
+) -> Result<(), TxnError> {
+    let mut node: NodeRow = txn.get("")?.unwrap_or_default();
+    let now = txn.now()?;
+    node.recent_sends_ms.retain(|at| {
+        time_until(at + RATE_LIMIT_WINDOW.as_millis() as u64, now, RATE_LIMIT_WINDOW) > 0
+    });
+    let pending = list_deliveries(txn, "")?;
+    let delivery_id = request.delivery_id();
+    let is_duplicate =
+        pending.iter().any(|(_, delivery)| delivery.request.delivery_id() == delivery_id);
+    let pending =
+        pending.iter().filter(|(_, delivery)| delivery.phase != DeliveryPhase::Abandoned).count();
+    let is_service_reply = request.account == SERVICE_ACCOUNT;
     let reason = match () {
-        () if node.user.is_none() => Some(Reason::UnknownNode),
-        () if refuses(rows, &offer)? => Some(Reason::Blocked),
-        () if node.written.len() >= WRITTEN_MAX && !is_answer => Some(Reason::NodeBusy),
-        () if waiting >= if is_answer { ANSWERS_MAX } else { OUTSTANDING_MAX } => {
-            Some(Reason::NodeFull)
+        () if node.user.is_none() => Some(FailureReason::UnknownNode),
+        () if is_sender_blocked(txn, &request)? => Some(FailureReason::Blocked),
+        () if node.recent_sends_ms.len() >= MAX_SENDS_PER_WINDOW && !is_service_reply => {
+            Some(FailureReason::NodeBusy)
         }
-        () if is_used => Some(Reason::PacketUsed),
-        () if !offer.is_sealed() && !node.heard.iter().any(|it| it.takes_texts) => {
-            Some(Reason::MustBeSealed)
+        () if pending
+            >= if is_service_reply {
+                MAX_PENDING_FOR_SERVICE_REPLY
+            } else {
+                MAX_PENDING_DELIVERIES
+            } =>
+        {
+            Some(FailureReason::NodeFull)
+        }
+        () if is_duplicate => Some(FailureReason::PacketUsed),
+        () if !request.is_encrypted()
+            && !node.heard_by.iter().any(|sighting| sighting.supports_text) =>
+        {
+            Some(FailureReason::EncryptionRequired)
         }
         () => None,
     };
-    let (packet, times, aired_ms, taken_by) = (0, 0, None, None);
-    let (leg, gateways) = (Leg::Waits, Vec::new());
-    let mut new = Outstanding { offer, packet, times, aired_ms, taken_by, leg, gateways };
+    let (packet_index, attempts, transmitted_at_ms, last_gateway) = (0, 0, None, None);
+    let (phase, assigned_gateways) = (DeliveryPhase::Queued, Vec::new());
+    let mut delivery = PendingDelivery {
+        request,
+        packet_index,
+        attempts,
+        transmitted_at_ms,
+        last_gateway,
+        phase,
+        assigned_gateways,
+    };
     if reason.is_some() {
-        state(rows, &new, State::Failed, reason);
+        notify_state(txn, &delivery, MessageState::Failed, reason);
         return Ok(());
     }
-    if !is_answer {
-        node.written.push(now);
+    if !is_service_reply {
+        node.recent_sends_ms.push(now);
     }
-    rows.put("", &node);
-    rows.later(format!("x/{way}"), TIME, &Told::Expired(way));
-    let told = messages::Told::Queued(
-        new.offer.message.clone(),
+    txn.put("", &node);
+    txn.set_timer(format!("x/{delivery_id}"), DELIVERY_TTL, &NodeMessage::Expired(delivery_id));
+    let message = messages::AccountMessage::Queued(
+        delivery.request.message_id.clone(),
         node.user.as_ref().and_then(|user| user.key),
     );
-    rows.post(&account(&new.offer.account), &told);
-    ask_gateway(rows, &node, &mut new);
-    if new.gateways.is_empty() {
-        tell(rows, &new, messages::Told::IsLate, true);
+    txn.send_to_entity(&account_entity(&delivery.request.account), &message);
+    assign_next_gateway(txn, &node, &mut delivery);
+    if delivery.assigned_gateways.is_empty() {
+        notify_account(txn, &delivery, messages::AccountMessage::DelayChanged, true);
     }
     Ok(())
 }
 
-fn transmitted(rows: &mut Rows<'_>, way: Way, gateway: u32, packet: u32) -> Result<(), Stop> {
-    let Some(mut found) = rows.get::<Outstanding>(format!("o/{way}"))? else { return Ok(()) };
-    let is_current = found.offer.contents.get(found.packet).is_some_and(|it| it.packet == packet);
-    if found.leg != Leg::Waits || !is_current {
+fn on_transmitted(
+    txn: &mut Transaction<'_>,
+    delivery_id: DeliveryId,
+    gateway: u32,
+    packet_id: u32,
+) -> Result<(), TxnError> {
+    let Some(mut delivery) = txn.get::<PendingDelivery>(format!("o/{delivery_id}"))? else {
+        return Ok(());
+    };
+    let is_current = delivery
+        .request
+        .contents
+        .get(delivery.packet_index)
+        .is_some_and(|content| content.packet_id == packet_id);
+    if delivery.phase != DeliveryPhase::Queued || !is_current {
         return Ok(());
     }
-    withdraw(rows, &found, Some(gateway));
-    found.gateways.clear();
-    (found.leg, found.times, found.taken_by) = (Leg::OnAir, found.times + 1, Some(gateway));
-    if found.aired_ms.replace(rows.now()?).is_none() {
-        state(rows, &found, State::Transmitted, None);
+    cancel_jobs(txn, &delivery, Some(gateway));
+    delivery.assigned_gateways.clear();
+    (delivery.phase, delivery.attempts, delivery.last_gateway) =
+        (DeliveryPhase::AwaitingAck, delivery.attempts + 1, Some(gateway));
+    if delivery.transmitted_at_ms.replace(txn.now()?).is_none() {
+        notify_state(txn, &delivery, MessageState::Transmitted, None);
     }
-    let answer = if found.offer.is_sealed() { ANSWER } else { ANSWER_TO_RADIO };
-    rows.later(format!("t/{way}"), answer, &Told::Due(way));
-    put(rows, &found);
+    let ack_timeout =
+        if delivery.request.is_encrypted() { ACK_TIMEOUT } else { PLAINTEXT_ACK_TIMEOUT };
+    txn.set_timer(format!("t/{delivery_id}"), ack_timeout, &NodeMessage::Timeout(delivery_id));
+    store_delivery(txn, &delivery);
     Ok(())
 }
 
-fn due(rows: &mut Rows<'_>, way: Way) -> Result<(), Stop> {
-    let Some(mut found) = rows.get::<Outstanding>(format!("o/{way}"))? else { return Ok(()) };
-    let node: Node = rows.get("")?.unwrap_or_default();
-    let now = rows.now()?;
-    let aired = found.aired_ms.map(|at_ms| Duration::from_millis(now.saturating_sub(at_ms)));
-    match found.leg {
+fn on_timeout(txn: &mut Transaction<'_>, delivery_id: DeliveryId) -> Result<(), TxnError> {
+    let Some(mut delivery) = txn.get::<PendingDelivery>(format!("o/{delivery_id}"))? else {
+        return Ok(());
+    };
+    let node: NodeRow = txn.get("")?.unwrap_or_default();
+    let now = txn.now()?;
+    let since_transmit =
+        delivery.transmitted_at_ms.map(|at_ms| Duration::from_millis(now.saturating_sub(at_ms)));
+    match delivery.phase {
         // Nobody is there to repeat it.
-        Leg::Waits if aired.is_some_and(|aired| aired >= REPEAT) => {
-            give_up(rows, found, Reason::NoAcknowledgement);
+        DeliveryPhase::Queued
+            if since_transmit
+                .is_some_and(|since_transmit| since_transmit >= RETRANSMIT_TIMEOUT) =>
+        {
+            abandon_delivery(txn, delivery, FailureReason::NoAcknowledgement);
         }
-        Leg::Waits => {
-            let before = found.gateways.len();
-            ask_gateway(rows, &node, &mut found);
-            if aired.is_none() && before <= 1 {
-                tell(rows, &found, messages::Told::IsLate, true);
+        DeliveryPhase::Queued => {
+            let assigned_before = delivery.assigned_gateways.len();
+            assign_next_gateway(txn, &node, &mut delivery);
+            if since_transmit.is_none() && assigned_before <= 1 {
+                notify_account(txn, &delivery, messages::AccountMessage::DelayChanged, true);
             }
             // All were asked, and whichever comes back has it. One may have had no room.
-            if found.gateways.len() == before {
-                for gateway in found.gateways.clone() {
-                    hand_over(rows, gateway, &found);
+            if delivery.assigned_gateways.len() == assigned_before {
+                for gateway in delivery.assigned_gateways.clone() {
+                    send_job(txn, gateway, &delivery);
                 }
-                let rest = aired.map_or(ROUND, |aired| REPEAT - aired);
-                rows.later(format!("t/{way}"), rest, &Told::Due(way));
+                let delay = since_transmit.map_or(REASSIGN_INTERVAL, |since_transmit| {
+                    RETRANSMIT_TIMEOUT - since_transmit
+                });
+                txn.set_timer(
+                    format!("t/{delivery_id}"),
+                    delay,
+                    &NodeMessage::Timeout(delivery_id),
+                );
             }
         }
-        Leg::OnAir if found.times < TIMES && found.offer.is_sealed() => {
-            found.leg = Leg::Waits;
-            ask_gateway(rows, &node, &mut found);
+        DeliveryPhase::AwaitingAck
+            if delivery.attempts < MAX_ATTEMPTS && delivery.request.is_encrypted() =>
+        {
+            delivery.phase = DeliveryPhase::Queued;
+            assign_next_gateway(txn, &node, &mut delivery);
         }
-        Leg::OnAir => give_up(rows, found, Reason::NoAcknowledgement),
-        Leg::Over => {}
+        DeliveryPhase::AwaitingAck => {
+            abandon_delivery(txn, delivery, FailureReason::NoAcknowledgement)
+        }
+        DeliveryPhase::Abandoned => {}
     }
     Ok(())
 }
 
-fn expired(rows: &mut Rows<'_>, way: Way) -> Result<(), Stop> {
-    let Some(found) = rows.get::<Outstanding>(format!("o/{way}"))? else { return Ok(()) };
-    let reason = match found.aired_ms {
-        Some(_) => Reason::NoAcknowledgement,
-        None => Reason::NoGateway,
+fn on_expired(txn: &mut Transaction<'_>, delivery_id: DeliveryId) -> Result<(), TxnError> {
+    let Some(delivery) = txn.get::<PendingDelivery>(format!("o/{delivery_id}"))? else {
+        return Ok(());
     };
-    if found.leg != Leg::Over {
-        state(rows, &found, State::Failed, Some(reason));
+    let reason = match delivery.transmitted_at_ms {
+        Some(_) => FailureReason::NoAcknowledgement,
+        None => FailureReason::NoGateway,
+    };
+    if delivery.phase != DeliveryPhase::Abandoned {
+        notify_state(txn, &delivery, MessageState::Failed, Some(reason));
     }
-    end(rows, &found);
+    remove_delivery(txn, &delivery);
     Ok(())
 }
 
 /// The sender is told that it failed. An answer still counts as long as the message is remembered.
-pub(super) fn give_up(rows: &mut Rows<'_>, mut outstanding: Outstanding, reason: Reason) {
-    withdraw(rows, &outstanding, None);
-    outstanding.gateways.clear();
-    outstanding.leg = Leg::Over;
-    rows.never(format!("t/{}", outstanding.offer.way()));
-    state(rows, &outstanding, State::Failed, Some(reason));
-    put(rows, &outstanding);
+pub(super) fn abandon_delivery(
+    txn: &mut Transaction<'_>,
+    mut delivery: PendingDelivery,
+    reason: FailureReason,
+) {
+    cancel_jobs(txn, &delivery, None);
+    delivery.assigned_gateways.clear();
+    delivery.phase = DeliveryPhase::Abandoned;
+    txn.cancel_timer(format!("t/{}", delivery.request.delivery_id()));
+    notify_state(txn, &delivery, MessageState::Failed, Some(reason));
+    store_delivery(txn, &delivery);
 }
 
-fn end(rows: &mut Rows<'_>, outstanding: &Outstanding) {
-    withdraw(rows, outstanding, None);
-    let way = outstanding.offer.way();
-    rows.delete(format!("o/{way}"));
-    rows.never(format!("t/{way}"));
-    rows.never(format!("x/{way}"));
+fn remove_delivery(txn: &mut Transaction<'_>, delivery: &PendingDelivery) {
+    cancel_jobs(txn, delivery, None);
+    let delivery_id = delivery.request.delivery_id();
+    txn.delete(format!("o/{delivery_id}"));
+    txn.cancel_timer(format!("t/{delivery_id}"));
+    txn.cancel_timer(format!("x/{delivery_id}"));
 }
 
 /// Has no gateway transmit it any more; `but` this one, which has.
-fn withdraw(rows: &mut Rows<'_>, outstanding: &Outstanding, but: Option<u32>) {
-    for gateway in outstanding.gateways.iter().filter(|gateway| Some(**gateway) != but) {
-        let told = gateways::Told::Withdraw(outstanding.offer.way());
-        rows.post(&gateways::gateway(*gateway), &told);
+fn cancel_jobs(txn: &mut Transaction<'_>, delivery: &PendingDelivery, except: Option<u32>) {
+    for gateway in delivery.assigned_gateways.iter().filter(|gateway| Some(**gateway) != except) {
+        let message = gateways::GatewayMessage::Cancel(delivery.request.delivery_id());
+        txn.send_to_entity(&gateways::gateway_entity(*gateway), &message);
     }
 }
 
-pub(super) fn put(rows: &mut Rows<'_>, outstanding: &Outstanding) {
-    rows.put(format!("o/{}", outstanding.offer.way()), outstanding);
+pub(super) fn store_delivery(txn: &mut Transaction<'_>, delivery: &PendingDelivery) {
+    txn.put(format!("o/{}", delivery.request.delivery_id()), delivery);
 }
 
 /// What is on its way to the radio, of senders whose number begins so.
-pub(super) fn outstanding(
-    rows: &mut Rows<'_>,
-    sender: &str,
-) -> Result<Vec<(bytes::Bytes, Outstanding)>, Stop> {
+pub(super) fn list_deliveries(
+    txn: &mut Transaction<'_>,
+    sender_prefix: &str,
+) -> Result<Vec<(bytes::Bytes, PendingDelivery)>, TxnError> {
     // '~' follows all digits.
-    rows.scan(format!("o/{sender}"), format!("o/{sender}~"), usize::MAX)
+    txn.scan(format!("o/{sender_prefix}"), format!("o/{sender_prefix}~"), usize::MAX)
 }
 
-fn state(rows: &mut Rows<'_>, outstanding: &Outstanding, state: State, reason: Option<Reason>) {
-    let Offer { account: name, message, .. } = &outstanding.offer;
-    rows.post(
-        &account(name),
-        &messages::Told::Is(message.clone(), state, reason, outstanding.taken_by),
+fn notify_state(
+    txn: &mut Transaction<'_>,
+    delivery: &PendingDelivery,
+    state: MessageState,
+    reason: Option<FailureReason>,
+) {
+    let DeliveryRequest { account: name, message_id, .. } = &delivery.request;
+    txn.send_to_entity(
+        &account_entity(name),
+        &messages::AccountMessage::StateChanged(
+            message_id.clone(),
+            state,
+            reason,
+            delivery.last_gateway,
+        ),
     );
 }
 
-fn tell(
-    rows: &mut Rows<'_>,
-    outstanding: &Outstanding,
-    told: fn(String, bool) -> messages::Told,
-    is_it: bool,
+fn notify_account(
+    txn: &mut Transaction<'_>,
+    delivery: &PendingDelivery,
+    make_message: fn(String, bool) -> messages::AccountMessage,
+    value: bool,
 ) {
-    let Offer { account: name, message, .. } = &outstanding.offer;
-    rows.post(&account(name), &told(message.clone(), is_it));
+    let DeliveryRequest { account: name, message_id, .. } = &delivery.request;
+    txn.send_to_entity(&account_entity(name), &make_message(message_id.clone(), value));
 }
 
 /// Nodes, which are told what is for them.
-pub(crate) struct Nodes;
+pub(crate) struct NodeHandler;
 
-impl Domain for Nodes {
+impl EntityHandler for NodeHandler {
     fn kind(&self) -> EntityKind {
-        NODE
+        NODE_KIND
     }
 
-    fn receive(&self, rows: &mut Rows<'_>, message: &Message) -> Result<(), Failure> {
-        match message.read()? {
-            Told::Offer(offered) => offer(rows, offered)?,
-            Told::Transmitted(way, gateway, packet) => transmitted(rows, way, gateway, packet)?,
-            Told::Due(way) => due(rows, way)?,
-            Told::Expired(way) => expired(rows, way)?,
-            Told::Silent => silent(rows)?,
-            Told::Left => {
-                let node: Node = rows.get("")?.unwrap_or_default();
-                rows.put("", &Node { account: Some(GONE.to_owned()), ..node });
+    fn on_message(
+        &self,
+        txn: &mut Transaction<'_>,
+        message: &EntityMessage,
+    ) -> Result<(), HandlerError> {
+        match message.decode()? {
+            NodeMessage::Deliver(request) => on_delivery_request(txn, request)?,
+            NodeMessage::Transmitted(delivery_id, gateway, packet_id) => {
+                on_transmitted(txn, delivery_id, gateway, packet_id)?
+            }
+            NodeMessage::Timeout(delivery_id) => on_timeout(txn, delivery_id)?,
+            NodeMessage::Expired(delivery_id) => on_expired(txn, delivery_id)?,
+            NodeMessage::ExpireRadio => expire_radio(txn)?,
+            NodeMessage::AccountDeleted => {
+                let node: NodeRow = txn.get("")?.unwrap_or_default();
+                txn.put("", &NodeRow { account: Some(DELETED_ACCOUNT.to_owned()), ..node });
             }
         }
         Ok(())

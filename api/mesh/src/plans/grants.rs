@@ -3,295 +3,331 @@
 //! Whoever pays for the plan that they have has it for longer, and the first month's worth of messages at once, beside what
 //! is left. Another plan begins at once; the one before rests meanwhile, and goes on as it was.
 
-use heliograph_contracts::entities::{Rows, Stop};
+use heliograph_contracts::entities::{Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
-use super::{Granted, MONTH, Spent, members, rules::month};
-use crate::{accounts::rows::Account, messages::Told};
+use super::{BILLING_MONTH, PlanGrant, QuotaUsage, members, rules::current_usage};
+use crate::{accounts::rows::AccountRow, messages::AccountMessage};
 
 /// The timer that rings when the account's plan is over and another one rests.
-pub(crate) const PLAN: &str = "plan";
+pub(crate) const PLAN_EXPIRY_TIMER: &str = "plan";
 
 /// A plan that another one has taken the place of.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Resting {
+pub(crate) struct SuspendedGrant {
     /// As it was then.
-    pub(crate) granted: Granted,
+    pub(crate) grant: PlanGrant,
     /// What was spent of it.
-    pub(super) spent: Spent,
+    pub(super) usage: QuotaUsage,
     /// Since when it rests, in milliseconds since the Unix epoch.
-    since_ms: u64,
+    suspended_at_ms: u64,
 }
 
-impl Resting {
+impl SuspendedGrant {
     /// How much of it is left, in milliseconds.
-    pub(crate) fn left_ms(&self) -> u64 {
-        self.granted.time_ms.1.saturating_sub(self.since_ms)
+    pub(crate) fn remaining_ms(&self) -> u64 {
+        self.grant.period_ms.1.saturating_sub(self.suspended_at_ms)
     }
 
     /// The same plan and month, later.
-    fn go_on(self, now_ms: u64) -> (Granted, Spent) {
-        let Self { granted: Granted { plan, time_ms: (from, until) }, spent, since_ms } = self;
-        let rested = now_ms.saturating_sub(since_ms);
-        let granted = Granted { plan, time_ms: (from + rested, until + rested) };
-        (granted, Spent { rested_ms: spent.rested_ms + rested, ..spent })
+    fn resume(self, now_ms: u64) -> (PlanGrant, QuotaUsage) {
+        let Self { grant: PlanGrant { plan, period_ms: (from, until) }, usage, suspended_at_ms } =
+            self;
+        let suspended_ms = now_ms.saturating_sub(suspended_at_ms);
+        let grant = PlanGrant { plan, period_ms: (from + suspended_ms, until + suspended_ms) };
+        (grant, QuotaUsage { suspended_ms: usage.suspended_ms + suspended_ms, ..usage })
     }
 }
 
 /// Months of a plan that an order has paid for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Paid {
+pub(crate) struct PaidPeriod {
     /// The order's id.
-    order: String,
+    order_id: String,
     plan: String,
     /// From when until when, in milliseconds since the plan began.
-    time_ms: (u64, u64),
+    period_ms: (u64, u64),
 }
 
 /// Gives an account a plan for so many months.
-pub(crate) fn grant(rows: &mut Rows<'_>, plan: &str, months: u32) -> Result<Granted, Stop> {
-    let mut account: Account = rows.get("")?.unwrap_or_default();
-    let now = rows.now()?;
-    let spent = month(&account, now);
-    let own = account.granted.take().filter(|own| own.counts(now));
-    let is_renewed = own.as_ref().is_some_and(|own| own.plan == plan);
-    let known = if is_renewed {
-        own.map(|own| (own, spent))
+pub(crate) fn grant_plan(
+    txn: &mut Transaction<'_>,
+    plan: &str,
+    months: u32,
+) -> Result<PlanGrant, TxnError> {
+    let mut account: AccountRow = txn.get("")?.unwrap_or_default();
+    let now = txn.now()?;
+    let usage = current_usage(&account, now);
+    let current = account.grant.take().filter(|current| current.is_active(now));
+    let is_renewal = current.as_ref().is_some_and(|current| current.plan == plan);
+    let existing = if is_renewal {
+        current.map(|current| (current, usage))
     } else {
-        account.resting.extend(own.map(|granted| Resting { granted, spent, since_ms: now }));
-        let at = account.resting.iter().position(|resting| resting.granted.plan == plan);
-        at.map(|at| account.resting.remove(at).go_on(now))
+        account.suspended_grants.extend(current.map(|grant| SuspendedGrant {
+            grant,
+            usage,
+            suspended_at_ms: now,
+        }));
+        let index =
+            account.suspended_grants.iter().position(|suspended| suspended.grant.plan == plan);
+        index.map(|index| account.suspended_grants.remove(index).resume(now))
     };
-    let (mut granted, spent) = match known {
-        Some((granted, spent)) => (granted, Spent { more: spent.more + 1, ..spent }),
+    let (mut grant, usage) = match existing {
+        Some((grant, usage)) => {
+            (grant, QuotaUsage { extra_months: usage.extra_months + 1, ..usage })
+        }
         None => {
             // A plan bought during an unconfirmed clock jump must not shrink when it is confirmed.
-            let granted = Granted { plan: plan.to_owned(), time_ms: (now, rows.latest_date()?) };
-            (granted, Spent { since_ms: now, ..Spent::default() })
+            let grant = PlanGrant { plan: plan.to_owned(), period_ms: (now, txn.latest_date()?) };
+            (grant, QuotaUsage { period_start_ms: now, ..QuotaUsage::default() })
         }
     };
-    let (from, until) = granted.time_ms;
+    let (from, until) = grant.period_ms;
     // What is over nobody takes back.
-    account.paid.retain(|it| it.plan != plan || (now + 1..=until).contains(&(from + it.time_ms.1)));
-    granted.time_ms.1 += time_ms(months);
-    members::follow(rows, is_renewed.then_some(&granted))?;
-    (account.granted, account.spent) = (Some(granted.clone()), spent);
-    put(rows, account, now)?;
-    Ok(granted)
+    account.paid_periods.retain(|entry| {
+        entry.plan != plan || (now + 1..=until).contains(&(from + entry.period_ms.1))
+    });
+    grant.period_ms.1 += months_to_ms(months);
+    members::propagate_grant(txn, is_renewal.then_some(&grant))?;
+    (account.grant, account.usage) = (Some(grant.clone()), usage);
+    store_account(txn, account, now)?;
+    Ok(grant)
 }
 
 /// The same for an order that was paid.
-pub(crate) fn pay(
-    rows: &mut Rows<'_>,
-    order: &str,
+pub(crate) fn apply_payment(
+    txn: &mut Transaction<'_>,
+    order_id: &str,
     (plan, months): (&str, u32),
-) -> Result<(), Stop> {
-    let Granted { plan, time_ms: (from, until) } = grant(rows, plan, months)?;
-    let mut account: Account = rows.get("")?.unwrap_or_default();
-    let time_ms = (until - from - time_ms(months), until - from);
-    account.paid.push(Paid { order: order.to_owned(), plan, time_ms });
-    rows.put("", &account);
+) -> Result<(), TxnError> {
+    let PlanGrant { plan, period_ms: (from, until) } = grant_plan(txn, plan, months)?;
+    let mut account: AccountRow = txn.get("")?.unwrap_or_default();
+    let period_ms = (until - from - months_to_ms(months), until - from);
+    account.paid_periods.push(PaidPeriod { order_id: order_id.to_owned(), plan, period_ms });
+    txn.put("", &account);
     Ok(())
 }
 
 /// Takes back what is left of the months of an order that was not paid after all.
-pub(crate) fn revoke(rows: &mut Rows<'_>, order: &str) -> Result<(), Stop> {
-    let mut account: Account = rows.get("")?.unwrap_or_default();
-    let now = rows.now()?;
-    let Some(at) = account.paid.iter().position(|paid| paid.order == order) else { return Ok(()) };
-    let Paid { plan, time_ms: (from, until), .. } = account.paid.remove(at);
-    let later = account.paid.iter_mut().filter(|it| it.plan == plan && it.time_ms.0 >= until);
-    let shorten = |granted: &mut Granted, spent: &mut Spent, now: u64| {
-        let left = until.saturating_sub(from.max(now.saturating_sub(granted.time_ms.0)));
-        granted.time_ms.1 = granted.time_ms.1.saturating_sub(left);
-        spent.more = spent.more.saturating_sub(u32::from(left > 0));
-        later.for_each(|it| it.time_ms = (it.time_ms.0 - left, it.time_ms.1 - left));
+pub(crate) fn reverse_payment(txn: &mut Transaction<'_>, order_id: &str) -> Result<(), TxnError> {
+    let mut account: AccountRow = txn.get("")?.unwrap_or_default();
+    let now = txn.now()?;
+    let Some(index) = account.paid_periods.iter().position(|paid| paid.order_id == order_id) else {
+        return Ok(());
     };
-    if let Some(own) = account.granted.as_mut().filter(|own| own.plan == plan) {
-        shorten(own, &mut account.spent, now);
-        members::follow(rows, Some(&*own).filter(|own| own.counts(now)))?;
-    } else if let Some(it) = account.resting.iter_mut().find(|it| it.granted.plan == plan) {
-        shorten(&mut it.granted, &mut it.spent, it.since_ms);
-        account.resting.retain(|it| it.left_ms() > 0);
+    let PaidPeriod { plan, period_ms: (from, until), .. } = account.paid_periods.remove(index);
+    let later_periods = account
+        .paid_periods
+        .iter_mut()
+        .filter(|entry| entry.plan == plan && entry.period_ms.0 >= until);
+    let shorten = |grant: &mut PlanGrant, usage: &mut QuotaUsage, now: u64| {
+        let remaining_ms = until.saturating_sub(from.max(now.saturating_sub(grant.period_ms.0)));
+        grant.period_ms.1 = grant.period_ms.1.saturating_sub(remaining_ms);
+        usage.extra_months = usage.extra_months.saturating_sub(u32::from(remaining_ms > 0));
+        later_periods.for_each(|entry| {
+            entry.period_ms = (entry.period_ms.0 - remaining_ms, entry.period_ms.1 - remaining_ms)
+        });
+    };
+    if let Some(current) = account.grant.as_mut().filter(|current| current.plan == plan) {
+        shorten(current, &mut account.usage, now);
+        members::propagate_grant(txn, Some(&*current).filter(|current| current.is_active(now)))?;
+    } else if let Some(entry) =
+        account.suspended_grants.iter_mut().find(|entry| entry.grant.plan == plan)
+    {
+        shorten(&mut entry.grant, &mut entry.usage, entry.suspended_at_ms);
+        account.suspended_grants.retain(|entry| entry.remaining_ms() > 0);
     }
-    put(rows, account, now)
+    store_account(txn, account, now)
 }
 
 /// A plan may be over.
-pub(crate) fn go_on(rows: &mut Rows<'_>) -> Result<(), Stop> {
-    let account: Account = rows.get("")?.unwrap_or_default();
-    let now = rows.now()?;
-    put(rows, account, now)
+pub(crate) fn resume_if_expired(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
+    let account: AccountRow = txn.get("")?.unwrap_or_default();
+    let now = txn.now()?;
+    store_account(txn, account, now)
 }
 
 /// Keeps the account. Where its plan is over the last one goes on that rests.
-fn put(rows: &mut Rows<'_>, mut account: Account, now_ms: u64) -> Result<(), Stop> {
-    if !account.granted.as_ref().is_some_and(|own| own.counts(now_ms))
-        && let Some(resting) = account.resting.pop()
+fn store_account(
+    txn: &mut Transaction<'_>,
+    mut account: AccountRow,
+    now_ms: u64,
+) -> Result<(), TxnError> {
+    if !account.grant.as_ref().is_some_and(|current| current.is_active(now_ms))
+        && let Some(suspended) = account.suspended_grants.pop()
     {
-        let (granted, spent) = resting.go_on(now_ms);
-        (account.granted, account.spent) = (Some(granted), spent);
+        let (grant, usage) = suspended.resume(now_ms);
+        (account.grant, account.usage) = (Some(grant), usage);
         // They had a part in the one that is over.
-        members::follow(rows, None)?;
+        members::propagate_grant(txn, None)?;
     }
-    if let Some(own) = account.granted.as_ref().filter(|_| !account.resting.is_empty()) {
-        let left = std::time::Duration::from_millis(own.time_ms.1.saturating_sub(now_ms));
-        rows.later(PLAN, left, &Told::GoOn);
+    if let Some(current) = account.grant.as_ref().filter(|_| !account.suspended_grants.is_empty()) {
+        let remaining =
+            std::time::Duration::from_millis(current.period_ms.1.saturating_sub(now_ms));
+        txn.set_timer(PLAN_EXPIRY_TIMER, remaining, &AccountMessage::ResumePlan);
     }
-    rows.put("", &account);
+    txn.put("", &account);
     Ok(())
 }
 
-fn time_ms(months: u32) -> u64 {
-    MONTH.as_millis() as u64 * u64::from(months)
+fn months_to_ms(months: u32) -> u64 {
+    BILLING_MONTH.as_millis() as u64 * u64::from(months)
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
-    use heliograph_contracts::entities::{ClockOffsets, OnMap};
+    use heliograph_contracts::entities::{ClockOffsets, TestEntity};
 
     use super::*;
-    use crate::{accounts::rows::account, world_test::World};
+    use crate::{accounts::rows::account_entity, world_test::TestWorld};
 
     const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
     /// Alice, who has a plan for a month.
-    struct Alice(World);
+    struct Fixture(TestWorld);
 
-    impl Alice {
+    impl Fixture {
         fn new() -> Self {
-            let mut alice = Self(World::default());
-            alice.takes("wanderer", 1);
+            let mut alice = Self(TestWorld::default());
+            alice.buy("wanderer", 1);
             alice
         }
 
-        fn takes(&mut self, plan: &str, months: u32) {
-            self.pays(plan, plan, months);
+        fn buy(&mut self, plan: &str, months: u32) {
+            self.pay_order(plan, plan, months);
         }
 
-        fn pays(&mut self, order: &str, plan: &str, months: u32) {
-            self.0.change(&account("alice"), |rows| pay(rows, order, (plan, months))).unwrap();
+        fn pay_order(&mut self, order_id: &str, plan: &str, months: u32) {
+            self.0
+                .transact(&account_entity("alice"), |txn| {
+                    apply_payment(txn, order_id, (plan, months))
+                })
+                .unwrap();
         }
 
         /// The money for an order does not come after all.
-        fn loses(&mut self, order: &str) -> Option<(String, u64, u32)> {
-            self.0.change(&account("alice"), |rows| revoke(rows, order)).unwrap();
-            self.has()
+        fn reverse_order(&mut self, order_id: &str) -> Option<(String, u64, u32)> {
+            self.0
+                .transact(&account_entity("alice"), |txn| reverse_payment(txn, order_id))
+                .unwrap();
+            self.current_status()
         }
 
         /// Her plan, how many days it lasts, and how many messages are left of fifty a month.
-        fn has(&mut self) -> Option<(String, u64, u32)> {
-            let read = |rows: &mut Rows<'_>| -> Result<_, Stop> {
-                let account: Account = rows.get("")?.unwrap_or_default();
-                let now = rows.now()?;
-                let Some(granted) = account.granted(now) else { return Ok(None) };
-                let days = (granted.time_ms.1 - now) / DAY.as_millis() as u64;
-                let spent = month(&account, now);
-                Ok(Some((granted.plan.clone(), days, spent.of(50) - spent.messages)))
+        fn current_status(&mut self) -> Option<(String, u64, u32)> {
+            let read = |txn: &mut Transaction<'_>| -> Result<_, TxnError> {
+                let account: AccountRow = txn.get("")?.unwrap_or_default();
+                let now = txn.now()?;
+                let Some(grant) = account.grant(now) else { return Ok(None) };
+                let days = (grant.period_ms.1 - now) / DAY.as_millis() as u64;
+                let usage = current_usage(&account, now);
+                Ok(Some((grant.plan.clone(), days, usage.scaled_limit(50) - usage.sent)))
             };
-            self.0.change(&account("alice"), read).unwrap()
+            self.0.transact(&account_entity("alice"), read).unwrap()
         }
 
-        fn writes(&mut self, messages: u32) {
-            let write = |rows: &mut Rows<'_>| -> Result<(), Stop> {
-                let mut account: Account = rows.get("")?.unwrap_or_default();
-                account.spent = month(&account, rows.now()?);
-                account.spent.messages += messages;
-                rows.put("", &account);
+        fn use_messages(&mut self, messages: u32) {
+            let consume = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+                let mut account: AccountRow = txn.get("")?.unwrap_or_default();
+                account.usage = current_usage(&account, txn.now()?);
+                account.usage.sent += messages;
+                txn.put("", &account);
                 Ok(())
             };
-            self.0.change(&account("alice"), write).unwrap();
+            self.0.transact(&account_entity("alice"), consume).unwrap();
         }
     }
 
-    fn has(plan: &str, days: u64, messages: u32) -> Option<(String, u64, u32)> {
+    fn status(plan: &str, days: u64, messages: u32) -> Option<(String, u64, u32)> {
         Some((plan.to_owned(), days, messages))
     }
 
     #[test]
-    fn who_has_spent_the_month_and_pays_again_writes_on() {
-        let mut alice = Alice::new();
-        alice.writes(50);
-        alice.0.pass(10 * DAY);
-        assert_eq!(alice.has(), has("wanderer", 20, 0));
-        alice.takes("wanderer", 2);
-        assert_eq!(alice.has(), has("wanderer", 80, 50));
+    fn renewal_adds_quota_immediately() {
+        let mut alice = Fixture::new();
+        alice.use_messages(50);
+        alice.0.advance(10 * DAY);
+        assert_eq!(alice.current_status(), status("wanderer", 20, 0));
+        alice.buy("wanderer", 2);
+        assert_eq!(alice.current_status(), status("wanderer", 80, 50));
         // Each month that was paid for is there once.
-        alice.writes(50);
-        alice.0.pass(49 * DAY);
-        assert_eq!(alice.has(), has("wanderer", 31, 0));
-        alice.0.pass(DAY);
-        assert_eq!(alice.has(), has("wanderer", 30, 50));
-        alice.0.pass(30 * DAY);
-        assert_eq!(alice.has(), None);
+        alice.use_messages(50);
+        alice.0.advance(49 * DAY);
+        assert_eq!(alice.current_status(), status("wanderer", 31, 0));
+        alice.0.advance(DAY);
+        assert_eq!(alice.current_status(), status("wanderer", 30, 50));
+        alice.0.advance(30 * DAY);
+        assert_eq!(alice.current_status(), None);
     }
 
     #[test]
-    fn another_plan_has_the_one_before_go_on_later() {
-        let mut alice = Alice::new();
-        alice.0.pass(10 * DAY);
-        alice.writes(20);
-        alice.takes("guardian", 1);
-        assert_eq!(alice.has(), has("guardian", 30, 50));
-        alice.0.pass(30 * DAY);
-        assert_eq!(alice.has(), has("wanderer", 20, 30));
+    fn switching_plans_suspends_and_resumes_previous_plan() {
+        let mut alice = Fixture::new();
+        alice.0.advance(10 * DAY);
+        alice.use_messages(20);
+        alice.buy("guardian", 1);
+        assert_eq!(alice.current_status(), status("guardian", 30, 50));
+        alice.0.advance(30 * DAY);
+        assert_eq!(alice.current_status(), status("wanderer", 20, 30));
         // Also where somebody pays for it before its time.
-        alice.takes("guardian", 1);
-        alice.takes("wanderer", 1);
-        assert_eq!(alice.has(), has("wanderer", 50, 80));
-        alice.0.pass(50 * DAY);
-        assert_eq!(alice.has(), has("guardian", 30, 50));
+        alice.buy("guardian", 1);
+        alice.buy("wanderer", 1);
+        assert_eq!(alice.current_status(), status("wanderer", 50, 80));
+        alice.0.advance(50 * DAY);
+        assert_eq!(alice.current_status(), status("guardian", 30, 50));
     }
 
     #[test]
-    fn what_was_not_paid_after_all_ends_now() {
-        let mut alice = Alice::new();
-        alice.takes("wanderer", 1);
-        alice.takes("guardian", 1);
-        alice.0.pass(DAY);
-        assert_eq!(alice.loses("wanderer"), has("guardian", 29, 50));
+    fn reversed_payment_removes_its_time_immediately() {
+        let mut alice = Fixture::new();
+        alice.buy("wanderer", 1);
+        alice.buy("guardian", 1);
+        alice.0.advance(DAY);
+        assert_eq!(alice.reverse_order("wanderer"), status("guardian", 29, 50));
         assert_eq!(
-            alice.loses("guardian").map(|(plan, days, _)| (plan, days)),
+            alice.reverse_order("guardian").map(|(plan, days, _)| (plan, days)),
             Some(("wanderer".into(), 30))
         );
-        assert_eq!(alice.loses("wanderer"), None);
+        assert_eq!(alice.reverse_order("wanderer"), None);
     }
 
     #[test]
-    fn an_old_order_takes_back_nothing_that_was_paid_later() {
-        let mut alice = Alice::new();
-        alice.pays("second", "wanderer", 1);
-        alice.pays("third", "wanderer", 1);
-        alice.0.pass(40 * DAY);
-        let mut left_without = |order| alice.loses(order).map(|(_, days, _)| days);
-        assert_eq!(left_without("wanderer"), Some(50), "it was over");
-        assert_eq!(left_without("second"), Some(30), "the rest of it");
-        assert_eq!(left_without("second"), Some(30), "once");
-        assert_eq!(left_without("third"), None);
+    fn reversing_old_order_keeps_later_payments() {
+        let mut alice = Fixture::new();
+        alice.pay_order("second", "wanderer", 1);
+        alice.pay_order("third", "wanderer", 1);
+        alice.0.advance(40 * DAY);
+        let mut days_after_reversal =
+            |order_id| alice.reverse_order(order_id).map(|(_, days, _)| days);
+        assert_eq!(days_after_reversal("wanderer"), Some(50), "it was over");
+        assert_eq!(days_after_reversal("second"), Some(30), "the rest of it");
+        assert_eq!(days_after_reversal("second"), Some(30), "once");
+        assert_eq!(days_after_reversal("third"), None);
         // Nor of a plan that began anew.
-        alice.takes("wanderer", 3);
-        alice.0.pass(100 * DAY);
-        alice.0.change(&account("alice"), |rows| grant(rows, "wanderer", 1)).unwrap();
-        assert_eq!(alice.loses("wanderer").map(|(_, days, _)| days), Some(30));
+        alice.buy("wanderer", 3);
+        alice.0.advance(100 * DAY);
+        alice.0.transact(&account_entity("alice"), |txn| grant_plan(txn, "wanderer", 1)).unwrap();
+        assert_eq!(alice.reverse_order("wanderer").map(|(_, days, _)| days), Some(30));
     }
 
     #[test]
-    fn plan_keeps_its_paid_time_across_a_clock_jump() {
+    fn plan_keeps_paid_time_across_clock_jump() {
         let year_ms = 365 * DAY.as_millis() as i64;
-        let is_active = |entity: &mut OnMap| {
-            let read = |rows: &mut Rows<'_>| -> Result<_, Stop> {
-                let account: Account = rows.get("")?.unwrap_or_default();
-                Ok(account.granted(rows.now()?).is_some())
+        let is_active = |entity: &mut TestEntity| {
+            let read = |txn: &mut Transaction<'_>| -> Result<_, TxnError> {
+                let account: AccountRow = txn.get("")?.unwrap_or_default();
+                Ok(account.grant(txn.now()?).is_some())
             };
-            entity.change(read).unwrap().0
+            entity.transact(read).unwrap().0
         };
-        let (mut before, mut during) = (OnMap::new(account("a")), OnMap::new(account("b")));
-        before.change(|rows| grant(rows, "wanderer", 1)).unwrap();
-        let held = ClockOffsets { confirmed_ms: 0, jump_ms: year_ms };
-        (before.offsets, during.offsets) = (held, held);
-        during.change(|rows| grant(rows, "wanderer", 1)).unwrap();
+        let (mut before, mut during) =
+            (TestEntity::new(account_entity("a")), TestEntity::new(account_entity("b")));
+        before.transact(|txn| grant_plan(txn, "wanderer", 1)).unwrap();
+        let unconfirmed = ClockOffsets { confirmed_ms: 0, jump_ms: year_ms };
+        (before.offsets, during.offsets) = (unconfirmed, unconfirmed);
+        during.transact(|txn| grant_plan(txn, "wanderer", 1)).unwrap();
         assert!(is_active(&mut before) && is_active(&mut during));
         let confirmed = ClockOffsets { confirmed_ms: year_ms, jump_ms: 0 };
         (before.offsets, during.offsets) = (confirmed, confirmed);
@@ -301,11 +337,15 @@ mod tests {
     }
 
     #[test]
-    fn monthly_quota_renews_after_the_date_is_reset() {
+    fn monthly_quota_renews_after_date_reset() {
         let (now_ms, day_ms) = (1_800_000_000_000, DAY.as_millis() as u64);
-        let spent = Spent { since_ms: now_ms + 365 * day_ms, messages: 50, ..Spent::default() };
-        let account = Account { spent, ..Account::default() };
-        assert_eq!(month(&account, spent.since_ms + day_ms).messages, 50);
-        assert_eq!(month(&account, now_ms).messages, 0);
+        let usage = QuotaUsage {
+            period_start_ms: now_ms + 365 * day_ms,
+            sent: 50,
+            ..QuotaUsage::default()
+        };
+        let account = AccountRow { usage, ..AccountRow::default() };
+        assert_eq!(current_usage(&account, usage.period_start_ms + day_ms).sent, 50);
+        assert_eq!(current_usage(&account, now_ms).sent, 0);
     }
 }

@@ -1,81 +1,85 @@
 //! Organisations share a plan with people: each of them has what the plan has, and counts for themselves.
 
-use heliograph_contracts::entities::{Row, Rows, Stop};
+use heliograph_contracts::entities::{Row, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
-use super::{Granted, Plans};
+use super::{PlanCatalog, PlanGrant};
 use crate::{
-    accounts::rows::{Account, account},
-    messages::Told,
+    accounts::rows::{AccountRow, account_entity},
+    messages::AccountMessage,
 };
 
 /// Where members are among the rows of their organisation's account: '0' follows '/'.
-const MEMBERS: [&str; 2] = ["g/", "g0"];
+const MEMBER_KEY_RANGE: [&str; 2] = ["g/", "g0"];
 /// The most that a plan may have: all are told at once when it lasts longer.
-pub(crate) const MEMBERS_MAX: u32 = 200;
+pub(crate) const MAX_MEMBERS: u32 = 200;
 
 /// Somebody who has a part in the account's plan, under their account's name: how the organisation calls them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Member(String);
-impl Row for Member {}
+struct MemberRow(String);
+impl Row for MemberRow {}
 
 /// All members: their accounts, and how the organisation calls them.
-pub(crate) fn all(rows: &mut Rows<'_>) -> Result<Vec<(String, String)>, Stop> {
-    let found = rows.scan::<Member>(MEMBERS[0], MEMBERS[1], usize::MAX)?;
-    let name = |place: &[u8]| String::from_utf8_lossy(&place[MEMBERS[0].len()..]).into_owned();
-    Ok(found.into_iter().map(|(place, Member(called))| (name(&place), called)).collect())
+pub(crate) fn list(txn: &mut Transaction<'_>) -> Result<Vec<(String, String)>, TxnError> {
+    let entries = txn.scan::<MemberRow>(MEMBER_KEY_RANGE[0], MEMBER_KEY_RANGE[1], usize::MAX)?;
+    let account_name =
+        |key: &[u8]| String::from_utf8_lossy(&key[MEMBER_KEY_RANGE[0].len()..]).into_owned();
+    Ok(entries.into_iter().map(|(key, MemberRow(label))| (account_name(&key), label)).collect())
 }
 
 /// Gives somebody a part in the account's plan. Answers whether that has room for them.
 pub(crate) fn add(
-    rows: &mut Rows<'_>,
-    plans: &Plans,
-    (name, called): (&str, &str),
-) -> Result<bool, Stop> {
-    let own: Account = rows.get("")?.unwrap_or_default();
-    let now = rows.now()?;
-    let Some(granted) = own.granted.filter(|granted| granted.counts(now)) else { return Ok(false) };
-    let max = plans.named(&granted.plan).and_then(|plan| plan.members).unwrap_or(0);
-    let members = all(rows)?;
-    let is_member = members.iter().any(|(known, _)| known == name);
-    let has_room = is_member || members.len() < max.min(MEMBERS_MAX) as usize;
-    if has_room {
-        rows.put(place(name), &Member(called.to_owned()));
-        tell(rows, name, Some(granted));
+    txn: &mut Transaction<'_>,
+    plans: &PlanCatalog,
+    (name, label): (&str, &str),
+) -> Result<bool, TxnError> {
+    let owner: AccountRow = txn.get("")?.unwrap_or_default();
+    let now = txn.now()?;
+    let Some(grant) = owner.grant.filter(|grant| grant.is_active(now)) else { return Ok(false) };
+    let max = plans.by_name(&grant.plan).and_then(|plan| plan.members).unwrap_or(0);
+    let members = list(txn)?;
+    let is_member = members.iter().any(|(existing, _)| existing == name);
+    let has_capacity = is_member || members.len() < max.min(MAX_MEMBERS) as usize;
+    if has_capacity {
+        txn.put(member_key(name), &MemberRow(label.to_owned()));
+        notify_member(txn, name, Some(grant));
     }
-    Ok(has_room)
+    Ok(has_capacity)
 }
 
 /// Takes it back.
-pub(crate) fn remove(rows: &mut Rows<'_>, name: &str) -> Result<(), Stop> {
-    if rows.get::<Member>(place(name))?.is_some() {
-        rows.delete(place(name));
-        tell(rows, name, None);
+pub(crate) fn remove(txn: &mut Transaction<'_>, name: &str) -> Result<(), TxnError> {
+    if txn.get::<MemberRow>(member_key(name))?.is_some() {
+        txn.delete(member_key(name));
+        notify_member(txn, name, None);
     }
     Ok(())
 }
 
 /// The plan lasts longer: so it does for all. Another plan, or none, is for nobody else until they are added to it.
-pub(super) fn follow(rows: &mut Rows<'_>, renewed: Option<&Granted>) -> Result<(), Stop> {
-    for (name, _) in all(rows)? {
+pub(super) fn propagate_grant(
+    txn: &mut Transaction<'_>,
+    renewed: Option<&PlanGrant>,
+) -> Result<(), TxnError> {
+    for (name, _) in list(txn)? {
         match renewed {
-            Some(granted) => tell(rows, &name, Some(granted.clone())),
-            None => remove(rows, &name)?,
+            Some(grant) => notify_member(txn, &name, Some(grant.clone())),
+            None => remove(txn, &name)?,
         }
     }
     Ok(())
 }
 
 /// Nobody has a part in it any more.
-pub(crate) fn leave(rows: &mut Rows<'_>) -> Result<(), Stop> {
-    follow(rows, None)
+pub(crate) fn remove_all(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
+    propagate_grant(txn, None)
 }
 
-fn tell(rows: &mut Rows<'_>, name: &str, granted: Option<Granted>) {
-    let own = rows.entity().key.as_str().to_owned();
-    rows.post(&account(name), &Told::Shared(own, granted));
+fn notify_member(txn: &mut Transaction<'_>, name: &str, grant: Option<PlanGrant>) {
+    let owner = txn.entity().key.as_str().to_owned();
+    txn.send_to_entity(&account_entity(name), &AccountMessage::PlanShared(owner, grant));
 }
 
-fn place(name: &str) -> String {
-    format!("{}{name}", MEMBERS[0])
+fn member_key(name: &str) -> String {
+    format!("{}{name}", MEMBER_KEY_RANGE[0])
 }

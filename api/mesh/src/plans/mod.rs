@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{accounts::rows::Account, billing::Amount};
+use crate::{accounts::rows::AccountRow, billing::Amount};
 
-pub(crate) use rules::{Granted, Refusal, Spent};
+pub(crate) use rules::{PlanGrant, QuotaError, QuotaUsage};
 
 /// What quotas are of: an account's own month, which begins with its plan.
-pub(crate) const MONTH: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+pub(crate) const BILLING_MONTH: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// What accounts of a plan may do.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,17 +53,17 @@ impl Plan {
 
 /// The operator's table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Plans(pub(crate) Vec<Plan>);
+pub(crate) struct PlanCatalog(pub(crate) Vec<Plan>);
 
-impl Plans {
+impl PlanCatalog {
     /// The plan of this name.
-    pub(crate) fn named(&self, name: &str) -> Option<&Plan> {
+    pub(crate) fn by_name(&self, name: &str) -> Option<&Plan> {
         self.0.iter().find(|plan| plan.name == name)
     }
 
     /// What an account may do now; `None` where there are no plans.
-    pub(crate) fn of(&self, account: &Account, now_ms: u64) -> Option<&Plan> {
-        let granted = account.granted(now_ms);
-        granted.and_then(|granted| self.named(&granted.plan)).or_else(|| self.0.first())
+    pub(crate) fn for_account(&self, account: &AccountRow, now_ms: u64) -> Option<&Plan> {
+        let grant = account.grant(now_ms);
+        grant.and_then(|grant| self.by_name(&grant.plan)).or_else(|| self.0.first())
     }
 }

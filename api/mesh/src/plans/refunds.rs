@@ -1,46 +1,50 @@
 //! How many messages were given back to their months, in all: accounts tell one entity, and who oversees the mesh reads it.
 
 use heliograph_contracts::entities::{
-    Domain, EntityId, EntityKind, Failure, Message, Row, Rows, Stop,
+    EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction, TxnError,
 };
 use serde::{Deserialize, Serialize};
 
 /// The count; one entity.
-const REFUNDS: EntityKind = EntityKind(28);
+const REFUNDS_KIND: EntityKind = EntityKind(28);
 
 /// So many more, as a message; all of them, as the entity's row.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Refunded(u64);
-impl Row for Refunded {}
+struct RefundCount(u64);
+impl Row for RefundCount {}
 
 /// See the module.
-pub(crate) fn all() -> EntityId {
-    EntityId::new(REFUNDS, "all").expect("a word is a key")
+pub(crate) fn refunds_entity() -> EntityId {
+    EntityId::new(REFUNDS_KIND, "all").expect("a word is a key")
 }
 
 /// An account got so many back.
-pub(crate) fn tell(rows: &mut Rows<'_>, messages: u32) {
-    rows.post(&all(), &Refunded(messages.into()));
+pub(crate) fn record(txn: &mut Transaction<'_>, messages: u32) {
+    txn.send_to_entity(&refunds_entity(), &RefundCount(messages.into()));
 }
 
 /// All that were ever given back.
-pub(crate) fn count(rows: &mut Rows<'_>) -> Result<u64, Stop> {
-    let Refunded(count) = rows.get("")?.unwrap_or_default();
+pub(crate) fn total(txn: &mut Transaction<'_>) -> Result<u64, TxnError> {
+    let RefundCount(count) = txn.get("")?.unwrap_or_default();
     Ok(count)
 }
 
 /// The entity that is told.
-pub(crate) struct Refunds;
+pub(crate) struct RefundsHandler;
 
-impl Domain for Refunds {
+impl EntityHandler for RefundsHandler {
     fn kind(&self) -> EntityKind {
-        REFUNDS
+        REFUNDS_KIND
     }
 
-    fn receive(&self, rows: &mut Rows<'_>, message: &Message) -> Result<(), Failure> {
-        let Refunded(more) = message.read()?;
-        let before = count(rows)?;
-        rows.put("", &Refunded(before + more));
+    fn on_message(
+        &self,
+        txn: &mut Transaction<'_>,
+        message: &EntityMessage,
+    ) -> Result<(), HandlerError> {
+        let RefundCount(added) = message.decode()?;
+        let before = total(txn)?;
+        txn.put("", &RefundCount(before + added));
         Ok(())
     }
 }

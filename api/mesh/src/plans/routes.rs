@@ -1,164 +1,197 @@
 //! What web users learn of their plan, and what operators give them.
 
-use heliograph_contracts::entities::{Rows, Stop};
-use heliograph_mesh_wire::NodeNumber;
-use heliograph_server::{Answer, Call, Problem, answer_json};
+use heliograph_contracts::entities::{Transaction, TxnError};
+use heliograph_mesh_wire::NodeNum;
+use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
     Plan, grants,
-    rules::{self, Granted, MONTHS_MAX},
+    rules::{self, MAX_GRANT_MONTHS, PlanGrant},
 };
 use crate::{
     accounts::{
-        routes::wrong,
-        rows::{Account, account},
+        routes::invalid_field,
+        rows::{AccountRow, account_entity},
     },
     codes,
-    desk::Desk,
-    nodes::number,
+    desk::MeshState,
+    nodes::parse_node_id,
     webhooks,
 };
 
 #[derive(Deserialize)]
-struct Grant {
+struct GrantRequest {
     account: String,
     plan: String,
-    #[serde(default = "one")]
+    #[serde(default = "default_months")]
     months: u32,
 }
 
 #[derive(Deserialize)]
-struct Refund {
+struct RefundRequest {
     account: String,
     messages: u32,
 }
 
-fn one() -> u32 {
+fn default_months() -> u32 {
     1
 }
 
 #[derive(Deserialize)]
-pub(crate) struct Node {
+pub(crate) struct NodeIdRequest {
     pub(crate) node_id: String,
 }
 
-impl Desk {
+impl MeshState {
     /// `GET plans`.
-    pub(crate) async fn plans(&self, _: &mut Call) -> Result<Answer, Problem> {
-        let plans: Vec<_> = self.plans.0.iter().map(describe).collect();
-        Ok(answer_json(
+    pub(crate) async fn list_plans(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        let plans: Vec<_> = self.plans.0.iter().map(plan_json).collect();
+        Ok(json_response(
             StatusCode::OK,
-            &json!({ "plans": plans, "currency": self.btcpay.as_ref().map(|it| it.currency()) }),
+            &json!({ "plans": plans, "currency": self.btcpay.as_ref().map(|btcpay| btcpay.currency()) }),
         ))
     }
 
     /// `GET billing/subscription`: the account's plan, and what is left of it.
-    pub(crate) async fn subscription(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
-        let read = |rows: &mut Rows<'_>| {
-            Ok::<_, Stop>((
-                rows.get::<Account>("")?.unwrap_or_default(),
-                rules::NAMED.all(rows)?,
-                webhooks::rules::off(rows)?,
-                rows.now()?,
+    pub(crate) async fn get_subscription(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let read = |txn: &mut Transaction<'_>| {
+            Ok::<_, TxnError>((
+                txn.get::<AccountRow>("")?.unwrap_or_default(),
+                rules::ALLOWED_NODES.list(txn)?,
+                webhooks::rules::count_disabled(txn)?,
+                txn.now()?,
             ))
         };
-        let read = self.entities.read(&account(&name), self.deadline(), read).await?;
-        let (account, nodes, webhooks_off, now_ms) = read;
-        let spent = rules::month(&account, now_ms);
-        let (granted, plan) = (account.granted(now_ms), self.plans.of(&account, now_ms));
-        let left = |a_month: Option<u32>, used: u32| {
-            a_month.map(|a_month| spent.of(a_month).saturating_sub(used))
+        let read =
+            self.entities.read(&account_entity(&account_name), self.deadline(), read).await?;
+        let (account, nodes, disabled_webhooks, now_ms) = read;
+        let usage = rules::current_usage(&account, now_ms);
+        let (grant, plan) = (account.grant(now_ms), self.plans.for_account(&account, now_ms));
+        let remaining = |monthly_limit: Option<u32>, used: u32| {
+            monthly_limit
+                .map(|monthly_limit| usage.scaled_limit(monthly_limit).saturating_sub(used))
         };
         let body = json!({
-            "plan": plan.map(describe),
-            "until": granted.map(|granted| granted.time_ms.1 / 1000),
-            "messages_left": plan.and_then(|plan| left(plan.messages, spent.messages)),
-            "answers_left": plan.and_then(|plan| left(plan.answers, spent.answers)),
-            "month_ends": spent.ends_ms() / 1000,
+            "plan": plan.map(plan_json),
+            "until": grant.map(|grant| grant.period_ms.1 / 1000),
+            "messages_left": plan.and_then(|plan| remaining(plan.messages, usage.sent)),
+            "answers_left": plan.and_then(|plan| remaining(plan.answers, usage.received)),
+            "month_ends": usage.period_end_ms() / 1000,
             // The one that goes on first is the last.
-            "resting": account.resting.iter().rev().map(describe_rest).collect::<Vec<_>>(),
-            "webhooks_off": webhooks_off,
-            "nodes": nodes.into_iter().map(NodeNumber).collect::<Vec<_>>(),
+            "resting": account.suspended_grants.iter().rev().map(suspended_grant_json).collect::<Vec<_>>(),
+            "webhooks_off": disabled_webhooks,
+            "nodes": nodes.into_iter().map(NodeNum).collect::<Vec<_>>(),
         });
-        Ok(answer_json(StatusCode::OK, &body))
+        Ok(json_response(StatusCode::OK, &body))
     }
 
     /// `POST account/nodes`: names a radio that the account writes to.
-    pub(crate) async fn name_node(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
-        let Node { node_id } = call.json("Send {\"node_id\": \"!a1b2c3d4\"}.").await?;
-        let node = number("node_id", &node_id)?;
-        let add = |rows: &mut Rows<'_>| rules::name(rows, &self.plans, node);
-        let (once, deadline) = (self.entities.once(), self.deadline());
-        match self.entities.change(&account(&name), once, deadline, add).await? {
-            true => Ok(answer_json(StatusCode::OK, &json!({ "node_id": NodeNumber(node) }))),
+    pub(crate) async fn add_allowed_node(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let NodeIdRequest { node_id } = ctx.json("Send {\"node_id\": \"!a1b2c3d4\"}.").await?;
+        let node = parse_node_id("node_id", &node_id)?;
+        let add = |txn: &mut Transaction<'_>| rules::allow_node(txn, &self.plans, node);
+        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
+        match self
+            .entities
+            .transact(&account_entity(&account_name), idempotency_key, deadline, add)
+            .await?
+        {
+            true => Ok(json_response(StatusCode::OK, &json!({ "node_id": NodeNum(node) }))),
             false => Err(codes::NODES_MAX.into()),
         }
     }
 
     /// `DELETE account/nodes/{node}`.
-    pub(crate) async fn forget_node(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
-        let node = number("node_id", call.parameter("node").unwrap_or_default())?;
-        let forget = |rows: &mut Rows<'_>| -> Result<(), Stop> {
-            rules::NAMED.remove(rows, node);
+    pub(crate) async fn remove_allowed_node(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let node = parse_node_id("node_id", ctx.path_param("node").unwrap_or_default())?;
+        let remove = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+            rules::ALLOWED_NODES.remove(txn, node);
             Ok(())
         };
-        let (once, deadline) = (self.entities.once(), self.deadline());
-        self.entities.change(&account(&name), once, deadline, forget).await?;
-        Ok(answer_json(StatusCode::OK, &json!({ "node_id": NodeNumber(node) })))
+        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
+        self.entities
+            .transact(&account_entity(&account_name), idempotency_key, deadline, remove)
+            .await?;
+        Ok(json_response(StatusCode::OK, &json!({ "node_id": NodeNum(node) })))
     }
 
     /// `POST grants`, for operators.
-    pub(crate) async fn grant(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let advice = "Send {\"account\": \"…\", \"plan\": \"…\", \"months\": 1}.";
-        let Grant { account: name, plan, months } = call.json(advice).await?;
-        let name = self.account_or_sub(&name).await?;
-        if self.plans.named(&plan).is_none() {
-            let known: Vec<_> = self.plans.0.iter().map(|plan| plan.name.as_str()).collect();
-            let detail = match known.as_slice() {
+    pub(crate) async fn grant_plan(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let hint = "Send {\"account\": \"…\", \"plan\": \"…\", \"months\": 1}.";
+        let GrantRequest { account: account_name, plan, months } = ctx.json(hint).await?;
+        let account_name = self.resolve_account_or_subject(&account_name).await?;
+        if self.plans.by_name(&plan).is_none() {
+            let names: Vec<_> = self.plans.0.iter().map(|plan| plan.name.as_str()).collect();
+            let detail = match names.as_slice() {
                 [] => "there are no plans: enter some in `mesh.plans`".to_owned(),
-                known => format!("must be one of {}", known.join(", ")),
+                names => format!("must be one of {}", names.join(", ")),
             };
-            return Err(wrong("plan", "unknown_value", detail));
+            return Err(invalid_field("plan", "unknown_value", detail));
         }
-        if !(1..=MONTHS_MAX).contains(&months) {
-            return Err(wrong("months", "out_of_range", format!("must be 1 to {MONTHS_MAX}")));
+        if !(1..=MAX_GRANT_MONTHS).contains(&months) {
+            return Err(invalid_field(
+                "months",
+                "out_of_range",
+                format!("must be 1 to {MAX_GRANT_MONTHS}"),
+            ));
         }
-        let give = |rows: &mut Rows<'_>| grants::grant(rows, &plan, months);
+        let apply = |txn: &mut Transaction<'_>| grants::grant_plan(txn, &plan, months);
         // Somebody who presses twice gives it once.
-        let (once, deadline) = (call.once("operator", &self.entities)?, self.deadline());
-        let Granted { plan, time_ms } =
-            self.entities.change(&account(&name), once, deadline, give).await?;
+        let (idempotency_key, deadline) =
+            (ctx.idempotency_key("operator", &self.entities)?, self.deadline());
+        let PlanGrant { plan, period_ms } = self
+            .entities
+            .transact(&account_entity(&account_name), idempotency_key, deadline, apply)
+            .await?;
         tracing::info!(months, "an operator gives an account a plan");
-        let body = json!({ "plan": plan, "until": time_ms.1 / 1000 });
-        Ok(answer_json(StatusCode::OK, &body))
+        let body = json!({ "plan": plan, "until": period_ms.1 / 1000 });
+        Ok(json_response(StatusCode::OK, &body))
     }
 }
 
-impl Desk {
+impl MeshState {
     /// `POST refunds`, for operators: gives messages of this month back.
-    pub(crate) async fn refund(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let Refund { account: name, messages } =
-            call.json("Send {\"account\": \"…\", \"messages\": 1}.").await?;
-        let name = self.account_or_sub(&name).await?;
-        let give = |rows: &mut Rows<'_>| rules::refund(rows, messages);
-        let (once, deadline) = (call.once("operator", &self.entities)?, self.deadline());
-        self.entities.change(&account(&name), once, deadline, give).await?;
+    pub(crate) async fn refund_messages(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let RefundRequest { account: account_name, messages } =
+            ctx.json("Send {\"account\": \"…\", \"messages\": 1}.").await?;
+        let account_name = self.resolve_account_or_subject(&account_name).await?;
+        let apply = |txn: &mut Transaction<'_>| rules::refund_messages(txn, messages);
+        let (idempotency_key, deadline) =
+            (ctx.idempotency_key("operator", &self.entities)?, self.deadline());
+        self.entities
+            .transact(&account_entity(&account_name), idempotency_key, deadline, apply)
+            .await?;
         tracing::info!(messages, "an operator gives messages back");
-        Ok(answer_json(StatusCode::OK, &json!({ "outcome": "done" })))
+        Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
     }
 }
 
-fn describe_rest(resting: &grants::Resting) -> Value {
-    json!({ "plan": resting.granted.plan, "seconds": resting.left_ms() / 1000 })
+fn suspended_grant_json(suspended: &grants::SuspendedGrant) -> Value {
+    json!({ "plan": suspended.grant.plan, "seconds": suspended.remaining_ms() / 1000 })
 }
 
-fn describe(plan: &Plan) -> Value {
+fn plan_json(plan: &Plan) -> Value {
     json!({
         "name": plan.name,
         "messages": plan.messages,

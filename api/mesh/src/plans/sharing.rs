@@ -1,50 +1,68 @@
 //! Who has a part in an organisation's plan.
 
-use heliograph_contracts::entities::Rows;
-use heliograph_server::{Answer, Call, Problem, answer_json};
+use heliograph_contracts::entities::Transaction;
+use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde::Deserialize;
 use serde_json::json;
 
 use super::members;
-use crate::{accounts::rows::account, codes, desk::Desk};
+use crate::{accounts::rows::account_entity, codes, desk::MeshState};
 
 #[derive(Deserialize)]
-struct Member {
+struct AddMemberRequest {
     account: String,
 }
 
-impl Desk {
+impl MeshState {
     /// `GET members`.
-    pub(crate) async fn members(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
-        let members = self.entities.read(&account(&name), self.deadline(), members::all).await?;
-        let members: Vec<_> = members.into_iter().map(|(_, called)| called).collect();
-        Ok(answer_json(StatusCode::OK, &json!({ "members": members })))
+    pub(crate) async fn list_members(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let members = self
+            .entities
+            .read(&account_entity(&account_name), self.deadline(), members::list)
+            .await?;
+        let members: Vec<_> = members.into_iter().map(|(_, label)| label).collect();
+        Ok(json_response(StatusCode::OK, &json!({ "members": members })))
     }
 
     /// `POST members`: gives somebody a part in the account's plan.
-    pub(crate) async fn add_member(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
-        let Member { account: called } = call.json("Send {\"account\": \"…\"}.").await?;
-        let member = self.account_of(&called).await?;
-        let add = |rows: &mut Rows<'_>| members::add(rows, &self.plans, (&member, &called));
-        let (once, deadline) = (self.entities.once(), self.deadline());
-        match self.entities.change(&account(&name), once, deadline, add).await? {
+    pub(crate) async fn add_member(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let AddMemberRequest { account: label } = ctx.json("Send {\"account\": \"…\"}.").await?;
+        let member = self.resolve_account(&label).await?;
+        let add = |txn: &mut Transaction<'_>| members::add(txn, &self.plans, (&member, &label));
+        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
+        match self
+            .entities
+            .transact(&account_entity(&account_name), idempotency_key, deadline, add)
+            .await?
+        {
             // Whose a node is stays between the two.
-            true => Ok(answer_json(StatusCode::OK, &json!({ "account": called }))),
+            true => Ok(json_response(StatusCode::OK, &json!({ "account": label }))),
             false => Err(codes::MEMBERS_MAX.into()),
         }
     }
 
     /// `DELETE members/{account}`.
-    pub(crate) async fn remove_member(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
-        let called = call.parameter("account").unwrap_or_default().to_owned();
-        let member = self.account_of(&called).await?;
-        let remove = |rows: &mut Rows<'_>| members::remove(rows, &member);
-        let (once, deadline) = (self.entities.once(), self.deadline());
-        self.entities.change(&account(&name), once, deadline, remove).await?;
-        Ok(answer_json(StatusCode::OK, &json!({ "account": called })))
+    pub(crate) async fn remove_member(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let label = ctx.path_param("account").unwrap_or_default().to_owned();
+        let member = self.resolve_account(&label).await?;
+        let remove = |txn: &mut Transaction<'_>| members::remove(txn, &member);
+        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
+        self.entities
+            .transact(&account_entity(&account_name), idempotency_key, deadline, remove)
+            .await?;
+        Ok(json_response(StatusCode::OK, &json!({ "account": label })))
     }
 }

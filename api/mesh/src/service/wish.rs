@@ -1,68 +1,68 @@
 //! What somebody at a radio writes to the relay, by thumb and from memory.
 
-use heliograph_mesh_wire::NodeNumber;
+use heliograph_mesh_wire::NodeNum;
 
-use crate::blocks::{ALL, Block};
+use crate::blocks::{ALL_WEB_USERS, BlockChange};
 
 /// What they want.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Wish {
+pub(super) enum RadioCommand {
     /// Nothing more of this web user, or of all of them.
-    Stop(Option<NodeNumber>),
+    Stop(Option<NodeNum>),
     /// To be written to again.
-    Start(Option<NodeNumber>),
+    Start(Option<NodeNum>),
     /// To know what there is.
     Help,
 }
 
-impl Wish {
-    pub(super) fn read(text: &str) -> Self {
+impl RadioCommand {
+    pub(super) fn parse(text: &str) -> Self {
         let mut words = text.split_whitespace();
         let word = words.next().unwrap_or_default().trim_matches(|c: char| !c.is_alphanumeric());
-        let about =
+        let target =
             words.next().and_then(|id| format!("!{}", id.trim_start_matches('!')).parse().ok());
         match word.to_ascii_uppercase().as_str() {
-            "STOP" | "BLOCK" => Self::Stop(about),
-            "START" | "UNBLOCK" => Self::Start(about),
+            "STOP" | "BLOCK" => Self::Stop(target),
+            "START" | "UNBLOCK" => Self::Start(target),
             _ => Self::Help,
         }
     }
 
     /// The same where people also say other things, such as "Stop by at eight": only what has no more words is a wish.
-    pub(super) fn read_alone(text: &str) -> Self {
-        let wish = Self::read(text);
-        let words = match wish {
+    pub(super) fn parse_strict(text: &str) -> Self {
+        let command = Self::parse(text);
+        let expected_words = match command {
             Self::Stop(None) | Self::Start(None) => 1,
             Self::Stop(Some(_)) | Self::Start(Some(_)) => 2,
             Self::Help => 0,
         };
-        if text.split_whitespace().count() == words { wish } else { Self::Help }
+        if text.split_whitespace().count() == expected_words { command } else { Self::Help }
     }
 
     /// What follows for who may write to them; nothing where they only ask.
-    pub(super) fn block(self) -> Option<Block> {
-        let number = |about: Option<NodeNumber>| about.map_or(ALL, |about| about.0);
+    pub(super) fn block_change(self) -> Option<BlockChange> {
+        let number = |target: Option<NodeNum>| target.map_or(ALL_WEB_USERS, |target| target.0);
         match self {
-            Self::Stop(about) => Some(Block::Set(number(about))),
-            Self::Start(about) => Some(Block::Lift(number(about))),
+            Self::Stop(target) => Some(BlockChange::Block(number(target))),
+            Self::Start(target) => Some(BlockChange::Unblock(number(target))),
             Self::Help => None,
         }
     }
 
     /// What they are told, in English and short: it takes the air for a second. `is_open` is whether they block not
     /// everybody.
-    pub(super) fn answer(self, is_open: bool) -> String {
+    pub(super) fn reply_text(self, accepts_web_users: bool) -> String {
         match self {
-            Self::Start(Some(_)) if !is_open => {
+            Self::Start(Some(_)) if !accepts_web_users => {
                 "Nobody can write to you from the web since you wrote STOP. START lets all of them.".into()
             }
-            Self::Start(None) if !is_open => {
+            Self::Start(None) if !accepts_web_users => {
                 "Not done: write START to \"STOP ends web messages\", where you wrote STOP.".into()
             }
             Self::Stop(None) => "Done: nobody writes to you from the web. START lets them.".into(),
-            Self::Stop(Some(one)) => format!("Done: {one} cannot write to you. START {one} lets them."),
+            Self::Stop(Some(node)) => format!("Done: {node} cannot write to you. START {node} lets them."),
             Self::Start(None) => "Done: people on the web can write to you. STOP ends it.".into(),
-            Self::Start(Some(one)) => format!("Done: {one} can write to you. STOP {one} ends it."),
+            Self::Start(Some(node)) => format!("Done: {node} can write to you. STOP {node} ends it."),
             Self::Help => {
                 "Write STOP to get nothing from the web, STOP !a1b2c3d4 to get nothing of one node, START to undo it.".into()
             }
@@ -75,43 +75,50 @@ mod tests {
     use super::*;
 
     #[test]
-    fn people_are_understood() {
-        let one = Some(NodeNumber(0x580e_288e));
+    fn command_parsing_ignores_case_punctuation_and_extra_words() {
+        let node = Some(NodeNum(0x580e_288e));
         for (text, expected) in [
-            ("STOP", Wish::Stop(None)),
-            (" stop. ", Wish::Stop(None)),
-            ("Stop !580e288e", Wish::Stop(one)),
-            ("block 580E288E", Wish::Stop(one)),
-            ("stop it", Wish::Stop(None)),
-            ("Start", Wish::Start(None)),
-            ("START !580e288e please", Wish::Start(one)),
-            ("", Wish::Help),
-            ("who are you?", Wish::Help),
-            ("don't stop", Wish::Help),
+            ("STOP", RadioCommand::Stop(None)),
+            (" stop. ", RadioCommand::Stop(None)),
+            ("Stop !580e288e", RadioCommand::Stop(node)),
+            ("block 580E288E", RadioCommand::Stop(node)),
+            ("stop it", RadioCommand::Stop(None)),
+            ("Start", RadioCommand::Start(None)),
+            ("START !580e288e please", RadioCommand::Start(node)),
+            ("", RadioCommand::Help),
+            ("who are you?", RadioCommand::Help),
+            ("don't stop", RadioCommand::Help),
         ] {
-            assert_eq!(Wish::read(text), expected, "{text}");
+            assert_eq!(RadioCommand::parse(text), expected, "{text}");
         }
     }
 
     #[test]
-    fn people_who_say_more_mean_something_else() {
+    fn strict_parsing_rejects_extra_words() {
         for (text, expected) in [
-            ("STOP", Wish::Stop(None)),
-            ("start !580e288e", Wish::Start(Some(NodeNumber(0x580e_288e)))),
-            ("Stop by at eight, the door is open", Wish::Help),
-            ("Start without me", Wish::Help),
+            ("STOP", RadioCommand::Stop(None)),
+            ("start !580e288e", RadioCommand::Start(Some(NodeNum(0x580e_288e)))),
+            ("Stop by at eight, the door is open", RadioCommand::Help),
+            ("Start without me", RadioCommand::Help),
         ] {
-            assert_eq!(Wish::read_alone(text), expected, "{text}");
+            assert_eq!(RadioCommand::parse_strict(text), expected, "{text}");
         }
     }
 
     #[test]
-    fn answers_fit_into_a_packet() {
-        let one = Some(NodeNumber(1));
-        for wish in
-            [Wish::Stop(None), Wish::Stop(one), Wish::Start(None), Wish::Start(one), Wish::Help]
-        {
-            assert!(wish.answer(true).len().max(wish.answer(false).len()) < 200, "{wish:?}");
+    fn replies_fit_in_one_packet() {
+        let node = Some(NodeNum(1));
+        for command in [
+            RadioCommand::Stop(None),
+            RadioCommand::Stop(node),
+            RadioCommand::Start(None),
+            RadioCommand::Start(node),
+            RadioCommand::Help,
+        ] {
+            assert!(
+                command.reply_text(true).len().max(command.reply_text(false).len()) < 200,
+                "{command:?}"
+            );
         }
     }
 }

@@ -10,4 +10,4 @@ mod rows;
 pub(crate) mod rules;
 mod teller;
 
-pub(crate) use rules::Hooks;
+pub(crate) use rules::WebhookListHandler;

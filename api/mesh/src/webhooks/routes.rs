@@ -1,141 +1,179 @@
 //! Programs say where they are told.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use heliograph_contracts::entities::{Rows, Stop};
-use heliograph_server::{Answer, Call, Problem, answer_json};
+use heliograph_contracts::entities::{Transaction, TxnError};
+use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::{StatusCode, Uri};
 use serde::Deserialize;
 use serde_json::json;
 
 use super::{
-    rows::all,
-    rules::{self, HOOKS_MAX},
+    rows::webhook_list_entity,
+    rules::{self, MAX_WEBHOOKS_PER_ACCOUNT},
 };
 use crate::{
     accounts::{
-        routes::wrong,
-        rows::{Account, account},
+        routes::invalid_field,
+        rows::{AccountRow, account_entity},
     },
     codes,
-    desk::Desk,
+    desk::MeshState,
 };
 
 /// The longest address.
-const URL_BYTES_MAX: usize = 2048;
+const MAX_URL_BYTES: usize = 2048;
 
 #[derive(Deserialize)]
-struct Wish {
+struct AddWebhookRequest {
     url: String,
 }
 
 #[derive(Deserialize)]
-struct Replay {
+struct ReplayRequest {
     #[serde(default)]
     after: u64,
 }
 
-impl Desk {
+impl MeshState {
     /// `POST webhooks`. Its secret is shown once.
-    pub(crate) async fn add_webhook(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
-        let Wish { url } = call.json("Send {\"url\": \"https://…\"}.").await?;
+    pub(crate) async fn add_webhook(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let AddWebhookRequest { url } = ctx.json("Send {\"url\": \"https://…\"}.").await?;
         let uri = url.parse::<Uri>().ok().filter(|uri| uri.host().is_some());
-        if url.len() > URL_BYTES_MAX || !uri.is_some_and(|uri| self.outgoing.reaches(&uri)) {
-            return Err(wrong("url", "invalid", "must be an https:// address of the Internet"));
+        if url.len() > MAX_URL_BYTES || !uri.is_some_and(|uri| self.egress.is_allowed(&uri)) {
+            return Err(invalid_field(
+                "url",
+                "invalid",
+                "must be an https:// address of the Internet",
+            ));
         }
         let (mut id, mut secret) = ([0; 8], [0; 32]);
-        self.surroundings.entropy.fill(&mut id);
-        self.surroundings.entropy.fill(&mut secret);
+        self.env.entropy.fill(&mut id);
+        self.env.entropy.fill(&mut secret);
         let id = hex::encode(id);
-        let add = |rows: &mut Rows<'_>| -> Result<Result<bool, ()>, _> {
-            let account: Account = rows.get("")?.unwrap_or_default();
-            let now = rows.now()?;
-            match self.plans.of(&account, now) {
+        let add = |txn: &mut Transaction<'_>| -> Result<Result<bool, ()>, _> {
+            let account: AccountRow = txn.get("")?.unwrap_or_default();
+            let now = txn.now()?;
+            match self.plans.for_account(&account, now) {
                 Some(plan) if !plan.api => Ok(Err(())),
-                _ => rules::add(rows, &id, (&url, secret)).map(Ok),
+                _ => rules::add(txn, &id, (&url, secret)).map(Ok),
             }
         };
-        let (once, deadline) = (self.entities.once(), self.deadline());
-        match self.entities.change(&account(&name), once, deadline, add).await? {
+        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
+        match self
+            .entities
+            .transact(&account_entity(&account_name), idempotency_key, deadline, add)
+            .await?
+        {
             Err(()) => Err(codes::API_NEEDED.into()),
-            Ok(false) => Err(Problem::from(codes::WEBHOOKS_MAX).with("webhooks", HOOKS_MAX)),
+            Ok(false) => {
+                Err(Problem::from(codes::WEBHOOKS_MAX)
+                    .extension("webhooks", MAX_WEBHOOKS_PER_ACCOUNT))
+            }
             Ok(true) => {
                 let secret = format!("whsec_{}", STANDARD.encode(secret));
                 let body = json!({ "webhook_id": id, "secret": secret });
-                Ok(answer_json(StatusCode::CREATED, &body))
+                Ok(json_response(StatusCode::CREATED, &body))
             }
         }
     }
 
     /// `GET webhooks`.
-    pub(crate) async fn list_webhooks(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
-        let hooks = self.entities.read(&account(&name), self.deadline(), rules::hooks).await?;
-        let hooks: Vec<_> = hooks
+    pub(crate) async fn list_webhooks(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let webhooks = self
+            .entities
+            .read(&account_entity(&account_name), self.deadline(), rules::list_for_account)
+            .await?;
+        let webhooks: Vec<_> = webhooks
             .iter()
-            .map(|(id, hook)| {
+            .map(|(id, webhook)| {
                 json!({
                     "webhook_id": id,
-                    "url": hook.url,
-                    "after": hook.after,
-                    "failures": hook.tries,
-                    "is_off": hook.is_off,
+                    "url": webhook.url,
+                    "after": webhook.cursor,
+                    "failures": webhook.failures,
+                    "is_off": webhook.is_disabled,
                 })
             })
             .collect();
-        Ok(answer_json(StatusCode::OK, &json!({ "webhooks": hooks })))
+        Ok(json_response(StatusCode::OK, &json!({ "webhooks": webhooks })))
     }
 
     /// `GET webhooks`, for operators: those that do not take what they are told, or are off for that.
-    pub(crate) async fn failing_webhooks(&self, _: &mut Call) -> Result<Answer, Problem> {
+    pub(crate) async fn list_failing_webhooks(
+        &self,
+        _: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
         let deadline = self.deadline();
         let mut failing = Vec::new();
-        let read = |rows: &mut Rows<'_>| {
-            Ok::<_, Stop>([rules::listed(rows, true)?, rules::listed(rows, false)?])
+        let read = |txn: &mut Transaction<'_>| {
+            Ok::<_, TxnError>([rules::list_all(txn, true)?, rules::list_all(txn, false)?])
         };
-        let listed = self.entities.read(&all(), deadline, read).await?;
+        let listed = self.entities.read(&webhook_list_entity(), deadline, read).await?;
         for (id, owner) in listed.into_iter().flatten() {
-            let name = account(&owner);
-            let hooks = self.entities.read(&name, deadline, rules::hooks).await?;
-            let hook = hooks.into_iter().find(|(known, _)| *known == id).map(|(_, hook)| hook);
-            if let Some(hook) = hook.filter(|hook| hook.is_off || hook.tries > 0) {
+            let entity = account_entity(&owner);
+            let webhooks = self.entities.read(&entity, deadline, rules::list_for_account).await?;
+            let webhook = webhooks
+                .into_iter()
+                .find(|(existing, _)| *existing == id)
+                .map(|(_, webhook)| webhook);
+            if let Some(webhook) =
+                webhook.filter(|webhook| webhook.is_disabled || webhook.failures > 0)
+            {
                 failing.push(json!({
                     "webhook_id": id,
                     "account": owner,
                     // The rest of an address may be a secret.
-                    "host": hook.url.parse::<Uri>().ok().as_ref().and_then(Uri::host),
-                    "failures": hook.tries,
-                    "next": (!hook.is_off).then_some(hook.due_ms / 1000),
+                    "host": webhook.url.parse::<Uri>().ok().as_ref().and_then(Uri::host),
+                    "failures": webhook.failures,
+                    "next": (!webhook.is_disabled).then_some(webhook.retry_at_ms / 1000),
                 }));
             }
         }
-        Ok(answer_json(StatusCode::OK, &json!({ "webhooks": failing })))
+        Ok(json_response(StatusCode::OK, &json!({ "webhooks": failing })))
     }
 
     /// `DELETE webhooks/{webhook}`.
-    pub(crate) async fn remove_webhook(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
-        let id = call.parameter("webhook").unwrap_or_default().to_owned();
-        let remove = |rows: &mut Rows<'_>| rules::remove(rows, &id);
-        self.change_webhook(&name, remove).await
+    pub(crate) async fn remove_webhook(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let id = ctx.path_param("webhook").unwrap_or_default().to_owned();
+        let remove = |txn: &mut Transaction<'_>| rules::remove(txn, &id);
+        self.update_webhook(&account_name, remove).await
     }
 
     /// `POST webhooks/{webhook}/replay`: tells it once more what changed after a number, also where it was off.
-    pub(crate) async fn replay_webhook(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let name = self.authorize(call).await?;
-        let id = call.parameter("webhook").unwrap_or_default().to_owned();
-        let Replay { after } = call.json("Send {\"after\": 0}.").await?;
-        self.change_webhook(&name, |rows| rules::replay(rows, &id, after)).await
+    pub(crate) async fn replay_webhook(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let id = ctx.path_param("webhook").unwrap_or_default().to_owned();
+        let ReplayRequest { after } = ctx.json("Send {\"after\": 0}.").await?;
+        self.update_webhook(&account_name, |txn| rules::replay(txn, &id, after)).await
     }
 
-    async fn change_webhook(
+    async fn update_webhook(
         &self,
-        name: &str,
-        change: impl FnMut(&mut Rows<'_>) -> Result<bool, Stop>,
-    ) -> Result<Answer, Problem> {
-        let (once, deadline) = (self.entities.once(), self.deadline());
-        match self.entities.change(&account(name), once, deadline, change).await? {
-            true => Ok(answer_json(StatusCode::OK, &json!({ "success": true }))),
+        account_name: &str,
+        update: impl FnMut(&mut Transaction<'_>) -> Result<bool, TxnError>,
+    ) -> Result<HttpResponse, Problem> {
+        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
+        match self
+            .entities
+            .transact(&account_entity(account_name), idempotency_key, deadline, update)
+            .await?
+        {
+            true => Ok(json_response(StatusCode::OK, &json!({ "success": true }))),
             false => Err(codes::NOT_FOUND.into()),
         }
     }

@@ -3,25 +3,27 @@
 use std::time::Duration;
 
 use heliograph_contracts::entities::{
-    Domain, EntityKind, Failure, Message, Rows, Stop, time_until,
+    EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError, time_until,
 };
 
-use super::rows::{HOOKS, Hook, Listed, Owner, all};
+use super::rows::{
+    WEBHOOK_LIST_KIND, WebhookListUpdate, WebhookOwnerRow, WebhookRow, webhook_list_entity,
+};
 use crate::{
-    accounts::rows::Account,
-    messages::{rows::Kept, rules as messages},
-    plans::Plans,
+    accounts::rows::AccountRow,
+    messages::{rows::MessageRow, rules as messages},
+    plans::PlanCatalog,
 };
 
 /// Webhooks of one account.
-pub(super) const HOOKS_MAX: usize = 5;
+pub(super) const MAX_WEBHOOKS_PER_ACCOUNT: usize = 5;
 /// Webhooks of the cluster that are on: beyond them nobody is told until some have gone.
-const LISTED_MAX: usize = 10_000;
+const MAX_LISTED_WEBHOOKS: usize = 10_000;
 /// Where they are in the list, and where those that are off: these take nobody's place.
-const ON: &str = "on/";
-const OFF: &str = "off/";
+const ENABLED_PREFIX: &str = "on/";
+const DISABLED_PREFIX: &str = "off/";
 /// Between attempts at one that does not take it: what Standard Webhooks suggests. After the last one it is off.
-const PAUSES: [Duration; 9] = [
+const RETRY_BACKOFFS: [Duration; 9] = [
     Duration::from_secs(5),
     Duration::from_secs(5 * 60),
     Duration::from_secs(30 * 60),
@@ -35,159 +37,191 @@ const PAUSES: [Duration; 9] = [
 
 /// What a webhook made of what it was told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(super) enum DeliveryOutcome {
     /// It has it.
-    Taken,
+    Accepted,
     /// It does not, now. It may have said for how long.
-    NotNow(Option<Duration>),
+    RetryLater(Option<Duration>),
     /// It wants nothing more.
     Gone,
 }
 
 /// What a webhook is to be told next.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Next {
+pub(super) enum WebhookAction {
     /// This message's last change.
-    Tell(Hook, String, Box<Kept>),
+    Deliver(WebhookRow, String, Box<MessageRow>),
     /// The next attempt is due in so long.
-    In(Duration),
+    Wait(Duration),
     /// Nothing has changed, or it wants to know nothing.
-    Nothing,
+    Idle,
 }
 
-fn place(id: &str) -> String {
+fn webhook_key(id: &str) -> String {
     format!("w/{id}")
 }
 
 /// All webhooks of an account, with their ids.
-pub(super) fn hooks(rows: &mut Rows<'_>) -> Result<Vec<(String, Hook)>, Stop> {
-    let found = rows.scan::<Hook>("w/", "w0", HOOKS_MAX)?;
-    let id = |place: &[u8]| String::from_utf8_lossy(&place[2..]).into_owned();
-    Ok(found.into_iter().map(|(place, hook)| (id(&place), hook)).collect())
+pub(super) fn list_for_account(
+    txn: &mut Transaction<'_>,
+) -> Result<Vec<(String, WebhookRow)>, TxnError> {
+    let entries = txn.scan::<WebhookRow>("w/", "w0", MAX_WEBHOOKS_PER_ACCOUNT)?;
+    let id = |key: &[u8]| String::from_utf8_lossy(&key[2..]).into_owned();
+    Ok(entries.into_iter().map(|(key, webhook)| (id(&key), webhook)).collect())
 }
 
 /// Adds a webhook, which is told what changes from now on. Answers whether there is room for it.
 pub(super) fn add(
-    rows: &mut Rows<'_>,
+    txn: &mut Transaction<'_>,
     id: &str,
     (url, secret): (&str, [u8; 32]),
-) -> Result<bool, Stop> {
-    let has_room = hooks(rows)?.len() < HOOKS_MAX;
-    if has_room {
-        let after = messages::last_change(rows)?;
+) -> Result<bool, TxnError> {
+    let has_capacity = list_for_account(txn)?.len() < MAX_WEBHOOKS_PER_ACCOUNT;
+    if has_capacity {
+        let cursor = messages::last_change_seq(txn)?;
         let url = url.to_owned();
-        let hook = Hook { url, secret, after, tries: 0, due_ms: 0, is_off: false };
-        rows.put(place(id), &hook);
-        rows.post(&all(), &Listed(id.to_owned(), Some(true)));
+        let webhook =
+            WebhookRow { url, secret, cursor, failures: 0, retry_at_ms: 0, is_disabled: false };
+        txn.put(webhook_key(id), &webhook);
+        txn.send_to_entity(&webhook_list_entity(), &WebhookListUpdate(id.to_owned(), Some(true)));
     }
-    Ok(has_room)
+    Ok(has_capacity)
 }
 
 /// Ends a webhook. Answers whether it was there.
-pub(super) fn remove(rows: &mut Rows<'_>, id: &str) -> Result<bool, Stop> {
-    let was_there = rows.get::<Hook>(place(id))?.is_some();
-    if was_there {
-        rows.delete(place(id));
-        rows.post(&all(), &Listed(id.to_owned(), None));
+pub(super) fn remove(txn: &mut Transaction<'_>, id: &str) -> Result<bool, TxnError> {
+    let existed = txn.get::<WebhookRow>(webhook_key(id))?.is_some();
+    if existed {
+        txn.delete(webhook_key(id));
+        txn.send_to_entity(&webhook_list_entity(), &WebhookListUpdate(id.to_owned(), None));
     }
-    Ok(was_there)
+    Ok(existed)
 }
 
 /// Ends all webhooks of an account.
-pub(crate) fn leave(rows: &mut Rows<'_>) -> Result<(), Stop> {
-    for (id, _) in hooks(rows)? {
-        remove(rows, &id)?;
+pub(crate) fn remove_all(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
+    for (id, _) in list_for_account(txn)? {
+        remove(txn, &id)?;
     }
     Ok(())
 }
 
 /// Tells a webhook once more all that changed after this, also one that is off. Answers whether it is there.
-pub(super) fn replay(rows: &mut Rows<'_>, id: &str, after: u64) -> Result<bool, Stop> {
-    let Some(hook) = rows.get::<Hook>(place(id))? else { return Ok(false) };
-    rows.put(place(id), &Hook { after, tries: 0, due_ms: 0, is_off: false, ..hook });
-    rows.post(&all(), &Listed(id.to_owned(), Some(true)));
+pub(super) fn replay(txn: &mut Transaction<'_>, id: &str, cursor: u64) -> Result<bool, TxnError> {
+    let Some(webhook) = txn.get::<WebhookRow>(webhook_key(id))? else { return Ok(false) };
+    txn.put(
+        webhook_key(id),
+        &WebhookRow { cursor, failures: 0, retry_at_ms: 0, is_disabled: false, ..webhook },
+    );
+    txn.send_to_entity(&webhook_list_entity(), &WebhookListUpdate(id.to_owned(), Some(true)));
     Ok(true)
 }
 
 /// How many webhooks of an account are told nothing more, by no wish of its own.
-pub(crate) fn off(rows: &mut Rows<'_>) -> Result<usize, Stop> {
-    Ok(hooks(rows)?.iter().filter(|(_, hook)| hook.is_off).count())
+pub(crate) fn count_disabled(txn: &mut Transaction<'_>) -> Result<usize, TxnError> {
+    Ok(list_for_account(txn)?.iter().filter(|(_, webhook)| webhook.is_disabled).count())
 }
 
-/// See [`Next`]. While the account's plan is for people alone it waits, and goes on from there.
-pub(super) fn next(rows: &mut Rows<'_>, plans: &Plans, id: &str) -> Result<Next, Stop> {
-    let account: Account = rows.get("")?.unwrap_or_default();
-    let now = rows.now()?;
-    if plans.of(&account, now).is_some_and(|plan| !plan.api) {
-        return Ok(Next::Nothing);
+/// See [`WebhookAction`]. While the account's plan is for people alone it waits, and goes on from there.
+pub(super) fn next_action(
+    txn: &mut Transaction<'_>,
+    plans: &PlanCatalog,
+    id: &str,
+) -> Result<WebhookAction, TxnError> {
+    let account: AccountRow = txn.get("")?.unwrap_or_default();
+    let now = txn.now()?;
+    if plans.for_account(&account, now).is_some_and(|plan| !plan.api) {
+        return Ok(WebhookAction::Idle);
     }
-    let hook = rows.get::<Hook>(place(id))?;
-    let Some(hook) = hook.filter(|hook| !hook.is_off) else { return Ok(Next::Nothing) };
-    let Some((message, kept)) = messages::changes(rows, hook.after, 1)?.into_iter().next() else {
-        return Ok(Next::Nothing);
+    let webhook = txn.get::<WebhookRow>(webhook_key(id))?;
+    let Some(webhook) = webhook.filter(|webhook| !webhook.is_disabled) else {
+        return Ok(WebhookAction::Idle);
+    };
+    let Some((message_id, row)) =
+        messages::list_changes(txn, webhook.cursor, 1)?.into_iter().next()
+    else {
+        return Ok(WebhookAction::Idle);
     };
     // Twice the longest pause leaves room for the random part that is added to it.
-    Ok(match time_until(hook.due_ms, now, 2 * PAUSES[PAUSES.len() - 1]) {
-        0 => Next::Tell(hook, message, Box::new(kept)),
-        wait => Next::In(Duration::from_millis(wait)),
+    Ok(match time_until(webhook.retry_at_ms, now, 2 * RETRY_BACKOFFS[RETRY_BACKOFFS.len() - 1]) {
+        0 => WebhookAction::Deliver(webhook, message_id, Box::new(row)),
+        wait => WebhookAction::Wait(Duration::from_millis(wait)),
     })
 }
 
 /// Notes what a webhook made of a change, which it was told as the next one after `after`. Answers whether it is off
 /// since.
-pub(super) fn told(
-    rows: &mut Rows<'_>,
+pub(super) fn record_attempt(
+    txn: &mut Transaction<'_>,
     id: &str,
-    (after, change): (u64, u64),
-    outcome: Outcome,
-) -> Result<bool, Stop> {
+    (cursor, change_seq): (u64, u64),
+    outcome: DeliveryOutcome,
+) -> Result<bool, TxnError> {
     // Another node was quicker, or it is to be told everything once more.
-    let Some(mut hook) = rows.get::<Hook>(place(id))?.filter(|hook| hook.after == after) else {
+    let Some(mut webhook) =
+        txn.get::<WebhookRow>(webhook_key(id))?.filter(|webhook| webhook.cursor == cursor)
+    else {
         return Ok(false);
     };
-    let pause = PAUSES.get(hook.tries as usize);
-    match (outcome, pause) {
-        (Outcome::Taken, _) => (hook.after, hook.tries, hook.due_ms) = (change, 0, 0),
-        (Outcome::NotNow(asked), Some(pause)) => {
-            // Up to a tenth later: those that fell together do not come back together.
-            let [part, ..] = rows.fresh_id();
-            let pause = (*pause + *pause * u32::from(part) / 2560).max(asked.unwrap_or_default());
-            hook.due_ms = rows.now()? + pause.as_millis() as u64;
-            hook.tries += 1;
+    let backoff = RETRY_BACKOFFS.get(webhook.failures as usize);
+    match (outcome, backoff) {
+        (DeliveryOutcome::Accepted, _) => {
+            (webhook.cursor, webhook.failures, webhook.retry_at_ms) = (change_seq, 0, 0)
         }
-        (Outcome::NotNow(_), None) | (Outcome::Gone, _) => {
-            hook.is_off = true;
-            rows.post(&all(), &Listed(id.to_owned(), Some(false)));
+        (DeliveryOutcome::RetryLater(retry_after), Some(backoff)) => {
+            // Up to a tenth later: those that fell together do not come back together.
+            let [jitter, ..] = txn.generate_id();
+            let backoff = (*backoff + *backoff * u32::from(jitter) / 2560)
+                .max(retry_after.unwrap_or_default());
+            webhook.retry_at_ms = txn.now()? + backoff.as_millis() as u64;
+            webhook.failures += 1;
+        }
+        (DeliveryOutcome::RetryLater(_), None) | (DeliveryOutcome::Gone, _) => {
+            webhook.is_disabled = true;
+            txn.send_to_entity(
+                &webhook_list_entity(),
+                &WebhookListUpdate(id.to_owned(), Some(false)),
+            );
         }
     }
-    rows.put(place(id), &hook);
-    Ok(hook.is_off)
+    txn.put(webhook_key(id), &webhook);
+    Ok(webhook.is_disabled)
 }
 
 /// Webhooks that are on, or those that are off: their ids, and whose they are.
-pub(super) fn listed(rows: &mut Rows<'_>, are_on: bool) -> Result<Vec<(String, String)>, Stop> {
-    let prefix = if are_on { ON } else { OFF };
+pub(super) fn list_all(
+    txn: &mut Transaction<'_>,
+    enabled: bool,
+) -> Result<Vec<(String, String)>, TxnError> {
+    let prefix = if enabled { ENABLED_PREFIX } else { DISABLED_PREFIX };
     // '~' follows all digits.
-    let found = rows.scan::<Owner>(prefix, format!("{prefix}~"), LISTED_MAX)?;
-    let id = |place: &[u8]| String::from_utf8_lossy(&place[prefix.len()..]).into_owned();
-    Ok(found.into_iter().map(|(place, Owner(account))| (id(&place), account)).collect())
+    let entries = txn.scan::<WebhookOwnerRow>(prefix, format!("{prefix}~"), MAX_LISTED_WEBHOOKS)?;
+    let id = |key: &[u8]| String::from_utf8_lossy(&key[prefix.len()..]).into_owned();
+    Ok(entries.into_iter().map(|(key, WebhookOwnerRow(account))| (id(&key), account)).collect())
 }
 
 /// The list of webhooks, which accounts tell of theirs.
-pub(crate) struct Hooks;
+pub(crate) struct WebhookListHandler;
 
-impl Domain for Hooks {
+impl EntityHandler for WebhookListHandler {
     fn kind(&self) -> EntityKind {
-        HOOKS
+        WEBHOOK_LIST_KIND
     }
 
-    fn receive(&self, rows: &mut Rows<'_>, message: &Message) -> Result<(), Failure> {
-        let Listed(id, is_on) = message.read()?;
-        for (prefix, is_here) in [(ON, is_on == Some(true)), (OFF, is_on == Some(false))] {
-            let place = format!("{prefix}{id}");
-            match is_here {
-                true => rows.put(place, &Owner(message.from.key.as_str().to_owned())),
-                false => rows.delete(place),
+    fn on_message(
+        &self,
+        txn: &mut Transaction<'_>,
+        message: &EntityMessage,
+    ) -> Result<(), HandlerError> {
+        let WebhookListUpdate(id, is_enabled) = message.decode()?;
+        for (prefix, should_list) in [
+            (ENABLED_PREFIX, is_enabled == Some(true)),
+            (DISABLED_PREFIX, is_enabled == Some(false)),
+        ] {
+            let key = format!("{prefix}{id}");
+            match should_list {
+                true => txn.put(key, &WebhookOwnerRow(message.from.key.as_str().to_owned())),
+                false => txn.delete(key),
             }
         }
         Ok(())
@@ -196,120 +230,134 @@ impl Domain for Hooks {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::{OnMap, encode};
+    use heliograph_contracts::entities::{TestEntity, encode};
 
     use super::*;
     use crate::{
-        accounts::rows::{VirtualNode, account},
+        accounts::rows::{VirtualNode, account_entity},
         accounts::rules::set_node,
-        messages::rows::Content,
-        messages::rules::{Wish, send},
-        plans::{Plan, grants::grant},
+        messages::rows::PacketContent,
+        messages::rules::{SendRequest, send},
+        plans::{Plan, grants::grant_plan},
     };
 
     /// An account with a webhook, and a message that it was not told.
-    fn alice() -> OnMap {
-        let mut alice = OnMap::new(account("alice"));
+    fn account_with_pending_change() -> TestEntity {
+        let mut alice = TestEntity::new(account_entity("alice"));
         let node = VirtualNode { number: 7, key: [1; 32], name: "Alice".into() };
-        alice.change(|rows| set_node(rows, &node)).unwrap();
-        assert!(alice.change(|rows| add(rows, "1", ("https://a.example", [0; 32]))).unwrap().0);
-        let contents = vec![Content::sealed(5, vec![7; 40])];
-        let wish = Wish { id: "m".into(), to: 8, contents, hops: 3 };
+        alice.transact(|txn| set_node(txn, &node)).unwrap();
+        assert!(alice.transact(|txn| add(txn, "1", ("https://a.example", [0; 32]))).unwrap().0);
+        let contents = vec![PacketContent::encrypted(5, vec![7; 40])];
+        let request = SendRequest { id: "m".into(), to: 8, contents, hops: 3 };
         alice
-            .change(|rows| send(rows, ("alice", &Plans::default()), std::slice::from_ref(&wish)))
+            .transact(|txn| {
+                send(txn, ("alice", &PlanCatalog::default()), std::slice::from_ref(&request))
+            })
             .unwrap();
         alice
     }
 
-    fn next_of(alice: &mut OnMap) -> Next {
-        alice.change(|rows| next(rows, &Plans::default(), "1")).unwrap().0
+    fn peek_action(alice: &mut TestEntity) -> WebhookAction {
+        alice.transact(|txn| next_action(txn, &PlanCatalog::default(), "1")).unwrap().0
     }
 
     #[test]
-    fn each_change_is_told_until_it_is_taken() {
-        let mut alice = alice();
-        let Next::Tell(_, message, kept) = next_of(&mut alice) else { panic!("it is due") };
-        assert_eq!((message.as_str(), kept.change), ("m", 1));
-        let mut heard = |outcome| alice.change(|rows| told(rows, "1", (0, 1), outcome)).unwrap();
-        heard(Outcome::NotNow(None));
-        let Next::In(wait) = next_of(&mut alice) else { panic!("it is not due") };
+    fn change_is_retried_until_accepted() {
+        let mut alice = account_with_pending_change();
+        let WebhookAction::Deliver(_, message, row) = peek_action(&mut alice) else {
+            panic!("it is due")
+        };
+        assert_eq!((message.as_str(), row.change_seq), ("m", 1));
+        let mut record =
+            |outcome| alice.transact(|txn| record_attempt(txn, "1", (0, 1), outcome)).unwrap();
+        record(DeliveryOutcome::RetryLater(None));
+        let WebhookAction::Wait(wait) = peek_action(&mut alice) else { panic!("it is not due") };
         assert!((5000..5500).contains(&wait.as_millis()), "{wait:?}");
         alice.now_ms += 5500;
-        assert!(matches!(next_of(&mut alice), Next::Tell(..)));
-        alice.change(|rows| told(rows, "1", (0, 1), Outcome::Taken)).unwrap();
-        assert_eq!(next_of(&mut alice), Next::Nothing);
-        alice.change(|rows| replay(rows, "1", 0)).unwrap();
-        assert!(matches!(next_of(&mut alice), Next::Tell(..)));
+        assert!(matches!(peek_action(&mut alice), WebhookAction::Deliver(..)));
+        alice.transact(|txn| record_attempt(txn, "1", (0, 1), DeliveryOutcome::Accepted)).unwrap();
+        assert_eq!(peek_action(&mut alice), WebhookAction::Idle);
+        alice.transact(|txn| replay(txn, "1", 0)).unwrap();
+        assert!(matches!(peek_action(&mut alice), WebhookAction::Deliver(..)));
     }
 
     #[test]
-    fn a_webhook_waits_for_a_plan_that_has_such() {
-        let mut alice = alice();
+    fn webhook_is_idle_without_api_plan() {
+        let mut alice = account_with_pending_change();
         let plan = |name: &str, api| Plan { name: name.into(), api, ..Plan::default() };
-        let plans = Plans(vec![plan("free", false), plan("sanctuary", true)]);
-        let mut has_news = || {
-            let next = alice.change(|rows| next(rows, &plans, "1")).unwrap().0;
-            alice.change(|rows| grant(rows, "sanctuary", 1)).unwrap();
-            next != Next::Nothing
+        let plans = PlanCatalog(vec![plan("free", false), plan("sanctuary", true)]);
+        let mut has_delivery = || {
+            let action = alice.transact(|txn| next_action(txn, &plans, "1")).unwrap().0;
+            alice.transact(|txn| grant_plan(txn, "sanctuary", 1)).unwrap();
+            action != WebhookAction::Idle
         };
-        assert_eq!([has_news(), has_news()], [false, true]);
+        assert_eq!([has_delivery(), has_delivery()], [false, true]);
     }
 
     #[test]
-    fn who_is_away_for_days_is_told_nothing_more() {
-        let mut alice = alice();
-        let began = alice.now_ms;
-        let mut is_off = false;
-        while let Next::Tell(..) = next_of(&mut alice) {
-            assert!(!is_off);
-            let told = |rows: &mut Rows<'_>| told(rows, "1", (0, 1), Outcome::NotNow(None));
-            is_off = alice.change(told).unwrap().0;
-            if let Next::In(wait) = next_of(&mut alice) {
+    fn webhook_failing_for_days_is_disabled() {
+        let mut alice = account_with_pending_change();
+        let start_ms = alice.now_ms;
+        let mut is_disabled = false;
+        while let WebhookAction::Deliver(..) = peek_action(&mut alice) {
+            assert!(!is_disabled);
+            let record = |txn: &mut Transaction<'_>| {
+                record_attempt(txn, "1", (0, 1), DeliveryOutcome::RetryLater(None))
+            };
+            is_disabled = alice.transact(record).unwrap().0;
+            if let WebhookAction::Wait(wait) = peek_action(&mut alice) {
                 alice.now_ms += wait.as_millis() as u64;
             }
         }
-        assert_eq!(next_of(&mut alice), Next::Nothing);
-        assert_eq!((is_off, alice.change(off).unwrap().0), (true, 1));
-        assert!((75..90).contains(&((alice.now_ms - began) / 3_600_000)));
+        assert_eq!(peek_action(&mut alice), WebhookAction::Idle);
+        assert_eq!((is_disabled, alice.transact(count_disabled).unwrap().0), (true, 1));
+        assert!((75..90).contains(&((alice.now_ms - start_ms) / 3_600_000)));
     }
 
     #[test]
-    fn what_is_off_takes_no_place_in_the_list() {
-        let mut list = OnMap::new(all());
-        let mut tell = |id: &str, is_on| {
-            let message = Message::new(account("alice"), encode(&Listed(id.into(), is_on)));
-            list.change(|rows| Hooks.receive(rows, &message)).unwrap();
-            let ids = |rows: &mut Rows<'_>| -> Result<_, Stop> {
+    fn disabled_webhooks_are_listed_separately() {
+        let mut list = TestEntity::new(webhook_list_entity());
+        let mut update = |id: &str, is_enabled| {
+            let message = EntityMessage::new(
+                account_entity("alice"),
+                encode(&WebhookListUpdate(id.into(), is_enabled)),
+            );
+            list.transact(|txn| WebhookListHandler.on_message(txn, &message)).unwrap();
+            let ids = |txn: &mut Transaction<'_>| -> Result<_, TxnError> {
                 let ids = |listed: Vec<(String, String)>| listed.into_iter().map(|(id, _)| id);
-                let [on, off] = [listed(rows, true)?, listed(rows, false)?];
-                Ok([ids(on).collect::<String>(), ids(off).collect()])
+                let [enabled, disabled] = [list_all(txn, true)?, list_all(txn, false)?];
+                Ok([ids(enabled).collect::<String>(), ids(disabled).collect()])
             };
-            list.change(ids).unwrap().0
+            list.transact(ids).unwrap().0
         };
-        assert_eq!(tell("1", Some(true)), ["1", ""]);
-        assert_eq!(tell("2", Some(true)), ["12", ""]);
-        assert_eq!(tell("1", Some(false)), ["2", "1"]);
-        assert_eq!(tell("1", Some(true)), ["12", ""]);
-        assert_eq!(tell("2", None), ["1", ""]);
+        assert_eq!(update("1", Some(true)), ["1", ""]);
+        assert_eq!(update("2", Some(true)), ["12", ""]);
+        assert_eq!(update("1", Some(false)), ["2", "1"]);
+        assert_eq!(update("1", Some(true)), ["12", ""]);
+        assert_eq!(update("2", None), ["1", ""]);
     }
 
     #[test]
-    fn an_account_has_five() {
-        let mut alice = alice();
-        let more = ["2", "3", "4", "5", "6"].map(|id| {
-            alice.change(|rows| add(rows, id, ("https://a.example", [0; 32]))).unwrap().0
+    fn account_has_at_most_five_webhooks() {
+        let mut alice = account_with_pending_change();
+        let added = ["2", "3", "4", "5", "6"].map(|id| {
+            alice.transact(|txn| add(txn, id, ("https://a.example", [0; 32]))).unwrap().0
         });
-        assert_eq!(more, [true, true, true, true, false]);
+        assert_eq!(added, [true, true, true, true, false]);
     }
 
     #[test]
-    fn retries_and_sending_resume_after_a_future_date_is_reset() {
-        let mut alice = alice();
-        alice.change(|rows| told(rows, "1", (0, 1), Outcome::NotNow(None))).unwrap();
+    fn retries_and_sends_resume_after_date_reset() {
+        let mut alice = account_with_pending_change();
+        alice
+            .transact(|txn| record_attempt(txn, "1", (0, 1), DeliveryOutcome::RetryLater(None)))
+            .unwrap();
         alice.offsets.confirmed_ms = -365 * 86_400_000;
-        assert!(matches!(next_of(&mut alice), Next::Tell(..)));
-        let contents = vec![Content::sealed(6, vec![7; 40])];
-        let wishes = [Wish { id: "n".into(), to: 8, contents, hops: 3 }];
-        assert!(alice.change(|rows| send(rows, ("alice", &Plans::default()), &wishes)).is_ok());
+        assert!(matches!(peek_action(&mut alice), WebhookAction::Deliver(..)));
+        let contents = vec![PacketContent::encrypted(6, vec![7; 40])];
+        let requests = [SendRequest { id: "n".into(), to: 8, contents, hops: 3 }];
+        assert!(
+            alice.transact(|txn| send(txn, ("alice", &PlanCatalog::default()), &requests)).is_ok()
+        );
     }
 }

@@ -4,8 +4,8 @@ use std::{collections::HashMap, convert::Infallible, sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use heliograph_contracts::entities::{ChangeError, Rows, Stop};
-use heliograph_outgoing::Bounds;
+use heliograph_contracts::entities::{ChangeError, Transaction, TxnError};
+use heliograph_outgoing::RequestLimits;
 use http::{Request, StatusCode, header};
 use http_body_util::Full;
 use metrics::counter;
@@ -14,44 +14,47 @@ use serde_json::json;
 use tokio_util::{sync::CancellationToken, sync::DropGuard};
 
 use super::{
-    rows::{Hook, all, turns},
-    rules::{self, Next, Outcome},
+    rows::{WebhookRow, webhook_lease_entity, webhook_list_entity},
+    rules::{self, DeliveryOutcome, WebhookAction},
 };
 use crate::{
-    accounts::rows::account,
-    desk::Desk,
-    messages::{routes::describe_briefly, rows::Kept},
-    metrics::WEBHOOKS,
+    accounts::rows::account_entity,
+    desk::MeshState,
+    messages::{routes::message_metadata_json, rows::MessageRow},
+    metrics::WEBHOOK_DELIVERIES,
     turn,
 };
 
 /// How long a node has the turn without asking again. When it dies another one takes over after that.
-const TURN: Duration = Duration::from_secs(60);
+const LEASE_TTL: Duration = Duration::from_secs(60);
 /// After something that the cluster did not answer.
-const AGAIN: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// What an endpoint may take.
-const BOUNDS: Bounds = Bounds { time: Duration::from_secs(20), bytes: 64 * 1024 };
+const REQUEST_LIMITS: RequestLimits =
+    RequestLimits { timeout: Duration::from_secs(20), max_body_bytes: 64 * 1024 };
 
-impl Desk {
+impl MeshState {
     /// Tells webhooks what happens, for ever.
-    pub(crate) async fn tell_webhooks(self: Arc<Self>) {
+    pub(crate) async fn run_webhook_dispatcher(self: Arc<Self>) {
         // Whoever is dropped ends.
-        let mut told = HashMap::<String, DropGuard>::new();
+        let mut workers = HashMap::<String, DropGuard>::new();
         let mut watch = loop {
-            match self.entities.watch(&all()) {
+            match self.entities.watch(&webhook_list_entity()) {
                 Ok(watch) => break watch,
                 // There is no cluster yet.
-                Err(_) => tokio::time::sleep(AGAIN).await,
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
             }
         };
         loop {
             // At first, whenever there is another one, and to keep the turn.
-            let _ = tokio::time::timeout(TURN / 2, watch.changed()).await;
-            match self.webhooks().await {
-                Ok(all) => {
-                    told.retain(|id, _| all.iter().any(|(known, _)| known == id));
-                    for (id, name) in all {
-                        told.entry(id.clone()).or_insert_with(|| self.follow(id, name));
+            let _ = tokio::time::timeout(LEASE_TTL / 2, watch.changed()).await;
+            match self.assigned_webhooks().await {
+                Ok(assigned) => {
+                    workers.retain(|id, _| assigned.iter().any(|(existing, _)| existing == id));
+                    for (id, account_name) in assigned {
+                        workers
+                            .entry(id.clone())
+                            .or_insert_with(|| self.spawn_webhook_worker(id, account_name));
                     }
                 }
                 Err(error) => tracing::debug!(%error, "the list of webhooks was not read"),
@@ -60,101 +63,127 @@ impl Desk {
     }
 
     /// Those that this node tells: all, or none.
-    async fn webhooks(&self) -> Result<Vec<(String, String)>, ChangeError<Stop>> {
-        let read = |rows: &mut Rows<'_>| rules::listed(rows, true);
-        let listed = self.entities.read(&all(), self.deadline(), read).await?;
+    async fn assigned_webhooks(&self) -> Result<Vec<(String, String)>, ChangeError<TxnError>> {
+        let read = |txn: &mut Transaction<'_>| rules::list_all(txn, true);
+        let listed = self.entities.read(&webhook_list_entity(), self.deadline(), read).await?;
         if listed.is_empty() {
             return Ok(listed);
         }
-        let take = |rows: &mut Rows<'_>| turn::take(rows, self.id, TURN);
-        let (once, deadline) = (self.entities.once(), self.deadline());
-        let has_it = self.entities.change(&turns(), once, deadline, take).await?;
-        Ok(if has_it { listed } else { Vec::new() })
+        let acquire =
+            |txn: &mut Transaction<'_>| turn::try_acquire(txn, self.lease_holder_id, LEASE_TTL);
+        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
+        let holds_lease = self
+            .entities
+            .transact(&webhook_lease_entity(), idempotency_key, deadline, acquire)
+            .await?;
+        Ok(if holds_lease { listed } else { Vec::new() })
     }
 
     /// Begins to tell a webhook; it ends with what is answered.
-    fn follow(&self, id: String, name: String) -> DropGuard {
-        let (desk, stop) = (self.shared(), CancellationToken::new());
-        let guard = stop.clone().drop_guard();
+    fn spawn_webhook_worker(&self, id: String, account_name: String) -> DropGuard {
+        let (state, cancel) = (self.to_arc(), CancellationToken::new());
+        let guard = cancel.clone().drop_guard();
         tokio::spawn(async move {
-            let follow = async {
+            let worker = async {
                 loop {
-                    let Err(error) = desk.tell_all(&id, &name).await;
+                    let Err(error) = state.run_webhook_worker(&id, &account_name).await;
                     tracing::debug!(%error, "a webhook waits for the cluster");
-                    tokio::time::sleep(AGAIN).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             };
-            stop.run_until_cancelled(follow).await;
+            cancel.run_until_cancelled(worker).await;
         });
         guard
     }
 
     /// Ends only with an error: one that is off may be told more again.
-    async fn tell_all(&self, id: &str, name: &str) -> Result<Infallible, ChangeError<Stop>> {
-        let entity = account(name);
+    async fn run_webhook_worker(
+        &self,
+        id: &str,
+        account_name: &str,
+    ) -> Result<Infallible, ChangeError<TxnError>> {
+        let entity = account_entity(account_name);
         let mut watch = self.entities.watch(&entity)?;
         loop {
-            let next = |rows: &mut Rows<'_>| rules::next(rows, &self.plans, id);
+            let next = |txn: &mut Transaction<'_>| rules::next_action(txn, &self.plans, id);
             match self.entities.read(&entity, self.deadline(), next).await? {
-                Next::Nothing => watch.changed().await,
-                Next::In(wait) => drop(tokio::time::timeout(wait, watch.changed()).await),
-                Next::Tell(hook, message, kept) => {
-                    let outcome = self.tell(id, &hook, &message, &kept).await;
-                    let step = (hook.after, kept.change);
-                    let told = |rows: &mut Rows<'_>| rules::told(rows, id, step, outcome);
-                    let (once, deadline) = (self.entities.once(), self.deadline());
-                    if self.entities.change(&entity, once, deadline, told).await? {
+                WebhookAction::Idle => watch.changed().await,
+                WebhookAction::Wait(wait) => {
+                    drop(tokio::time::timeout(wait, watch.changed()).await)
+                }
+                WebhookAction::Deliver(webhook, message_id, row) => {
+                    let outcome = self.deliver_webhook(id, &webhook, &message_id, &row).await;
+                    let seq_range = (webhook.cursor, row.change_seq);
+                    let record = |txn: &mut Transaction<'_>| {
+                        rules::record_attempt(txn, id, seq_range, outcome)
+                    };
+                    let (idempotency_key, deadline) =
+                        (self.entities.new_idempotency_key(), self.deadline());
+                    if self.entities.transact(&entity, idempotency_key, deadline, record).await? {
                         // Its page says so.
-                        self.wake(name.to_owned());
+                        self.spawn_push_notification(account_name.to_owned());
                     }
                 }
             }
         }
     }
 
-    async fn tell(&self, id: &str, hook: &Hook, message: &str, kept: &Kept) -> Outcome {
+    async fn deliver_webhook(
+        &self,
+        id: &str,
+        webhook: &WebhookRow,
+        message_id: &str,
+        row: &MessageRow,
+    ) -> DeliveryOutcome {
         let now_ms = self.now_ms();
         let body = json!({
-            "type": format!("message.{}", kept.state().word()),
+            "type": format!("message.{}", row.state().as_str()),
             "timestamp": humantime::format_rfc3339_millis(
                 std::time::UNIX_EPOCH + Duration::from_millis(now_ms),
             ).to_string(),
-            "data": describe_briefly(message, kept),
+            "data": message_metadata_json(message_id, row),
         });
-        let request =
-            signed(hook, &format!("{id}_{}", kept.change), now_ms / 1000, body.to_string());
-        let answered = match request {
-            Ok(request) => self.outgoing.ask(request, BOUNDS).await,
+        let request = signed_request(
+            webhook,
+            &format!("{id}_{}", row.change_seq),
+            now_ms / 1000,
+            body.to_string(),
+        );
+        let result = match request {
+            Ok(request) => self.egress.send(request, REQUEST_LIMITS).await,
             // It was looked at when it was entered.
-            Err(_) => return Outcome::Gone,
+            Err(_) => return DeliveryOutcome::Gone,
         };
-        let (outcome, name) = match answered {
-            Ok(answer) if answer.status().is_success() => (Outcome::Taken, "taken"),
-            Ok(answer) if answer.status() == StatusCode::GONE => (Outcome::Gone, "refused"),
-            Ok(answer) => {
-                let asked = answer.headers().get(header::RETRY_AFTER);
-                let asked = asked.and_then(|value| value.to_str().ok()?.parse().ok());
-                // A day at most: what says more is broken.
-                let asked = asked.map(|seconds: u64| Duration::from_secs(seconds.min(24 * 3600)));
-                (Outcome::NotNow(asked), "refused")
+        let (outcome, label) = match result {
+            Ok(response) if response.status().is_success() => (DeliveryOutcome::Accepted, "taken"),
+            Ok(response) if response.status() == StatusCode::GONE => {
+                (DeliveryOutcome::Gone, "refused")
             }
-            Err(_) => (Outcome::NotNow(None), "unreachable"),
+            Ok(response) => {
+                let retry_after = response.headers().get(header::RETRY_AFTER);
+                let retry_after = retry_after.and_then(|value| value.to_str().ok()?.parse().ok());
+                // A day at most: what says more is broken.
+                let retry_after =
+                    retry_after.map(|seconds: u64| Duration::from_secs(seconds.min(24 * 3600)));
+                (DeliveryOutcome::RetryLater(retry_after), "refused")
+            }
+            Err(_) => (DeliveryOutcome::RetryLater(None), "unreachable"),
         };
-        counter!(WEBHOOKS, "outcome" => name).increment(1);
+        counter!(WEBHOOK_DELIVERIES, "outcome" => label).increment(1);
         outcome
     }
 }
 
 /// A request as Standard Webhooks 1.0 signs it: `id.timestamp.body` under HMAC-SHA256.
-fn signed(
-    hook: &Hook,
+fn signed_request(
+    webhook: &WebhookRow,
     id: &str,
     timestamp: u64,
     body: String,
 ) -> Result<Request<Full<Bytes>>, http::Error> {
-    let key = hmac::Key::new(hmac::HMAC_SHA256, &hook.secret);
+    let key = hmac::Key::new(hmac::HMAC_SHA256, &webhook.secret);
     let signature = hmac::sign(&key, format!("{id}.{timestamp}.{body}").as_bytes());
-    Request::post(&hook.url)
+    Request::post(&webhook.url)
         .header(header::CONTENT_TYPE, "application/json")
         .header("webhook-id", id)
         .header("webhook-timestamp", timestamp)

@@ -2,35 +2,40 @@
 
 use std::time::Duration;
 
-use heliograph_mesh::{Config, Plan};
+use heliograph_mesh::{MeshConfig, Plan};
 use heliograph_mesh_radio::Seed;
 use tokio::time::{sleep, timeout};
 
-use crate::support::{Node, PATIENCE, Writer, cluster, free};
+use crate::support::{MeshTestNode, TEST_TIMEOUT, TestSender, fake_cluster, free_addr};
 
 #[tokio::test]
-async fn a_plan_with_fewer_messages_spares_the_air() {
-    let cluster = cluster();
-    let allowing = |messages| {
+async fn airtime_is_reported_and_lower_quota_applies_immediately() {
+    let cluster = fake_cluster();
+    let node_with_quota = |messages| {
         let plan = Plan { name: "free".into(), messages: Some(messages), ..Plan::default() };
-        Node::with(&cluster, Config { plans: vec![plan], ..Config::at(free()) })
+        MeshTestNode::start_with(
+            &cluster,
+            MeshConfig { plans: vec![plan], ..MeshConfig::new(free_addr()) },
+        )
     };
-    let node = allowing(9);
-    let config = heliograph_mesh_radio::Config::default();
+    let node = node_with_quota(9);
+    let config = heliograph_mesh_radio::RadioSimConfig::default();
     let seed = Seed { identity: [5; 32], run: [6; 32] };
-    let radio = heliograph_mesh_radio::start(config, &seed, vec![node.mqtt.clone()]).unwrap();
-    let (mut alice, to) = (Writer::join(node.web, 1).await, radio.numbers()[0]);
-    assert_eq!(alice.write(to, "hello").await.0, 202);
-    let look = async {
-        while node.oversee("gateways").await["gateways"][0]["airtime_seconds"].as_u64() < Some(1) {
+    let radio = heliograph_mesh_radio::start(config, &seed, vec![node.mqtt_url.clone()]).unwrap();
+    let (mut alice, to) =
+        (TestSender::register(node.client_addr, 1).await, radio.node_numbers()[0]);
+    assert_eq!(alice.send_text(to, "hello").await.0, 202);
+    let poll = async {
+        while node.admin_get("gateways").await["gateways"][0]["airtime_seconds"].as_u64() < Some(1)
+        {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(PATIENCE, look).await.expect("the list tells of its time in the air");
+    timeout(TEST_TIMEOUT, poll).await.expect("the list tells of its time in the air");
 
     // It holds at once, for those who have the plan already.
-    let stricter = allowing(1);
-    alice.user.node = stricter.web;
-    let (status, problem) = alice.write(to, "hello again").await;
+    let stricter = node_with_quota(1);
+    alice.user.addr = stricter.client_addr;
+    let (status, problem) = alice.send_text(to, "hello again").await;
     assert_eq!((status, problem["code"].as_str()), (402, Some("quota_spent")), "{problem}");
 }

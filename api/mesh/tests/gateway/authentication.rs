@@ -3,9 +3,9 @@
 use std::{net::SocketAddr, time::Duration};
 
 use futures_util::{SinkExt as _, StreamExt as _};
-use heliograph_contracts::Surroundings;
-use heliograph_mesh::{Config, IssuerKeys, OutsideIssuer};
-use heliograph_mesh_wire::NodeNumber;
+use heliograph_contracts::Env;
+use heliograph_mesh::{ExternalIssuer, IssuerKeys, MeshConfig};
+use heliograph_mesh_wire::NodeNum;
 use jsonwebtoken::{EncodingKey, Header};
 use serde_json::{Value, json};
 use tokio::{
@@ -15,7 +15,7 @@ use tokio::{
 };
 use tokio_tungstenite::tungstenite::{Message, client::IntoClientRequest as _};
 
-use crate::support::{Node, PATIENCE, User, cluster, free};
+use crate::support::{MeshTestNode, TEST_TIMEOUT, TestUser, fake_cluster, free_addr};
 
 const ISSUER: &str = "https://id.example.org";
 const SECRET: &str = "a secret that the issuer shares with the relay";
@@ -25,18 +25,21 @@ const ACCEPTED: u8 = 0;
 const UNAVAILABLE: u8 = 3;
 const BAD_LOGIN: u8 = 4;
 
-fn node_with_issuer() -> Node {
+fn node_with_issuer() -> MeshTestNode {
     let keys = IssuerKeys::Secret(SECRET.to_owned().into());
-    let issuer = OutsideIssuer { issuer: ISSUER.into(), audience: "heliograph".into(), keys };
-    Node::with(&cluster(), Config { issuers: vec![issuer], ..Config::at(free()) })
+    let issuer = ExternalIssuer { issuer: ISSUER.into(), audience: "heliograph".into(), keys };
+    MeshTestNode::start_with(
+        &fake_cluster(),
+        MeshConfig { issuers: vec![issuer], ..MeshConfig::new(free_addr()) },
+    )
 }
 
 fn now() -> u64 {
-    Surroundings::system().clock.wall_ms() / 1000
+    Env::system().clock.wall_ms() / 1000
 }
 
 /// Returns a user whose token is valid except that `claim` is replaced, or removed for `None`.
-fn user_with(node: &Node, claim: &str, value: Option<Value>) -> User {
+fn user_with(node: &MeshTestNode, claim: &str, value: Option<Value>) -> TestUser {
     let mut claims = json!({
         "iss": ISSUER, "aud": "heliograph", "sub": "alice", "iat": now(), "exp": now() + 3600,
     });
@@ -44,15 +47,18 @@ fn user_with(node: &Node, claim: &str, value: Option<Value>) -> User {
     claims.remove(claim);
     claims.extend(value.map(|value| (claim.to_owned(), value)));
     let key = EncodingKey::from_secret(SECRET.as_bytes());
-    User { node: node.web, token: jsonwebtoken::encode(&Header::default(), claims, &key).unwrap() }
+    TestUser {
+        addr: node.client_addr,
+        token: jsonwebtoken::encode(&Header::default(), claims, &key).unwrap(),
+    }
 }
 
-async fn account_status(user: &User) -> u16 {
-    user.ask("GET", "account", Value::Null).await.0
+async fn account_status(user: &TestUser) -> u16 {
+    user.request("GET", "account", Value::Null).await.0
 }
 
 #[tokio::test]
-async fn external_token_with_an_invalid_claim_is_rejected() {
+async fn external_token_with_invalid_claim_is_rejected() {
     let node = node_with_issuer();
     for (claim, value) in [
         ("aud", None),
@@ -77,7 +83,7 @@ async fn external_token_with_an_invalid_claim_is_rejected() {
 }
 
 #[tokio::test]
-async fn external_token_in_any_form_of_rfc_7519_is_accepted() {
+async fn external_token_with_any_rfc_7519_claim_form_is_accepted() {
     let node = node_with_issuer();
     for (claim, value) in [
         ("aud", Some(json!(["another", "heliograph"]))),
@@ -90,29 +96,32 @@ async fn external_token_in_any_form_of_rfc_7519_is_accepted() {
 }
 
 #[tokio::test]
-async fn deleting_an_account_revokes_its_tokens_on_every_node() {
-    let cluster = cluster();
-    let (first, second) = (Node::of(&cluster), Node::of(&cluster));
-    let (laptop, phone) = (User::sign_in(first.web, 1).await, User::sign_in(second.web, 1).await);
-    let stranger = User::sign_in(first.web, 2).await;
-    assert_eq!(laptop.ask("DELETE", "account", Value::Null).await.0, 200);
+async fn account_deletion_revokes_tokens_on_every_node() {
+    let cluster = fake_cluster();
+    let (first, second) = (MeshTestNode::start(&cluster), MeshTestNode::start(&cluster));
+    let (laptop, phone) = (
+        TestUser::sign_in(first.client_addr, 1).await,
+        TestUser::sign_in(second.client_addr, 1).await,
+    );
+    let other_user = TestUser::sign_in(first.client_addr, 2).await;
+    assert_eq!(laptop.request("DELETE", "account", Value::Null).await.0, 200);
     assert_eq!((account_status(&laptop).await, account_status(&phone).await), (401, 401));
-    assert_eq!(account_status(&stranger).await, 200);
+    assert_eq!(account_status(&other_user).await, 200);
 
     // Signing in again creates a new account, and does not revive the old tokens.
-    let returned = User::sign_in(second.web, 1).await;
+    let returned = TestUser::sign_in(second.client_addr, 1).await;
     assert_eq!((account_status(&returned).await, account_status(&phone).await), (200, 401));
-    assert_eq!(returned.ask("DELETE", "account", Value::Null).await.0, 200);
+    assert_eq!(returned.request("DELETE", "account", Value::Null).await.0, 200);
     assert_eq!(account_status(&returned).await, 401);
 }
 
 #[tokio::test]
-async fn deleting_an_account_revokes_external_tokens_issued_before() {
+async fn account_deletion_revokes_earlier_external_tokens() {
     let node = node_with_issuer();
     let issued_at = |seconds: u64| user_with(&node, "iat", Some(json!(seconds)));
     // The issuer's clock is 20 s ahead.
     let (older, current) = (issued_at(now() - 100), issued_at(now() + 20));
-    assert_eq!(current.ask("DELETE", "account", Value::Null).await.0, 200);
+    assert_eq!(current.request("DELETE", "account", Value::Null).await.0, 200);
     for revoked in [older, current, user_with(&node, "iat", None)] {
         assert_eq!(account_status(&revoked).await, 401);
     }
@@ -120,9 +129,9 @@ async fn deleting_an_account_revokes_external_tokens_issued_before() {
 }
 
 #[tokio::test]
-async fn request_that_completes_after_the_account_is_deleted_is_rejected() {
-    let node = Node::of(&cluster());
-    let user = User::sign_in(node.web, 1).await;
+async fn request_completing_after_account_deletion_is_rejected() {
+    let node = MeshTestNode::start(&fake_cluster());
+    let user = TestUser::sign_in(node.client_addr, 1).await;
     let body = r#"{"count":1}"#;
     let head = format!(
         "POST /api/v1/mesh/packet-ids HTTP/1.1\r\nhost: localhost\r\nexpect: 100-continue\r\n\
@@ -130,29 +139,29 @@ async fn request_that_completes_after_the_account_is_deleted_is_rejected() {
         user.token,
         body.len()
     );
-    let mut stream = TcpStream::connect(node.web).await.unwrap();
+    let mut stream = TcpStream::connect(node.client_addr).await.unwrap();
     stream.write_all(head.as_bytes()).await.unwrap();
     // The server sends this when it has checked the token and starts to read the body.
     let mut interim = [0; 25];
-    timeout(PATIENCE, stream.read_exact(&mut interim)).await.unwrap().unwrap();
+    timeout(TEST_TIMEOUT, stream.read_exact(&mut interim)).await.unwrap().unwrap();
     assert_eq!(&interim, b"HTTP/1.1 100 Continue\r\n\r\n");
 
-    assert_eq!(user.ask("DELETE", "account", Value::Null).await.0, 200);
+    assert_eq!(user.request("DELETE", "account", Value::Null).await.0, 200);
     stream.write_all(body.as_bytes()).await.unwrap();
     let mut status = [0; 12];
-    timeout(PATIENCE, stream.read_exact(&mut status)).await.unwrap().unwrap();
+    timeout(TEST_TIMEOUT, stream.read_exact(&mut status)).await.unwrap().unwrap();
     assert_eq!(std::str::from_utf8(&status), Ok("HTTP/1.1 401"));
 }
 
 #[tokio::test]
-async fn long_poll_ends_when_the_account_is_deleted() {
-    let node = Node::of(&cluster());
-    let user = User::sign_in(node.web, 1).await;
-    let poll = user.ask("GET", "messages/changes?wait=25", Value::Null);
+async fn long_poll_fails_on_account_deletion() {
+    let node = MeshTestNode::start(&fake_cluster());
+    let user = TestUser::sign_in(node.client_addr, 1).await;
+    let poll = user.request("GET", "messages/changes?wait=25", Value::Null);
     let delete = async {
         // The poll must fail in either order. The delay makes the interesting order likely.
         tokio::time::sleep(Duration::from_millis(200)).await;
-        user.ask("DELETE", "account", Value::Null).await
+        user.request("DELETE", "account", Value::Null).await
     };
     let (poll, delete) = tokio::join!(poll, delete);
     assert_eq!((poll.0, delete.0), (401, 200));
@@ -161,7 +170,7 @@ async fn long_poll_ends_when_the_account_is_deleted() {
 /// Logs in over WebSocket, where a password is always required. Returns the CONNACK code.
 async fn log_in(node: SocketAddr, gateway: u32, password: &str) -> u8 {
     let field = |text: &str| [&[0, u8::try_from(text.len()).unwrap()], text.as_bytes()].concat();
-    let id = NodeNumber(gateway).to_string();
+    let id = NodeNum(gateway).to_string();
     let body = [b"\0\x04MQTT\x04\xc2\0\x0f".to_vec(), field(&id), field(&id), field(password)];
     let body = body.concat();
     let connect = [vec![0x10, u8::try_from(body.len()).unwrap()], body].concat();
@@ -169,28 +178,28 @@ async fn log_in(node: SocketAddr, gateway: u32, password: &str) -> u8 {
     request.headers_mut().insert("sec-websocket-protocol", "mqtt".parse().unwrap());
     let (mut socket, _) = tokio_tungstenite::connect_async(request).await.unwrap();
     socket.send(Message::binary(connect)).await.unwrap();
-    timeout(PATIENCE, socket.next()).await.unwrap().unwrap().unwrap().into_data()[3]
+    timeout(TEST_TIMEOUT, socket.next()).await.unwrap().unwrap().unwrap().into_data()[3]
 }
 
 #[tokio::test]
-async fn connack_does_not_reveal_whether_a_gateway_exists() {
-    let node = Node::of(&cluster());
-    node.admit(NodeNumber(100)).await;
-    assert_eq!(log_in(node.web, 100, "wrong").await, BAD_LOGIN);
-    assert_eq!(log_in(node.web, 101, "wrong").await, BAD_LOGIN);
+async fn connack_does_not_reveal_gateway_existence() {
+    let node = MeshTestNode::start(&fake_cluster());
+    node.add_gateway(NodeNum(100)).await;
+    assert_eq!(log_in(node.client_addr, 100, "wrong").await, BAD_LOGIN);
+    assert_eq!(log_in(node.client_addr, 101, "wrong").await, BAD_LOGIN);
 }
 
 #[tokio::test]
 async fn password_guesses_are_limited_without_locking_out_known_gateways() {
-    let node = Node::of(&cluster());
-    let known = node.admit(NodeNumber(100)).await;
-    node.admit(NodeNumber(101)).await;
-    assert_eq!(log_in(node.web, 100, &known).await, ACCEPTED);
+    let node = MeshTestNode::start(&fake_cluster());
+    let password = node.add_gateway(NodeNum(100)).await;
+    node.add_gateway(NodeNum(101)).await;
+    assert_eq!(log_in(node.client_addr, 100, &password).await, ACCEPTED);
     let mut codes = Vec::new();
     for guess in 0..60 {
-        codes.push(log_in(node.web, 101 + guess % 30, "guess").await);
+        codes.push(log_in(node.client_addr, 101 + guess % 30, "guess").await);
     }
     let checked = codes.iter().filter(|code| **code == BAD_LOGIN).count();
     assert!((20..40).contains(&checked) && codes.contains(&UNAVAILABLE), "{codes:?}");
-    assert_eq!(log_in(node.web, 100, &known).await, ACCEPTED);
+    assert_eq!(log_in(node.client_addr, 100, &password).await, ACCEPTED);
 }

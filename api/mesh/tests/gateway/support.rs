@@ -12,11 +12,12 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use ed25519_dalek::{Signer as _, SigningKey};
-use heliograph_contracts::{Cluster, entities::Domains, twins};
-use heliograph_mesh::{Config, Mesh};
-use heliograph_mesh_wire::{Data, NodeNumber, SecretKey};
+use heliograph_contracts::{Cluster, entities::HandlerRegistry, twins};
+use heliograph_mesh::{MeshConfig, MeshFrontend};
+use heliograph_mesh_wire::{Data, NodeNum, SecretKey};
 use heliograph_server::{
-    Answers, Config as ServerConfig, Door, House, Port, PortConfig, Security, Server, Subnet,
+    Frontend, FrontendContext, ListenerConfig, Port, Security, Server, ServerBuilder, ServerConfig,
+    Subnet,
 };
 use http::{Request, Response, header};
 use http_body_util::{BodyExt as _, Full};
@@ -30,127 +31,134 @@ use tokio::{net::TcpStream, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 /// How long anything may take: a radio's packets take seconds in the air.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A mesh gateway that takes radios of this machine.
-fn mesh(config: Config) -> Box<dyn Door> {
-    let config = Config { trusted_networks: Subnet::LOOPBACK.to_vec(), ..config };
-    Box::new(Mesh::new(config).unwrap())
+fn mesh_frontend(config: MeshConfig) -> Box<dyn Frontend> {
+    let config = MeshConfig { trusted_networks: Subnet::LOOPBACK.to_vec(), ..config };
+    Box::new(MeshFrontend::new(config).unwrap())
 }
 
 /// Lets everybody in where operators are answered: to keep others out is the business of another door.
-struct Unlocked;
+struct NoAdminAuth;
 
-impl Door for Unlocked {
+impl Frontend for NoAdminAuth {
     fn name(&self) -> &'static str {
         "unlocked"
     }
 
-    fn open(self: Box<Self>, _: &House, answers: &mut Answers<'_>) {
-        answers.on(Port::Operators).guard(&Arc::new(()), |(), _| Ok(()));
+    fn register(self: Box<Self>, _: &FrontendContext, builder: &mut ServerBuilder<'_>) {
+        builder.routes(Port::Admin).guard(&Arc::new(()), |(), _| Ok(()));
     }
 }
 
 /// An address that nobody listens at, below those that the system gives to connections.
-pub fn free() -> SocketAddr {
+pub fn free_addr() -> SocketAddr {
     static NEXT: AtomicU16 = AtomicU16::new(20_000);
     let mut ports = std::iter::repeat_with(|| NEXT.fetch_add(1, Ordering::Relaxed));
     let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
     ports.find(|port| TcpListener::bind(address(*port)).is_ok()).map(address).unwrap()
 }
 
-pub fn cluster() -> Cluster {
-    let domains = Domains::new(mesh(Config::at(free())).domains()).unwrap();
-    twins::over(Arc::default(), domains)
+pub fn fake_cluster() -> Cluster {
+    let handlers =
+        HandlerRegistry::new(mesh_frontend(MeshConfig::new(free_addr())).entity_handlers())
+            .unwrap();
+    twins::cluster_with(Arc::default(), handlers)
 }
 
 /// A node: where browsers reach it, and radios.
-pub struct Node {
+pub struct MeshTestNode {
     _server: Server,
-    pub web: SocketAddr,
-    pub operators: SocketAddr,
-    pub mqtt: String,
+    pub client_addr: SocketAddr,
+    pub admin_addr: SocketAddr,
+    pub mqtt_url: String,
 }
 
-impl Node {
-    pub fn of(cluster: &Cluster) -> Self {
-        Self::with(cluster, Config::at(free()))
+impl MeshTestNode {
+    pub fn start(cluster: &Cluster) -> Self {
+        Self::start_with(cluster, MeshConfig::new(free_addr()))
     }
 
-    pub fn with(cluster: &Cluster, config: Config) -> Self {
-        let own = config.listen;
-        let port = || PortConfig::new("127.0.0.1:0".parse().unwrap(), Security::Plain);
-        let ports = ServerConfig { clients: port(), operators: Some(port()), health: None };
-        let stop = CancellationToken::new();
-        let server =
-            Server::open(ports, cluster.clone(), vec![mesh(config), Box::new(Unlocked)], stop)
-                .unwrap();
-        let (web, operators) = (server.local_addr(), server.address(Port::Operators).unwrap());
-        Self { web, operators, _server: server, mqtt: format!("mqtt://{own}") }
+    pub fn start_with(cluster: &Cluster, config: MeshConfig) -> Self {
+        let mqtt_addr = config.listen;
+        let port = || ListenerConfig::new("127.0.0.1:0".parse().unwrap(), Security::Plaintext);
+        let ports = ServerConfig { client: port(), admin: Some(port()), health: None };
+        let shutdown = CancellationToken::new();
+        let server = Server::start(
+            ports,
+            cluster.clone(),
+            vec![mesh_frontend(config), Box::new(NoAdminAuth)],
+            shutdown,
+        )
+        .unwrap();
+        let (client_addr, admin_addr) = (server.local_addr(), server.address(Port::Admin).unwrap());
+        Self { client_addr, admin_addr, _server: server, mqtt_url: format!("mqtt://{mqtt_addr}") }
     }
 
     /// Lets a radio in from anywhere; answers its password.
-    pub async fn admit(&self, radio: NodeNumber) -> String {
-        let (status, login) = self.operate("gateways", json!({ "node_id": radio })).await;
+    pub async fn add_gateway(&self, radio: NodeNum) -> String {
+        let (status, login) = self.admin_post("gateways", json!({ "node_id": radio })).await;
         assert_eq!(status, 200, "{login}");
         login["password"].as_str().unwrap().to_owned()
     }
 
     /// Asks for something that operators do.
-    pub async fn operate(&self, path: &str, wish: Value) -> (u16, Value) {
+    pub async fn admin_post(&self, path: &str, body: Value) -> (u16, Value) {
         let request = Request::post(format!("/admin/v1/mesh/{path}")).header("host", "localhost");
         let request = request.header("content-type", "application/json");
-        send(self.operators, request.body(Full::from(wish.to_string())).unwrap()).await
+        send_json(self.admin_addr, request.body(Full::from(body.to_string())).unwrap()).await
     }
 
     /// Asks for what operators see.
-    pub async fn oversee(&self, path: &str) -> Value {
+    pub async fn admin_get(&self, path: &str) -> Value {
         let request = Request::get(format!("/admin/v1/mesh/{path}")).header("host", "localhost");
-        let (status, answer) = send(self.operators, request.body(Full::default()).unwrap()).await;
-        assert_eq!(status, 200, "{answer}");
-        answer
+        let (status, response) =
+            send_json(self.admin_addr, request.body(Full::default()).unwrap()).await;
+        assert_eq!(status, 200, "{response}");
+        response
     }
 }
 
 /// A web user.
-pub struct User {
-    pub node: SocketAddr,
+pub struct TestUser {
+    pub addr: SocketAddr,
     pub token: String,
 }
 
-impl User {
-    pub async fn sign_in(node: SocketAddr, secret: u8) -> Self {
+impl TestUser {
+    pub async fn sign_in(addr: SocketAddr, secret: u8) -> Self {
         let key = SigningKey::from_bytes(&[secret; 32]);
         let public = STANDARD.encode(key.verifying_key().as_bytes());
-        let mut user = Self { node, token: String::new() };
+        let mut user = Self { addr, token: String::new() };
         let query = public.replace('+', "%2B").replace('/', "%2F").replace('=', "%3D");
         let path = format!("auth/challenge?public_key={query}");
-        let (status, asked) = user.ask("GET", &path, Value::Null).await;
-        assert_eq!(status, 200, "{asked}");
-        let signature = key.sign(asked["text"].as_str().unwrap().as_bytes());
+        let (status, challenge) = user.request("GET", &path, Value::Null).await;
+        assert_eq!(status, 200, "{challenge}");
+        let signature = key.sign(challenge["text"].as_str().unwrap().as_bytes());
         let proof = json!({
             "public_key": public,
-            "challenge": asked["challenge"],
+            "challenge": challenge["challenge"],
             "signature": STANDARD.encode(signature.to_bytes()),
         });
-        let (status, answer) = user.ask("POST", "auth/token", proof.clone()).await;
-        assert_eq!(status, 200, "{answer}");
-        assert_eq!(user.ask("POST", "auth/token", proof).await.0, 401, "it works once");
-        user.token = answer["token"].as_str().unwrap().to_owned();
+        let (status, response) = user.request("POST", "auth/token", proof.clone()).await;
+        assert_eq!(status, 200, "{response}");
+        assert_eq!(user.request("POST", "auth/token", proof).await.0, 401, "it works once");
+        user.token = response["token"].as_str().unwrap().to_owned();
         user
     }
 
-    pub async fn ask(&self, method: &str, path: &str, body: Value) -> (u16, Value) {
-        self.ask_once(method, path, body, "").await
+    pub async fn request(&self, method: &str, path: &str, body: Value) -> (u16, Value) {
+        self.request_with_key(method, path, body, "").await
     }
 
     /// The same with a name, by which it is known again.
-    pub async fn ask_once(
+    pub async fn request_with_key(
         &self,
         method: &str,
         path: &str,
         body: Value,
-        name: &str,
+        idempotency_key: &str,
     ) -> (u16, Value) {
         let mut request = Request::builder()
             .method(method)
@@ -160,78 +168,80 @@ impl User {
         if !self.token.is_empty() {
             request = request.header(header::AUTHORIZATION, format!("Bearer {}", self.token));
         }
-        if !name.is_empty() {
-            request = request.header("idempotency-key", name);
+        if !idempotency_key.is_empty() {
+            request = request.header("idempotency-key", idempotency_key);
         }
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        send(self.node, request.body(Full::from(body)).unwrap()).await
+        send_json(self.addr, request.body(Full::from(body)).unwrap()).await
     }
 
     /// Waits until a message is in this state.
-    pub async fn becomes(&self, id: &str, state: &str) {
-        let look = async {
-            while self.ask("GET", &format!("messages/{id}"), Value::Null).await.1["state"] != state
+    pub async fn wait_for_state(&self, id: &str, state: &str) {
+        let poll = async {
+            while self.request("GET", &format!("messages/{id}"), Value::Null).await.1["state"]
+                != state
             {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        timeout(PATIENCE, look).await.expect("it becomes so");
+        timeout(TEST_TIMEOUT, poll).await.expect("it becomes so");
     }
 
     /// The first event of its stream of messages after this one: its id, and what it says.
-    pub async fn event(&self, after: u64) -> (u64, Value) {
+    pub async fn next_event(&self, after: u64) -> (u64, Value) {
         let request = Request::get("/api/v1/mesh/messages/stream")
             .header(header::HOST, "localhost")
             .header(header::AUTHORIZATION, format!("Bearer {}", self.token))
             .header("last-event-id", after);
-        let mut body = request_to(self.node, request.body(Full::default()).unwrap()).await;
-        let frame = timeout(PATIENCE, body.frame()).await.unwrap().unwrap().unwrap();
+        let mut body = send_raw(self.addr, request.body(Full::default()).unwrap()).await;
+        let frame = timeout(TEST_TIMEOUT, body.frame()).await.unwrap().unwrap().unwrap();
         let text = String::from_utf8(frame.into_data().unwrap().to_vec()).unwrap();
         let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)).unwrap();
         (field("id: ").parse().unwrap(), serde_json::from_str(field("data: ")).unwrap())
     }
 
     /// Waits until a radio is listed.
-    pub async fn find(&self, node: NodeNumber) -> Value {
-        let look = async {
+    pub async fn wait_for_radio(&self, node: NodeNum) -> Value {
+        let poll = async {
             loop {
-                let (status, found) = self.ask("GET", &format!("nodes/{node}"), Value::Null).await;
-                if status == 200 && !found["public_key"].is_null() {
-                    return found;
+                let (status, radio) =
+                    self.request("GET", &format!("nodes/{node}"), Value::Null).await;
+                if status == 200 && !radio["public_key"].is_null() {
+                    return radio;
                 }
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        timeout(PATIENCE, look).await.expect("a gateway hears the radio")
+        timeout(TEST_TIMEOUT, poll).await.expect("a gateway hears the radio")
     }
 }
 
 /// A web user with a node, who seals as the page does.
-pub struct Writer {
-    pub user: User,
+pub struct TestSender {
+    pub user: TestUser,
     pub key: SecretKey,
-    pub number: NodeNumber,
+    pub number: NodeNum,
 }
 
-impl Writer {
-    pub async fn join(node: SocketAddr, secret: u8) -> Self {
-        let user = User::sign_in(node, secret).await;
+impl TestSender {
+    pub async fn register(addr: SocketAddr, secret: u8) -> Self {
+        let user = TestUser::sign_in(addr, secret).await;
         let key = SecretKey::new([secret + 100; 32]);
-        let wish = json!({ "public_key": STANDARD.encode(key.public()), "name": "Alice" });
-        let (status, node) = user.ask("PUT", "account/node", wish).await;
-        assert_eq!(status, 200, "{node}");
-        let number = node["node_id"].as_str().unwrap().parse().unwrap();
+        let body = json!({ "public_key": STANDARD.encode(key.public_key()), "name": "Alice" });
+        let (status, addr) = user.request("PUT", "account/node", body).await;
+        assert_eq!(status, 200, "{addr}");
+        let number = addr["node_id"].as_str().unwrap().parse().unwrap();
         Self { user, key, number }
     }
 
     /// What is to be sent, so that it can be sent again.
-    pub async fn seal(&self, to: NodeNumber, text: &str) -> Value {
-        let found = self.user.find(to).await;
-        let theirs = STANDARD.decode(found["public_key"].as_str().unwrap()).unwrap();
-        let shared = self.key.shared(&theirs.try_into().unwrap()).unwrap();
-        let (_, ids) = self.user.ask("POST", "packet-ids", json!({ "count": 1 })).await;
+    pub async fn encrypt(&self, to: NodeNum, text: &str) -> Value {
+        let radio = self.user.wait_for_radio(to).await;
+        let radio_key = STANDARD.decode(radio["public_key"].as_str().unwrap()).unwrap();
+        let shared_key = self.key.shared_key(&radio_key.try_into().unwrap()).unwrap();
+        let (_, ids) = self.user.request("POST", "packet-ids", json!({ "count": 1 })).await;
         let id = u32::try_from(ids["packet_ids"][0].as_u64().unwrap()).unwrap();
-        let payload = STANDARD.encode(shared.seal(&Data::text(text), self.number, id, 7));
+        let payload = STANDARD.encode(shared_key.encrypt(&Data::text(text), self.number, id, 7));
         json!({
             "target_node_id": to,
             "message_id": format!("m{id}"),
@@ -239,14 +249,14 @@ impl Writer {
         })
     }
 
-    pub async fn write(&self, to: NodeNumber, text: &str) -> (u16, Value) {
-        let wish = self.seal(to, text).await;
-        self.user.ask("POST", "messages", wish).await
+    pub async fn send_text(&self, to: NodeNum, text: &str) -> (u16, Value) {
+        let body = self.encrypt(to, text).await;
+        self.user.request("POST", "messages", body).await
     }
 }
 
 /// Serves HTTP on this machine. An error ends the connection without an answer.
-pub async fn serve<F>(answer: F) -> SocketAddr
+pub async fn spawn_http_server<F>(handler: F) -> SocketAddr
 where
     F: Fn(Request<Bytes>) -> Result<Response<Full<Bytes>>, String> + Clone + Send + 'static,
 {
@@ -254,13 +264,13 @@ where
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let answer = answer.clone();
+            let handler = handler.clone();
             let service = service_fn(move |request: Request<Incoming>| {
-                let answer = answer.clone();
+                let handler = handler.clone();
                 async move {
                     let (parts, body) = request.into_parts();
                     let body = body.collect().await.unwrap().to_bytes();
-                    answer(Request::from_parts(parts, body))
+                    handler(Request::from_parts(parts, body))
                 }
             });
             let http = hyper::server::conn::http1::Builder::new();
@@ -270,17 +280,17 @@ where
     address
 }
 
-async fn request_to(to: SocketAddr, request: Request<Full<Bytes>>) -> Response<Incoming> {
+async fn send_raw(to: SocketAddr, request: Request<Full<Bytes>>) -> Response<Incoming> {
     let stream = TokioIo::new(TcpStream::connect(to).await.unwrap());
     let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.unwrap();
     tokio::spawn(connection);
-    timeout(PATIENCE, sender.send_request(request)).await.unwrap().unwrap()
+    timeout(TEST_TIMEOUT, sender.send_request(request)).await.unwrap().unwrap()
 }
 
 /// Sends a request; answers status and JSON.
-pub async fn send(to: SocketAddr, request: Request<Full<Bytes>>) -> (u16, Value) {
-    let answer = request_to(to, request).await;
-    let status = answer.status().as_u16();
-    let body = answer.into_body().collect().await.unwrap().to_bytes();
+pub async fn send_json(to: SocketAddr, request: Request<Full<Bytes>>) -> (u16, Value) {
+    let response = send_raw(to, request).await;
+    let status = response.status().as_u16();
+    let body = response.into_body().collect().await.unwrap().to_bytes();
     (status, serde_json::from_slice(&body).unwrap())
 }

@@ -1,56 +1,64 @@
 //! A web user and a simulated radio talk, each over another node, and the relay reads nothing.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use heliograph_mesh_radio::{Event, Handle, Seed};
-use heliograph_mesh_wire::{NodeNumber, SecretKey};
+use heliograph_mesh_radio::{RadioSimEvent, RadioSimHandle, Seed};
+use heliograph_mesh_wire::{NodeNum, SecretKey};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::support::{Node, PATIENCE, User, Writer, cluster};
+use crate::support::{MeshTestNode, TEST_TIMEOUT, TestSender, TestUser, fake_cluster};
 
 /// The next text; `relay` is set where the relay's own node says who it is before.
-pub(crate) async fn reads(
-    radio: &mut Handle,
-    relay: &mut Option<NodeNumber>,
-) -> (NodeNumber, String) {
+pub(crate) async fn next_text(
+    radio: &mut RadioSimHandle,
+    service_node: &mut Option<NodeNum>,
+) -> (NodeNum, String) {
     let read = async {
         loop {
-            match radio.event().await.expect("it is on") {
-                Event::Text { from, text, .. } => return (from, text),
-                Event::Met { from, name, .. } if name.starts_with("STOP") => *relay = Some(from),
+            match radio.next_event().await.expect("it is on") {
+                RadioSimEvent::Text { from, text, .. } => return (from, text),
+                RadioSimEvent::PeerDiscovered { from, name, .. } if name.starts_with("STOP") => {
+                    *service_node = Some(from)
+                }
                 _ => {}
             }
         }
     };
-    timeout(PATIENCE, read).await.expect("the radio shows a text")
+    timeout(TEST_TIMEOUT, read).await.expect("the radio shows a text")
 }
 
 #[tokio::test]
-async fn a_web_user_and_a_radio_talk() {
-    let cluster = cluster();
-    let [one, other] = [Node::of(&cluster), Node::of(&cluster)];
-    let config = heliograph_mesh_radio::Config::default();
+async fn web_user_and_radio_exchange_encrypted_messages() {
+    let cluster = fake_cluster();
+    let [gateway_node, web_node] = [MeshTestNode::start(&cluster), MeshTestNode::start(&cluster)];
+    let config = heliograph_mesh_radio::RadioSimConfig::default();
     let seed = Seed { identity: [5; 32], run: [6; 32] };
-    let mut radio = heliograph_mesh_radio::start(config, &seed, vec![one.mqtt.clone()]).unwrap();
-    they_talk(&mut radio, &one, &other).await;
+    let mut radio =
+        heliograph_mesh_radio::start(config, &seed, vec![gateway_node.mqtt_url.clone()]).unwrap();
+    assert_round_trip(&mut radio, &gateway_node, &web_node).await;
 }
 
 /// A web user at one node and a radio that gets to another.
-pub(crate) async fn they_talk(radio: &mut Handle, one: &Node, other: &Node) {
-    let number = radio.numbers()[0];
-    let alice = Writer::join(other.web, 1).await;
-    let wish = alice.seal(number, "hello").await;
-    let (status, sent) = alice.user.ask("POST", "messages", wish.clone()).await;
+pub(crate) async fn assert_round_trip(
+    radio: &mut RadioSimHandle,
+    gateway_node: &MeshTestNode,
+    web_node: &MeshTestNode,
+) {
+    let number = radio.node_numbers()[0];
+    let alice = TestSender::register(web_node.client_addr, 1).await;
+    let request = alice.encrypt(number, "hello").await;
+    let (status, sent) = alice.user.request("POST", "messages", request.clone()).await;
     assert_eq!((status, &sent["state"]), (202, &json!("QUEUED")), "{sent}");
-    assert_eq!(reads(radio, &mut None).await, (alice.number, "hello".to_owned()));
-    radio.write(0, alice.number, "hello yourself").await;
+    assert_eq!(next_text(radio, &mut None).await, (alice.number, "hello".to_owned()));
+    radio.send_text(0, alice.number, "hello yourself").await;
 
     // All of it shows by itself, at any node.
-    let elsewhere = User { node: one.web, token: alice.user.token.clone() };
+    let other_session =
+        TestUser { addr: gateway_node.client_addr, token: alice.user.token.clone() };
     let (mut after, mut states, mut text) = (0, Vec::new(), None);
     while text.is_none() || states.last() != Some(&json!("DELIVERED")) {
         let path = format!("messages/changes?after={after}&wait=30");
-        let (status, changes) = elsewhere.ask("GET", &path, Value::Null).await;
+        let (status, changes) = other_session.request("GET", &path, Value::Null).await;
         assert_eq!(status, 200, "{changes}");
         after = changes["after"].as_u64().unwrap();
         for message in changes["messages"].as_array().unwrap() {
@@ -60,46 +68,56 @@ pub(crate) async fn they_talk(radio: &mut Handle, one: &Node, other: &Node) {
                 continue;
             }
             let id = u32::try_from(message["sealed"]["packet_id"].as_u64().unwrap()).unwrap();
-            let sealed = STANDARD.decode(message["sealed"]["payload"].as_str().unwrap()).unwrap();
-            let theirs = STANDARD.decode(message["public_key"].as_str().unwrap()).unwrap();
-            let shared = alice.key.shared(&theirs.try_into().unwrap()).unwrap();
-            let data = shared.open(&sealed, number, id).unwrap();
+            let encrypted =
+                STANDARD.decode(message["sealed"]["payload"].as_str().unwrap()).unwrap();
+            let radio_key = STANDARD.decode(message["public_key"].as_str().unwrap()).unwrap();
+            let shared_key = alice.key.shared_key(&radio_key.try_into().unwrap()).unwrap();
+            let data = shared_key.decrypt(&encrypted, number, id).unwrap();
             text = data.as_text().map(str::to_owned);
         }
     }
     assert_eq!(states, ["PENDING", "QUEUED", "TRANSMITTED", "DELIVERED"]);
     assert_eq!(text.as_deref(), Some("hello yourself"));
-    let (_, inbox) = elsewhere.ask("GET", "inbox", Value::Null).await;
-    let [answer] = &inbox["messages"].as_array().unwrap()[..] else { panic!("{inbox}") };
-    assert!(answer["packet_id"].is_u64() && answer["packet_id"] == answer["sealed"]["packet_id"]);
-    let (_, all) = elsewhere.ask("GET", "messages/conversations", Value::Null).await;
-    let talk = &all["conversations"][0];
-    assert_eq!((&talk["node_id"], &talk["messages"]), (&json!(number), &json!(2)), "{all}");
+    let (_, inbox) = other_session.request("GET", "inbox", Value::Null).await;
+    let [reply] = &inbox["messages"].as_array().unwrap()[..] else { panic!("{inbox}") };
+    assert!(reply["packet_id"].is_u64() && reply["packet_id"] == reply["sealed"]["packet_id"]);
+    let (_, all) = other_session.request("GET", "messages/conversations", Value::Null).await;
+    let conversation = &all["conversations"][0];
+    assert_eq!(
+        (&conversation["node_id"], &conversation["messages"]),
+        (&json!(number), &json!(2)),
+        "{all}"
+    );
     let path = format!("messages/conversations/{number}");
-    let (_, talk) = elsewhere.ask("GET", &path, Value::Null).await;
-    let said: Vec<_> =
-        talk["messages"].as_array().unwrap().iter().map(|it| &it["direction"]).collect();
-    assert_eq!(said, ["in", "out"], "the newest first");
-    let (id, event) = elsewhere.event(after - 1).await;
+    let (_, conversation) = other_session.request("GET", &path, Value::Null).await;
+    let directions: Vec<_> = conversation["messages"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|message| &message["direction"])
+        .collect();
+    assert_eq!(directions, ["in", "out"], "the newest first");
+    let (id, event) = other_session.next_event(after - 1).await;
     assert_eq!((id, event["seq"].as_u64()), (after, Some(after)));
     // Radios that a gateway reaches over the Internet get nothing in clear.
     let text = json!({ "target_node_id": number, "text": "hi" });
-    let (status, refused) = alice.user.ask("POST", "messages", text).await;
-    assert_eq!((status, &refused["code"]), (422, &json!("must_be_sealed")));
+    let (status, problem) = alice.user.request("POST", "messages", text).await;
+    assert_eq!((status, &problem["code"]), (422, &json!("must_be_sealed")));
     // Repeated, it is the same message.
-    let (status, again) = alice.user.ask("POST", "messages", wish).await;
-    assert_eq!((status, &again["state"]), (202, &json!("DELIVERED")));
+    let (status, resent) = alice.user.request("POST", "messages", request).await;
+    assert_eq!((status, &resent["state"]), (202, &json!("DELIVERED")));
 }
 
 #[tokio::test]
-async fn strangers_and_wrong_requests_are_told_what_to_do() {
-    let node = Node::of(&cluster());
-    let stranger = User { node: node.web, token: "x".into() };
-    let (status, problem) = stranger.ask("GET", "nodes", Value::Null).await;
+async fn invalid_requests_return_specific_error_codes() {
+    let node = MeshTestNode::start(&fake_cluster());
+    let unauthenticated = TestUser { addr: node.client_addr, token: "x".into() };
+    let (status, problem) = unauthenticated.request("GET", "nodes", Value::Null).await;
     assert_eq!((status, &problem["code"]), (401, &json!("sign_in")));
-    let alice = User::sign_in(node.web, 2).await;
-    let sealed = json!([{ "packet_id": 7, "payload": STANDARD.encode([0; 40]) }]);
-    let to = |sealed: &Value| json!({ "target_node_id": "!a1b2c3d4", "sealed": sealed });
+    let alice = TestUser::sign_in(node.client_addr, 2).await;
+    let encrypted = json!([{ "packet_id": 7, "payload": STANDARD.encode([0; 40]) }]);
+    let request_with =
+        |encrypted: &Value| json!({ "target_node_id": "!a1b2c3d4", "sealed": encrypted });
     for (path, body, expected) in [
         ("messages", json!({ "target_node_id": "bob" }), "validation_failed"),
         ("messages", json!({ "target_node_id": "!a1b2c3d4", "text": " " }), "validation_failed"),
@@ -109,45 +127,48 @@ async fn strangers_and_wrong_requests_are_told_what_to_do() {
             "validation_failed",
         ),
         ("messages", json!({ "target_node_id": "!a1b2c3d4", "text": "hi" }), "node_missing"),
-        ("messages", to(&json!([])), "validation_failed"),
-        ("messages", to(&sealed), "node_missing"),
+        ("messages", request_with(&json!([])), "validation_failed"),
+        ("messages", request_with(&encrypted), "node_missing"),
         ("packet-ids", json!({ "count": 0 }), "validation_failed"),
         ("packet-ids", json!("many"), "bad_json"),
     ] {
-        let (_, problem) = alice.ask("POST", path, body.clone()).await;
+        let (_, problem) = alice.request("POST", path, body.clone()).await;
         assert_eq!(problem["code"], expected, "{path} {body}");
     }
-    let public = STANDARD.encode(SecretKey::new([9; 32]).public());
-    let wish = json!({ "public_key": public, "name": "Alice" });
-    assert_eq!(alice.ask("PUT", "account/node", wish.clone()).await.0, 200);
-    let (_, problem) = alice.ask("POST", "messages", to(&sealed)).await;
+    let public = STANDARD.encode(SecretKey::new([9; 32]).public_key());
+    let request = json!({ "public_key": public, "name": "Alice" });
+    assert_eq!(alice.request("PUT", "account/node", request.clone()).await.0, 200);
+    let (_, problem) = alice.request("POST", "messages", request_with(&encrypted)).await;
     assert_eq!(problem["code"], "node_unknown");
-    let bob = User::sign_in(node.web, 3).await;
-    let (_, problem) = bob.ask("PUT", "account/node", wish).await;
+    let bob = TestUser::sign_in(node.client_addr, 3).await;
+    let (_, problem) = bob.request("PUT", "account/node", request).await;
     assert_eq!(problem["code"], "node_id_taken");
 }
 
 #[tokio::test]
-async fn who_writes_stop_hears_nothing_more() {
-    let node = Node::of(&cluster());
+async fn stop_blocks_web_messages_until_start() {
+    let node = MeshTestNode::start(&fake_cluster());
     let seed = Seed { identity: [5; 32], run: [6; 32] };
-    let config = heliograph_mesh_radio::Config::default();
-    let mut radio = heliograph_mesh_radio::start(config, &seed, vec![node.mqtt.clone()]).unwrap();
-    let number = radio.numbers()[0];
-    let alice = Writer::join(node.web, 1).await;
-    assert_eq!(alice.write(number, "hello").await.0, 202);
-    let mut relay = None;
-    while !matches!(reads(&mut radio, &mut relay).await, (from, _) if from == alice.number) {}
+    let config = heliograph_mesh_radio::RadioSimConfig::default();
+    let mut radio =
+        heliograph_mesh_radio::start(config, &seed, vec![node.mqtt_url.clone()]).unwrap();
+    let number = radio.node_numbers()[0];
+    let alice = TestSender::register(node.client_addr, 1).await;
+    assert_eq!(alice.send_text(number, "hello").await.0, 202);
+    let mut service_node = None;
+    while !matches!(next_text(&mut radio, &mut service_node).await, (from, _) if from == alice.number)
+    {
+    }
     // It was met first.
-    let relay = relay.expect("the relay says how to end it");
-    for (said, answer, expected) in [
+    let service_node = service_node.expect("the relay says how to end it");
+    for (command, reply, expected) in [
         ("Stop!", "Done: nobody writes", (403, json!("blocked"))),
         ("START", "Done: people on the web", (202, Value::Null)),
     ] {
-        radio.write(0, relay, said).await;
-        let (from, text) = reads(&mut radio, &mut None).await;
-        assert!(from == relay && text.starts_with(answer), "{text}");
-        let (status, answered) = alice.write(number, "hello?").await;
-        assert_eq!((status, answered["code"].clone()), expected, "{answered}");
+        radio.send_text(0, service_node, command).await;
+        let (from, text) = next_text(&mut radio, &mut None).await;
+        assert!(from == service_node && text.starts_with(reply), "{text}");
+        let (status, response) = alice.send_text(number, "hello?").await;
+        assert_eq!((status, response["code"].clone()), expected, "{response}");
     }
 }

@@ -3,7 +3,9 @@
 use std::net::SocketAddr;
 
 use futures_util::{SinkExt as _, StreamExt as _};
-use heliograph_mesh_radio::{Config, Event, Handle, Refusal, Seed};
+use heliograph_mesh_radio::{
+    ConnectRejection, RadioSimConfig, RadioSimEvent, RadioSimHandle, Seed,
+};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
@@ -11,25 +13,25 @@ use tokio::{
 };
 use tokio_tungstenite::tungstenite::{Message, client::IntoClientRequest as _};
 
-use crate::support::{Node, PATIENCE, User, cluster};
+use crate::support::{MeshTestNode, TEST_TIMEOUT, TestUser, fake_cluster};
 
 /// What a phone does for its radio: it passes on what that says, in pieces as they come.
-async fn phone(to: SocketAddr) -> String {
+async fn spawn_phone_proxy(to: SocketAddr) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((radio, _)) = listener.accept().await {
-            tokio::spawn(pass_on(radio, to));
+            tokio::spawn(forward(radio, to));
         }
     });
     format!("mqtt://{address}")
 }
 
-async fn pass_on(mut radio: TcpStream, to: SocketAddr) {
+async fn forward(mut radio: TcpStream, to: SocketAddr) {
     let mut request = format!("ws://{to}/mqtt").into_client_request().unwrap();
     request.headers_mut().insert("sec-websocket-protocol", "mqtt".parse().unwrap());
-    let (mut socket, answer) = tokio_tungstenite::connect_async(request).await.unwrap();
-    assert_eq!(answer.headers()["sec-websocket-protocol"], "mqtt");
+    let (mut socket, response) = tokio_tungstenite::connect_async(request).await.unwrap();
+    assert_eq!(response.headers()["sec-websocket-protocol"], "mqtt");
     let mut buffer = [0; 64];
     loop {
         tokio::select! {
@@ -49,25 +51,29 @@ async fn pass_on(mut radio: TcpStream, to: SocketAddr) {
     }
 }
 
-async fn first(radio: &mut Handle) -> Event {
-    timeout(PATIENCE, radio.event()).await.expect("something happens").expect("it is on")
+async fn next_event(radio: &mut RadioSimHandle) -> RadioSimEvent {
+    timeout(TEST_TIMEOUT, radio.next_event()).await.expect("something happens").expect("it is on")
 }
 
 #[tokio::test]
-async fn a_radio_behind_a_phone_comes_in_with_its_password() {
-    let node = Node::of(&cluster());
+async fn websocket_gateway_requires_password_on_trusted_network() {
+    let node = MeshTestNode::start(&fake_cluster());
     let seed = Seed { identity: [7; 32], run: [8; 32] };
-    let address = phone(node.web).await;
+    let address = spawn_phone_proxy(node.client_addr).await;
     let mut radio =
-        heliograph_mesh_radio::start(Config::default(), &seed, vec![address.clone()]).unwrap();
+        heliograph_mesh_radio::start(RadioSimConfig::default(), &seed, vec![address.clone()])
+            .unwrap();
     // Also from a trusted network: a proxy there brings everybody.
-    assert_eq!(first(&mut radio).await, Event::Refused(Refusal::Login));
-    let number = radio.numbers()[0];
+    assert_eq!(
+        next_event(&mut radio).await,
+        RadioSimEvent::Rejected(ConnectRejection::BadCredentials)
+    );
+    let number = radio.node_numbers()[0];
     drop(radio);
 
-    let password = node.admit(number).await;
-    let config = Config { password, ..Config::default() };
+    let password = node.add_gateway(number).await;
+    let config = RadioSimConfig { password, ..RadioSimConfig::default() };
     let mut radio = heliograph_mesh_radio::start(config, &seed, vec![address]).unwrap();
-    assert_eq!(first(&mut radio).await, Event::Connected);
-    User::sign_in(node.web, 4).await.find(number).await;
+    assert_eq!(next_event(&mut radio).await, RadioSimEvent::Connected);
+    TestUser::sign_in(node.client_addr, 4).await.wait_for_radio(number).await;
 }

@@ -10,7 +10,7 @@ use ctr::{
 };
 use zeroize::Zeroizing;
 
-use crate::{Data, Malformed, NodeNumber};
+use crate::{Data, MalformedPacket, NodeNum};
 
 /// The key that nodes have from the factory; keys of one byte mean it, with that byte less one added to its last.
 const DEFAULT_KEY: [u8; 16] = [
@@ -37,18 +37,18 @@ impl Channel {
     /// # Errors
     /// A key that is too long.
     pub fn new(name: &str, key: &[u8]) -> Result<Self, KeyTooLong> {
-        let mut whole = Zeroizing::new(key.to_vec());
+        let mut expanded = Zeroizing::new(key.to_vec());
         match *key {
-            [] | [0] => whole.clear(),
+            [] | [0] => expanded.clear(),
             [index] => {
-                *whole = DEFAULT_KEY.to_vec();
-                whole[15] = whole[15].wrapping_add(index - 1);
+                *expanded = DEFAULT_KEY.to_vec();
+                expanded[15] = expanded[15].wrapping_add(index - 1);
             }
-            _ if key.len() <= 16 => whole.resize(16, 0),
-            _ if key.len() <= 32 => whole.resize(32, 0),
+            _ if key.len() <= 16 => expanded.resize(16, 0),
+            _ if key.len() <= 32 => expanded.resize(32, 0),
             _ => return Err(KeyTooLong),
         }
-        Ok(Self { name: name.to_owned(), key: whole })
+        Ok(Self { name: name.to_owned(), key: expanded })
     }
 
     /// Its name, as it stands in topics and envelopes.
@@ -62,9 +62,9 @@ impl Channel {
     }
 
     /// Encrypts what a packet with these numbers carries. No two packets of a node may have one id.
-    pub fn encrypt(&self, data: &Data, from: NodeNumber, id: u32) -> Vec<u8> {
-        let mut bytes = data.write();
-        self.apply(&mut bytes, from, id);
+    pub fn encrypt(&self, data: &Data, from: NodeNum, id: u32) -> Vec<u8> {
+        let mut bytes = data.to_bytes();
+        self.apply_keystream(&mut bytes, from, id);
         bytes
     }
 
@@ -72,23 +72,23 @@ impl Channel {
     ///
     /// # Errors
     /// What was encrypted with another key. A few of those are read as nonsense: nothing tells them apart.
-    pub fn decrypt(&self, bytes: &[u8], from: NodeNumber, id: u32) -> Result<Data, Malformed> {
+    pub fn decrypt(&self, bytes: &[u8], from: NodeNum, id: u32) -> Result<Data, MalformedPacket> {
         let mut bytes = Zeroizing::new(bytes.to_vec());
-        self.apply(&mut bytes, from, id);
-        Data::read(&bytes)
+        self.apply_keystream(&mut bytes, from, id);
+        Data::parse(&bytes)
     }
 
     /// AES in counter mode: both ways are the same.
-    fn apply(&self, bytes: &mut [u8], from: NodeNumber, id: u32) {
-        let mut start = [0; 16];
-        start[..4].copy_from_slice(&id.to_le_bytes());
-        start[8..12].copy_from_slice(&from.0.to_le_bytes());
+    fn apply_keystream(&self, bytes: &mut [u8], from: NodeNum, id: u32) {
+        let mut iv = [0; 16];
+        iv[..4].copy_from_slice(&id.to_le_bytes());
+        iv[8..12].copy_from_slice(&from.0.to_le_bytes());
         match self.key.len() {
             0 => {}
-            16 => Ctr32BE::<Aes128>::new_from_slices(&self.key, &start)
+            16 => Ctr32BE::<Aes128>::new_from_slices(&self.key, &iv)
                 .expect("the lengths are right")
                 .apply_keystream(bytes),
-            _ => Ctr32BE::<Aes256>::new_from_slices(&self.key, &start)
+            _ => Ctr32BE::<Aes256>::new_from_slices(&self.key, &iv)
                 .expect("the lengths are right")
                 .apply_keystream(bytes),
         }
@@ -106,33 +106,33 @@ impl fmt::Debug for Channel {
 mod tests {
     use super::*;
 
-    fn key(entered: &[u8]) -> Vec<u8> {
-        Channel::new("", entered).unwrap().key.to_vec()
+    fn expand_key(psk: &[u8]) -> Vec<u8> {
+        Channel::new("", psk).unwrap().key.to_vec()
     }
 
     #[test]
-    fn short_keys_stand_for_whole_ones() {
-        assert_eq!(key(&[1]), DEFAULT_KEY);
-        assert_eq!(key(&[3])[..15], DEFAULT_KEY[..15]);
-        assert_eq!(key(&[3])[15], 3);
-        assert!(key(&[0]).is_empty() && key(&[]).is_empty());
-        assert_eq!(key(&[7, 7]), [&[7, 7][..], &[0; 14]].concat());
-        assert_eq!(key(&[7; 17]), [&[7; 17][..], &[0; 15]].concat());
+    fn short_keys_are_expanded() {
+        assert_eq!(expand_key(&[1]), DEFAULT_KEY);
+        assert_eq!(expand_key(&[3])[..15], DEFAULT_KEY[..15]);
+        assert_eq!(expand_key(&[3])[15], 3);
+        assert!(expand_key(&[0]).is_empty() && expand_key(&[]).is_empty());
+        assert_eq!(expand_key(&[7, 7]), [&[7, 7][..], &[0; 14]].concat());
+        assert_eq!(expand_key(&[7; 17]), [&[7; 17][..], &[0; 15]].concat());
         assert_eq!(Channel::new("", &[7; 33]).unwrap_err(), KeyTooLong);
         assert_eq!(Channel::new("LongFast", &[1]).unwrap().hash(), 8);
     }
 
     #[test]
-    fn each_length_of_key_reads_what_it_wrote() {
+    fn encryption_round_trips_for_every_key_length() {
         let data = Data::text("over the hills");
         for length in [0, 1, 16, 32] {
             let channel = Channel::new("Hikers", &vec![9; length]).unwrap();
-            let encrypted = channel.encrypt(&data, NodeNumber(7), 8);
-            assert_eq!(encrypted == data.write(), length == 0);
-            assert_eq!(channel.decrypt(&encrypted, NodeNumber(7), 8).unwrap(), data);
+            let encrypted = channel.encrypt(&data, NodeNum(7), 8);
+            assert_eq!(encrypted == data.to_bytes(), length == 0);
+            assert_eq!(channel.decrypt(&encrypted, NodeNum(7), 8).unwrap(), data);
             if length > 0 {
-                assert_ne!(channel.decrypt(&encrypted, NodeNumber(7), 9), Ok(data.clone()));
-                assert_ne!(channel.decrypt(&encrypted, NodeNumber(8), 8), Ok(data.clone()));
+                assert_ne!(channel.decrypt(&encrypted, NodeNum(7), 9), Ok(data.clone()));
+                assert_ne!(channel.decrypt(&encrypted, NodeNum(8), 8), Ok(data.clone()));
             }
         }
     }

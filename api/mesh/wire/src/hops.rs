@@ -4,59 +4,59 @@
 use bytes::{Buf, Bytes};
 use prost::encoding::{WireType, decode_key, decode_varint, encode_key, encode_varint};
 
-use crate::{ENVELOPE_BYTES_MAX, HOPS_MAX, Malformed};
+use crate::{MAX_ENVELOPE_BYTES, MAX_HOPS, MalformedPacket};
 
 /// Fields of an envelope and of a packet.
-const PACKET: u32 = 1;
-const HOP_LIMIT: u32 = 9;
-const HOP_START: u32 = 15;
+const PACKET_TAG: u32 = 1;
+const HOP_LIMIT_TAG: u32 = 9;
+const HOP_START_TAG: u32 = 15;
 
-/// The same envelope, whose packet may go that far from here; [`HOPS_MAX`] at most.
+/// The same envelope, whose packet may go that far from here; [`MAX_HOPS`] at most.
 ///
 /// # Errors
 /// Bytes that are no envelope, or one with several packets: nodes would not agree what it says.
-pub fn with_hops(envelope: &[u8], hops: u32) -> Result<Bytes, Malformed> {
-    if envelope.len() > ENVELOPE_BYTES_MAX {
-        return Err(Malformed);
+pub fn with_hops(envelope: &[u8], hops: u32) -> Result<Bytes, MalformedPacket> {
+    if envelope.len() > MAX_ENVELOPE_BYTES {
+        return Err(MalformedPacket);
     }
-    let hops = hops.min(HOPS_MAX);
-    let mut changed = Vec::with_capacity(envelope.len() + 4);
+    let hops = hops.min(MAX_HOPS);
+    let mut patched = Vec::with_capacity(envelope.len() + 4);
     let mut packets = 0;
-    each_field(envelope, |tag, wire, whole, value| {
-        if (tag, wire) != (PACKET, WireType::LengthDelimited) {
-            changed.extend_from_slice(whole);
+    for_each_field(envelope, |tag, wire_type, field, value| {
+        if (tag, wire_type) != (PACKET_TAG, WireType::LengthDelimited) {
+            patched.extend_from_slice(field);
             return Ok(());
         }
         packets += 1;
         let packet = packet_with_hops(value, hops)?;
-        encode_key(PACKET, WireType::LengthDelimited, &mut changed);
-        encode_varint(packet.len() as u64, &mut changed);
-        changed.extend_from_slice(&packet);
+        encode_key(PACKET_TAG, WireType::LengthDelimited, &mut patched);
+        encode_varint(packet.len() as u64, &mut patched);
+        patched.extend_from_slice(&packet);
         Ok(())
     })?;
-    (packets == 1).then(|| changed.into()).ok_or(Malformed)
+    (packets == 1).then(|| patched.into()).ok_or(MalformedPacket)
 }
 
-fn packet_with_hops(packet: &[u8], hops: u32) -> Result<Vec<u8>, Malformed> {
-    let mut changed = Vec::with_capacity(packet.len() + 4);
-    let mut missing = vec![HOP_LIMIT, HOP_START];
-    each_field(packet, |tag, _, whole, _| {
+fn packet_with_hops(packet: &[u8], hops: u32) -> Result<Vec<u8>, MalformedPacket> {
+    let mut patched = Vec::with_capacity(packet.len() + 4);
+    let mut missing = vec![HOP_LIMIT_TAG, HOP_START_TAG];
+    for_each_field(packet, |tag, _, field, _| {
         match tag {
-            HOP_LIMIT | HOP_START => {
+            HOP_LIMIT_TAG | HOP_START_TAG => {
                 // A second one would win over the first: it is left out.
                 if missing.contains(&tag) {
                     missing.retain(|other| *other != tag);
-                    write_hops(tag, hops, &mut changed);
+                    write_hops(tag, hops, &mut patched);
                 }
             }
-            _ => changed.extend_from_slice(whole),
+            _ => patched.extend_from_slice(field),
         }
         Ok(())
     })?;
     for tag in missing {
-        write_hops(tag, hops, &mut changed);
+        write_hops(tag, hops, &mut patched);
     }
-    Ok(changed)
+    Ok(patched)
 }
 
 fn write_hops(tag: u32, hops: u32, out: &mut Vec<u8>) {
@@ -65,14 +65,14 @@ fn write_hops(tag: u32, hops: u32, out: &mut Vec<u8>) {
 }
 
 /// Calls `f` for each field: its number, its type, all of its bytes, and those of its value.
-fn each_field(
+fn for_each_field(
     mut rest: &[u8],
-    mut f: impl FnMut(u32, WireType, &[u8], &[u8]) -> Result<(), Malformed>,
-) -> Result<(), Malformed> {
+    mut f: impl FnMut(u32, WireType, &[u8], &[u8]) -> Result<(), MalformedPacket>,
+) -> Result<(), MalformedPacket> {
     while !rest.is_empty() {
         let start = rest;
-        let (tag, wire) = decode_key(&mut rest)?;
-        let length = match wire {
+        let (tag, wire_type) = decode_key(&mut rest)?;
+        let length = match wire_type {
             WireType::Varint => {
                 let value = rest;
                 decode_varint(&mut rest)?;
@@ -83,14 +83,14 @@ fn each_field(
             WireType::ThirtyTwoBit => 4,
             WireType::SixtyFourBit => 8,
             WireType::LengthDelimited => {
-                usize::try_from(decode_varint(&mut rest)?).map_err(|_| Malformed)?
+                usize::try_from(decode_varint(&mut rest)?).map_err(|_| MalformedPacket)?
             }
             // No message of the mesh has groups.
-            WireType::StartGroup | WireType::EndGroup => return Err(Malformed),
+            WireType::StartGroup | WireType::EndGroup => return Err(MalformedPacket),
         };
-        let value = rest.get(..length).ok_or(Malformed)?;
+        let value = rest.get(..length).ok_or(MalformedPacket)?;
         rest.advance(length);
-        f(tag, wire, &start[..start.len() - rest.len()], value)?;
+        f(tag, wire_type, &start[..start.len() - rest.len()], value)?;
     }
     Ok(())
 }

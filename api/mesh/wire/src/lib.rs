@@ -21,33 +21,35 @@ pub mod stream;
 
 pub use channel::{Channel, KeyTooLong};
 pub use hops::with_hops;
-pub use messages::{Data, Envelope, Packet, Payload, Port, Position, Routing, RoutingError, User};
-pub use number::{NodeNumber, NotANode};
-pub use packet::Outgoing;
+pub use messages::{
+    Data, Envelope, Packet, Payload, PortNum, Position, Routing, RoutingError, User,
+};
+pub use number::{NodeNum, ParseNodeNumError};
+pub use packet::PacketBuilder;
 pub use pki::{
-    CannotOpen, NoSecret, PUBLIC_KEY_BYTES, SEALED_OVERHEAD_BYTES, SecretKey, SharedKey,
+    PKI_OVERHEAD_BYTES, PUBLIC_KEY_BYTES, PkiDecryptError, SecretKey, SharedKey, WeakPublicKey,
 };
 
 /// The channel id of envelopes whose packet is sealed for one node.
 pub const PKI_CHANNEL: &str = "PKI";
 /// How far a packet can go: its count has three bits.
-pub const HOPS_MAX: u32 = 7;
+pub const MAX_HOPS: u32 = 7;
 /// How far packets go where nobody says otherwise.
-pub const HOPS_DEFAULT: u32 = 3;
+pub const DEFAULT_HOPS: u32 = 3;
 /// The most that a packet's `Data` may carry: what fits in a frame of the radio.
-pub const PAYLOAD_BYTES_MAX: usize = 233;
+pub const MAX_PAYLOAD_BYTES: usize = 233;
 /// The longest text that is sealed for one node, with all that stands beside it. Whoever writes texts should
 /// stay below 200: an answer carries the id of what it answers, too.
-pub const SEALED_TEXT_BYTES_MAX: usize = 220;
+pub const MAX_PKI_TEXT_BYTES: usize = 220;
 /// The largest envelope that is read. Nodes write some 400 bytes, and take no packet of MQTT above 1,024.
-pub const ENVELOPE_BYTES_MAX: usize = 1024;
+pub const MAX_ENVELOPE_BYTES: usize = 1024;
 
 /// Bytes that are no message, or a larger one than any node writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("these bytes are no message of the mesh")]
-pub struct Malformed;
+pub struct MalformedPacket;
 
-impl From<prost::DecodeError> for Malformed {
+impl From<prost::DecodeError> for MalformedPacket {
     fn from(_: prost::DecodeError) -> Self {
         Self
     }

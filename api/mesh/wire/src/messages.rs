@@ -4,10 +4,10 @@
 use bytes::Bytes;
 use prost::{Enumeration, Message, Oneof};
 
-use crate::{ENVELOPE_BYTES_MAX, Malformed, NodeNumber, PAYLOAD_BYTES_MAX};
+use crate::{MAX_ENVELOPE_BYTES, MAX_PAYLOAD_BYTES, MalformedPacket, NodeNum};
 
 /// The largest `Data`: its payload, and some 100 bytes of signature and numbers beside it.
-const DATA_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + 128;
+const MAX_DATA_BYTES: usize = MAX_PAYLOAD_BYTES + 128;
 
 /// What goes over MQTT: a packet, and who heard it where.
 #[derive(Clone, PartialEq, Message)]
@@ -29,7 +29,7 @@ pub struct Packet {
     /// Who wrote it.
     #[prost(fixed32, tag = "1")]
     pub from: u32,
-    /// For whom: a node, or [`NodeNumber::BROADCAST`].
+    /// For whom: a node, or [`NodeNum::BROADCAST`].
     #[prost(fixed32, tag = "2")]
     pub to: u32,
     /// The channel's hash where the payload is encrypted; 0 where it is sealed for one node.
@@ -96,8 +96,8 @@ pub enum Payload {
 /// What a packet is about.
 #[derive(Clone, PartialEq, Message)]
 pub struct Data {
-    /// What the payload is: a [`Port`].
-    #[prost(enumeration = "Port", tag = "1")]
+    /// What the payload is: a [`PortNum`].
+    #[prost(enumeration = "PortNum", tag = "1")]
     pub port: i32,
     /// A text, or a message of its own.
     #[prost(bytes = "bytes", tag = "2")]
@@ -119,7 +119,7 @@ pub struct Data {
 /// What payloads are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
 #[repr(i32)]
-pub enum Port {
+pub enum PortNum {
     /// Something that is not listed here.
     Other = 0,
     /// A text, UTF-8.
@@ -141,7 +141,7 @@ pub enum Port {
 /// Who a node is.
 #[derive(Clone, PartialEq, Message)]
 pub struct User {
-    /// Its id, as [`NodeNumber`] writes it.
+    /// Its id, as [`NodeNum`] writes it.
     #[prost(string, tag = "1")]
     pub id: String,
     /// Its name, UTF-8 that may be cut anywhere: see [`User::long_name`].
@@ -198,7 +198,7 @@ pub enum RoutingError {
     /// No way leads there.
     NoRoute = 1,
     /// A node on the way refused it.
-    Refused = 2,
+    GotNak = 2,
     /// Nobody answered in time.
     Timeout = 3,
     /// The node has no way to send.
@@ -231,33 +231,33 @@ impl Envelope {
     /// Reads an envelope. Nodes take none without a packet, a channel and a gateway; neither do we.
     ///
     /// # Errors
-    /// [`Malformed`] as well where it is larger than any node writes.
-    pub fn read(bytes: &Bytes) -> Result<Self, Malformed> {
-        if bytes.len() > ENVELOPE_BYTES_MAX {
-            return Err(Malformed);
+    /// [`MalformedPacket`] as well where it is larger than any node writes.
+    pub fn parse(bytes: &Bytes) -> Result<Self, MalformedPacket> {
+        if bytes.len() > MAX_ENVELOPE_BYTES {
+            return Err(MalformedPacket);
         }
         let envelope = Self::decode(bytes.clone())?;
-        let is_whole = envelope.packet.is_some()
+        let is_complete = envelope.packet.is_some()
             && !envelope.channel_id.is_empty()
             && !envelope.gateway_id.is_empty();
-        is_whole.then_some(envelope).ok_or(Malformed)
+        is_complete.then_some(envelope).ok_or(MalformedPacket)
     }
 
     /// Its bytes.
-    pub fn write(&self) -> Bytes {
+    pub fn to_bytes(&self) -> Bytes {
         self.encode_to_vec().into()
     }
 }
 
 impl Packet {
     /// Who wrote it.
-    pub fn writer(&self) -> NodeNumber {
-        NodeNumber(self.from)
+    pub fn sender(&self) -> NodeNum {
+        NodeNum(self.from)
     }
 
     /// For whom.
-    pub fn recipient(&self) -> NodeNumber {
-        NodeNumber(self.to)
+    pub fn recipient(&self) -> NodeNum {
+        NodeNum(self.to)
     }
 
     /// What it carries under a key, if it does.
@@ -286,46 +286,46 @@ impl Data {
     /// Reads a `Data`, as it is once it is decrypted.
     ///
     /// # Errors
-    /// [`Malformed`] as well for what has no port: so are most bytes that another key encrypted.
-    pub fn read(bytes: &[u8]) -> Result<Self, Malformed> {
-        if bytes.len() > DATA_BYTES_MAX {
-            return Err(Malformed);
+    /// [`MalformedPacket`] as well for what has no port: so are most bytes that another key encrypted.
+    pub fn parse(bytes: &[u8]) -> Result<Self, MalformedPacket> {
+        if bytes.len() > MAX_DATA_BYTES {
+            return Err(MalformedPacket);
         }
         let data = Self::decode(bytes)?;
-        (data.port != 0).then_some(data).ok_or(Malformed)
+        (data.port != 0).then_some(data).ok_or(MalformedPacket)
     }
 
     /// Its bytes.
-    pub fn write(&self) -> Vec<u8> {
+    pub fn to_bytes(&self) -> Vec<u8> {
         self.encode_to_vec()
     }
 
     /// A text.
     pub fn text(text: &str) -> Self {
-        Self::new(Port::Text, text.as_bytes().to_vec())
+        Self::new(PortNum::Text, text.as_bytes().to_vec())
     }
 
     /// Who a node is; `asks` for the same of whoever reads it.
-    pub fn user(user: &User, asks: bool) -> Self {
-        let bits = 1 | u32::from(asks) << 1;
-        let data = Self::new(Port::NodeInfo, user.encode_to_vec());
-        Self { want_response: asks, bitfield: Some(bits), ..data }
+    pub fn user(user: &User, want_response: bool) -> Self {
+        let bits = 1 | u32::from(want_response) << 1;
+        let data = Self::new(PortNum::NodeInfo, user.encode_to_vec());
+        Self { want_response: want_response, bitfield: Some(bits), ..data }
     }
 
     /// What became of the packet `request_id`.
-    pub fn outcome(request_id: u32, error: RoutingError) -> Self {
+    pub fn routing(request_id: u32, error: RoutingError) -> Self {
         let routing = Routing { error: Some(error.into()) };
-        Self { request_id, ..Self::new(Port::Routing, routing.encode_to_vec()) }
+        Self { request_id, ..Self::new(PortNum::Routing, routing.encode_to_vec()) }
     }
 
     /// That the packet `request_id` arrived.
-    pub fn acknowledgement(request_id: u32) -> Self {
-        Self::outcome(request_id, RoutingError::None)
+    pub fn ack(request_id: u32) -> Self {
+        Self::routing(request_id, RoutingError::None)
     }
 
     /// What became of a packet, if this tells it: its id and the error, which is 0 where it arrived.
-    pub fn as_outcome(&self) -> Option<(u32, i32)> {
-        if self.port() != Port::Routing || self.request_id == 0 {
+    pub fn as_routing(&self) -> Option<(u32, i32)> {
+        if self.port() != PortNum::Routing || self.request_id == 0 {
             return None;
         }
         Some((self.request_id, Routing::decode(&*self.payload).ok()?.error?))
@@ -333,7 +333,7 @@ impl Data {
 
     /// Who a node is, if this tells it. Whoever tells others looks at [`Data::allows_mqtt`].
     pub fn as_user(&self) -> Option<User> {
-        (self.port() == Port::NodeInfo).then(|| User::decode(&*self.payload).ok()).flatten()
+        (self.port() == PortNum::NodeInfo).then(|| User::decode(&*self.payload).ok()).flatten()
     }
 
     /// Whether its writer allows gateways to pass it on to the Internet, for others than whom it was written to.
@@ -343,21 +343,21 @@ impl Data {
 
     /// Where its writer is, if it tells this, and allows gateways to pass it on.
     pub fn as_position(&self) -> Option<Position> {
-        let is_position = self.port() == Port::Position && self.allows_mqtt();
+        let is_position = self.port() == PortNum::Position && self.allows_mqtt();
         is_position.then(|| Position::decode(&*self.payload).ok()).flatten()
     }
 
     /// Where a node is.
     pub fn position(position: &Position) -> Self {
-        Self::new(Port::Position, position.encode_to_vec())
+        Self::new(PortNum::Position, position.encode_to_vec())
     }
 
     /// The text, if it is one.
     pub fn as_text(&self) -> Option<&str> {
-        (self.port() == Port::Text).then(|| str::from_utf8(&self.payload).ok()).flatten()
+        (self.port() == PortNum::Text).then(|| str::from_utf8(&self.payload).ok()).flatten()
     }
 
-    fn new(port: Port, payload: Vec<u8>) -> Self {
+    fn new(port: PortNum, payload: Vec<u8>) -> Self {
         // MQTT is allowed: what we write comes from there.
         Self { port: port.into(), payload: payload.into(), bitfield: Some(1), ..Self::default() }
     }
@@ -365,7 +365,7 @@ impl Data {
 
 impl User {
     /// A node with that name and key, built of nothing that anybody knows.
-    pub fn new(number: NodeNumber, long_name: &str, short_name: &str, public_key: &[u8]) -> Self {
+    pub fn new(number: NodeNum, long_name: &str, short_name: &str, public_key: &[u8]) -> Self {
         Self {
             id: number.to_string(),
             long_name: long_name.as_bytes().to_vec(),
@@ -378,16 +378,16 @@ impl User {
 
     /// Its name. Nodes cut names to bytes, so a character may be broken at the end: it is left out.
     pub fn long_name(&self) -> String {
-        name(&self.long_name)
+        decode_name(&self.long_name)
     }
 
     /// Its short name, read as the long one is.
     pub fn short_name(&self) -> String {
-        name(&self.short_name)
+        decode_name(&self.short_name)
     }
 }
 
-fn name(bytes: &[u8]) -> String {
+fn decode_name(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     text.trim_end_matches(char::REPLACEMENT_CHARACTER).to_owned()
 }

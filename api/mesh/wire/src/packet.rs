@@ -3,46 +3,46 @@
 use bytes::Bytes;
 
 use crate::{
-    Channel, Data, Envelope, HOPS_DEFAULT, HOPS_MAX, NodeNumber, PKI_CHANNEL, Packet, Payload,
+    Channel, DEFAULT_HOPS, Data, Envelope, MAX_HOPS, NodeNum, PKI_CHANNEL, Packet, Payload,
 };
 
 /// A packet on its way out, without what it carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Outgoing {
+pub struct PacketBuilder {
     /// Who writes it.
-    pub from: NodeNumber,
+    pub from: NodeNum,
     /// For whom: a node or everybody.
-    pub to: NodeNumber,
+    pub to: NodeNum,
     /// Its id, never given twice to one writer; a repeat carries the same id and the same bytes.
     pub id: u32,
-    /// How far it may go, [`HOPS_MAX`] at most.
+    /// How far it may go, [`MAX_HOPS`] at most.
     pub hops: u32,
     /// Whether an acknowledgement is wanted.
     pub want_ack: bool,
 }
 
-impl Outgoing {
+impl PacketBuilder {
     /// A packet that goes as far as most do, and wants no acknowledgement.
-    pub fn new(from: NodeNumber, to: NodeNumber, id: u32) -> Self {
-        Self { from, to, id, hops: HOPS_DEFAULT, want_ack: false }
+    pub fn new(from: NodeNum, to: NodeNum, id: u32) -> Self {
+        Self { from, to, id, hops: DEFAULT_HOPS, want_ack: false }
     }
 
     /// In an envelope of `gateway`, with bytes that were sealed for the recipient. A gateway drops envelopes under its
     /// own id: the cloud has one that no gateway has, usually the writer's.
-    pub fn sealed(&self, payload: Bytes, gateway: NodeNumber) -> Envelope {
+    pub fn pki_envelope(&self, payload: Bytes, gateway: NodeNum) -> Envelope {
         let packet = Packet { pki_encrypted: true, ..self.packet(payload) };
         envelope(packet, PKI_CHANNEL, gateway)
     }
 
     /// In an envelope of `gateway`, for all who know the channel.
-    pub fn on_channel(&self, channel: &Channel, data: &Data, gateway: NodeNumber) -> Envelope {
+    pub fn channel_envelope(&self, channel: &Channel, data: &Data, gateway: NodeNum) -> Envelope {
         let payload = channel.encrypt(data, self.from, self.id);
         let packet = Packet { channel: channel.hash().into(), ..self.packet(payload.into()) };
         envelope(packet, channel.name(), gateway)
     }
 
     fn packet(&self, payload: Bytes) -> Packet {
-        let hops = self.hops.min(HOPS_MAX);
+        let hops = self.hops.min(MAX_HOPS);
         Packet {
             from: self.from.0,
             to: self.to.0,
@@ -57,7 +57,7 @@ impl Outgoing {
     }
 }
 
-fn envelope(packet: Packet, channel: &str, gateway: NodeNumber) -> Envelope {
+fn envelope(packet: Packet, channel: &str, gateway: NodeNum) -> Envelope {
     let [channel_id, gateway_id] = [channel.to_owned(), gateway.to_string()];
     Envelope { packet: Some(packet), channel_id, gateway_id }
 }

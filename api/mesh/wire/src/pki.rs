@@ -15,15 +15,15 @@ use sha2::{Digest as _, Sha256};
 use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::Zeroizing;
 
-use crate::{Data, NodeNumber};
+use crate::{Data, NodeNum};
 
 /// A public key's length.
 pub const PUBLIC_KEY_BYTES: usize = 32;
 /// How much longer sealed bytes are.
-pub const SEALED_OVERHEAD_BYTES: usize = TAG_BYTES + EXTRA_BYTES;
+pub const PKI_OVERHEAD_BYTES: usize = TAG_BYTES + EXTRA_NONCE_BYTES;
 const TAG_BYTES: usize = 8;
 /// The random part of the nonce, which goes with the packet.
-const EXTRA_BYTES: usize = 4;
+const EXTRA_NONCE_BYTES: usize = 4;
 
 type Cipher = Ccm<Aes256, U8, U13>;
 
@@ -34,12 +34,12 @@ pub struct SecretKey(StaticSecret);
 /// A public key with which everybody would share one and the same secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("this public key keeps no secret")]
-pub struct NoSecret;
+pub struct WeakPublicKey;
 
 /// Bytes that were not sealed with this key and these numbers, or are no message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("this cannot be opened")]
-pub struct CannotOpen;
+pub struct PkiDecryptError;
 
 impl SecretKey {
     /// A key of 32 random bytes.
@@ -48,7 +48,7 @@ impl SecretKey {
     }
 
     /// What others seal with.
-    pub fn public(&self) -> [u8; PUBLIC_KEY_BYTES] {
+    pub fn public_key(&self) -> [u8; PUBLIC_KEY_BYTES] {
         PublicKey::from(&self.0).to_bytes()
     }
 
@@ -56,10 +56,10 @@ impl SecretKey {
     ///
     /// # Errors
     /// A public key that is no node's.
-    pub fn shared(&self, peer: &[u8; PUBLIC_KEY_BYTES]) -> Result<SharedKey, NoSecret> {
+    pub fn shared_key(&self, peer: &[u8; PUBLIC_KEY_BYTES]) -> Result<SharedKey, WeakPublicKey> {
         let secret = self.0.diffie_hellman(&PublicKey::from(*peer));
         if !secret.was_contributory() {
-            return Err(NoSecret);
+            return Err(WeakPublicKey);
         }
         Ok(SharedKey(Zeroizing::new(Sha256::digest(secret.as_bytes()).into())))
     }
@@ -72,14 +72,14 @@ pub struct SharedKey(Zeroizing<[u8; 32]>);
 impl SharedKey {
     /// Seals what a packet of `from` with that id carries. `extra` is random. No two packets of a node may have one
     /// id.
-    pub fn seal(&self, data: &Data, from: NodeNumber, id: u32, extra: u32) -> Vec<u8> {
-        let mut bytes = data.write();
+    pub fn encrypt(&self, data: &Data, from: NodeNum, id: u32, extra_nonce: u32) -> Vec<u8> {
+        let mut bytes = data.to_bytes();
         let tag = self
             .cipher()
-            .encrypt_inout_detached(&nonce(from, id, extra), &[], bytes.as_mut_slice().into())
+            .encrypt_inout_detached(&nonce(from, id, extra_nonce), &[], bytes.as_mut_slice().into())
             .expect("a message is shorter than 64 KiB");
         bytes.extend_from_slice(&tag);
-        bytes.extend_from_slice(&extra.to_le_bytes());
+        bytes.extend_from_slice(&extra_nonce.to_le_bytes());
         bytes
     }
 
@@ -87,15 +87,21 @@ impl SharedKey {
     ///
     /// # Errors
     /// What was sealed otherwise, or changed since.
-    pub fn open(&self, sealed: &[u8], from: NodeNumber, id: u32) -> Result<Data, CannotOpen> {
-        let (rest, extra) = sealed.split_last_chunk::<EXTRA_BYTES>().ok_or(CannotOpen)?;
-        let (bytes, tag) = rest.split_last_chunk::<TAG_BYTES>().ok_or(CannotOpen)?;
-        let nonce = nonce(from, id, u32::from_le_bytes(*extra));
+    pub fn decrypt(
+        &self,
+        ciphertext: &[u8],
+        from: NodeNum,
+        id: u32,
+    ) -> Result<Data, PkiDecryptError> {
+        let (rest, extra_nonce) =
+            ciphertext.split_last_chunk::<EXTRA_NONCE_BYTES>().ok_or(PkiDecryptError)?;
+        let (bytes, tag) = rest.split_last_chunk::<TAG_BYTES>().ok_or(PkiDecryptError)?;
+        let nonce = nonce(from, id, u32::from_le_bytes(*extra_nonce));
         let mut bytes = Zeroizing::new(bytes.to_vec());
         self.cipher()
             .decrypt_inout_detached(&nonce, &[], bytes.as_mut_slice().into(), &(*tag).into())
-            .map_err(|_| CannotOpen)?;
-        Data::read(&bytes).map_err(|_| CannotOpen)
+            .map_err(|_| PkiDecryptError)?;
+        Data::parse(&bytes).map_err(|_| PkiDecryptError)
     }
 
     fn cipher(&self) -> Cipher {
@@ -103,10 +109,10 @@ impl SharedKey {
     }
 }
 
-fn nonce(from: NodeNumber, id: u32, extra: u32) -> Nonce<U13> {
+fn nonce(from: NodeNum, id: u32, extra_nonce: u32) -> Nonce<U13> {
     let mut nonce = [0; 13];
     nonce[..4].copy_from_slice(&id.to_le_bytes());
-    nonce[4..8].copy_from_slice(&extra.to_le_bytes());
+    nonce[4..8].copy_from_slice(&extra_nonce.to_le_bytes());
     nonce[8..12].copy_from_slice(&from.0.to_le_bytes());
     nonce.into()
 }

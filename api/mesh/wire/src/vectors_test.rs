@@ -7,10 +7,10 @@ use super::*;
 
 const USER_SECRET: &str = "eadbcc07a7e5ff629c164c8e112ca146ea7408bfd4ecf2d464409f4f7ea61623";
 const USER_KEY: &str = "76d7a1b53e8ae6d69e40ebdac9df4e69056724c66d20b4b127e2f3fbdd468359";
-const USER: NodeNumber = NodeNumber(0x580e_288e);
+const USER: NodeNum = NodeNum(0x580e_288e);
 const RADIO_SECRET: &str = "70afe8494427bcafc869820261243c07ceb7035db2b1cbd0ded8cc38442bc365";
 const RADIO_KEY: &str = "2ab0e58b8cba3adf6be05ac6f97cec02331856e38ae9652b4e1458720f2f2579";
-const RADIO: NodeNumber = NodeNumber(0x55b5_52b4);
+const RADIO: NodeNum = NodeNum(0x55b5_52b4);
 const TEXT_ENVELOPE: &str = "0a470d8e280e5815b452b5552a2d34ef012f2ea513aeed4a6c5de5507bdd4b6d301e9fa1f10f\
     a501bc3845803d9cba0a869011b2e775aea1b2c3d43502aa22114803500178038801011203504b491a09213538306532383865";
 const ACK_ENVELOPE: &str = "0a2f0db452b555158e280e5818082a0d856a5c7a646abc0cfab0299e213529432269480350015878\
@@ -32,93 +32,100 @@ fn long_fast() -> Channel {
 }
 
 #[test]
-fn keys_and_numbers_are_those_of_real_nodes() {
-    assert_eq!(SecretKey::new(key(USER_SECRET)).public(), key(USER_KEY));
-    assert_eq!(SecretKey::new(key(RADIO_SECRET)).public(), key(RADIO_KEY));
-    assert_eq!(NodeNumber::of_key(&key(USER_KEY)), USER);
-    let ours = SecretKey::new(key(USER_SECRET)).shared(&key(RADIO_KEY)).unwrap();
-    let theirs = SecretKey::new(key(RADIO_SECRET)).shared(&key(USER_KEY)).unwrap();
-    let sealed = ours.seal(&Data::text("ours"), USER, 1, 2);
-    assert_eq!(theirs.open(&sealed, USER, 1), Ok(Data::text("ours")));
-    assert_eq!(SecretKey::new(key(USER_SECRET)).shared(&[0; 32]).unwrap_err(), NoSecret);
+fn keys_and_node_numbers_match_firmware() {
+    assert_eq!(SecretKey::new(key(USER_SECRET)).public_key(), key(USER_KEY));
+    assert_eq!(SecretKey::new(key(RADIO_SECRET)).public_key(), key(RADIO_KEY));
+    assert_eq!(NodeNum::from_public_key(&key(USER_KEY)), USER);
+    let user_shared = SecretKey::new(key(USER_SECRET)).shared_key(&key(RADIO_KEY)).unwrap();
+    let radio_shared = SecretKey::new(key(RADIO_SECRET)).shared_key(&key(USER_KEY)).unwrap();
+    let ciphertext = user_shared.encrypt(&Data::text("ours"), USER, 1, 2);
+    assert_eq!(radio_shared.decrypt(&ciphertext, USER, 1), Ok(Data::text("ours")));
+    assert_eq!(SecretKey::new(key(USER_SECRET)).shared_key(&[0; 32]).unwrap_err(), WeakPublicKey);
 }
 
 #[test]
-fn a_sealed_text_is_written_and_read() {
-    let shared = SecretKey::new(key(USER_SECRET)).shared(&key(RADIO_KEY)).unwrap();
+fn pki_text_matches_vector_and_rejects_tampering() {
+    let shared = SecretKey::new(key(USER_SECRET)).shared_key(&key(RADIO_KEY)).unwrap();
     let text = Data::text("hello over PKI from the web");
     assert_eq!(
-        hex::encode(text.write()),
+        hex::encode(text.to_bytes()),
         format!("0801121b{}4801", hex::encode("hello over PKI from the web"))
     );
-    let sealed =
-        shared.seal(&text, USER, 0x1122_aa02, u32::from_le_bytes([0xa1, 0xb2, 0xc3, 0xd4]));
-    let outgoing = Outgoing { want_ack: true, ..Outgoing::new(USER, RADIO, 0x1122_aa02) };
-    let envelope = outgoing.sealed(sealed.into(), USER);
-    assert_eq!(hex::encode(envelope.write()), TEXT_ENVELOPE);
+    let ciphertext =
+        shared.encrypt(&text, USER, 0x1122_aa02, u32::from_le_bytes([0xa1, 0xb2, 0xc3, 0xd4]));
+    let outgoing = PacketBuilder { want_ack: true, ..PacketBuilder::new(USER, RADIO, 0x1122_aa02) };
+    let envelope = outgoing.pki_envelope(ciphertext.into(), USER);
+    assert_eq!(hex::encode(envelope.to_bytes()), TEXT_ENVELOPE);
 
-    let envelope = Envelope::read(&bytes(TEXT_ENVELOPE)).unwrap();
+    let envelope = Envelope::parse(&bytes(TEXT_ENVELOPE)).unwrap();
     let packet = envelope.packet.unwrap();
     assert_eq!(
-        (envelope.channel_id.as_str(), packet.writer(), packet.recipient()),
+        (envelope.channel_id.as_str(), packet.sender(), packet.recipient()),
         ("PKI", USER, RADIO)
     );
-    let sealed = packet.encrypted().unwrap();
-    let opened = SecretKey::new(key(RADIO_SECRET)).shared(&key(USER_KEY)).unwrap();
-    let data = opened.open(sealed, USER, packet.id).unwrap();
+    let ciphertext = packet.encrypted().unwrap();
+    let radio_shared = SecretKey::new(key(RADIO_SECRET)).shared_key(&key(USER_KEY)).unwrap();
+    let data = radio_shared.decrypt(ciphertext, USER, packet.id).unwrap();
     assert_eq!(data.as_text(), Some("hello over PKI from the web"));
-    assert_eq!(opened.open(sealed, USER, packet.id + 1), Err(CannotOpen));
-    for index in 0..sealed.len() {
-        let mut changed = sealed.to_vec();
-        changed[index] ^= 1;
-        assert_eq!(opened.open(&changed, USER, packet.id), Err(CannotOpen), "byte {index}");
-        assert_eq!(opened.open(&sealed[..index], USER, packet.id), Err(CannotOpen));
+    assert_eq!(radio_shared.decrypt(ciphertext, USER, packet.id + 1), Err(PkiDecryptError));
+    for index in 0..ciphertext.len() {
+        let mut tampered = ciphertext.to_vec();
+        tampered[index] ^= 1;
+        assert_eq!(
+            radio_shared.decrypt(&tampered, USER, packet.id),
+            Err(PkiDecryptError),
+            "byte {index}"
+        );
+        assert_eq!(
+            radio_shared.decrypt(&ciphertext[..index], USER, packet.id),
+            Err(PkiDecryptError)
+        );
     }
 }
 
 #[test]
-fn an_acknowledgement_is_read_and_written() {
-    let envelope = Envelope::read(&bytes(ACK_ENVELOPE)).unwrap();
-    assert_eq!(hex::encode(envelope.write()), ACK_ENVELOPE);
+fn ack_matches_vector() {
+    let envelope = Envelope::parse(&bytes(ACK_ENVELOPE)).unwrap();
+    assert_eq!(hex::encode(envelope.to_bytes()), ACK_ENVELOPE);
     assert_eq!(
         (envelope.channel_id.as_str(), envelope.gateway_id.as_str()),
         ("LongFast", "!658ea130")
     );
     let packet = envelope.packet.unwrap();
-    assert_eq!((packet.writer(), packet.recipient(), packet.id), (RADIO, USER, 0x6922_4329));
+    assert_eq!((packet.sender(), packet.recipient(), packet.id), (RADIO, USER, 0x6922_4329));
     assert_eq!((packet.channel, packet.want_ack, packet.priority), (8, true, 120));
     assert_eq!(packet.hops(), Some(0));
     let data = long_fast().decrypt(packet.encrypted().unwrap(), RADIO, packet.id).unwrap();
-    assert_eq!(data, Data::acknowledgement(0x1122_aa02));
+    assert_eq!(data, Data::ack(0x1122_aa02));
     assert_eq!(hex::encode(&data.payload), "1800");
-    assert_eq!(data.as_outcome(), Some((0x1122_aa02, 0)));
-    let again = long_fast().encrypt(&data, RADIO, packet.id);
-    assert_eq!(again, packet.encrypted().unwrap().to_vec());
+    assert_eq!(data.as_routing(), Some((0x1122_aa02, 0)));
+    let reencrypted = long_fast().encrypt(&data, RADIO, packet.id);
+    assert_eq!(reencrypted, packet.encrypted().unwrap().to_vec());
 }
 
 #[test]
-fn who_a_node_is_is_read_and_written() {
-    let envelope = Envelope::read(&bytes(USER_ENVELOPE)).unwrap();
+fn node_info_matches_vector() {
+    let envelope = Envelope::parse(&bytes(USER_ENVELOPE)).unwrap();
     let packet = envelope.packet.unwrap();
-    assert_eq!(packet.recipient(), NodeNumber::BROADCAST);
+    assert_eq!(packet.recipient(), NodeNum::BROADCAST);
     let data = long_fast().decrypt(packet.encrypted().unwrap(), USER, packet.id).unwrap();
     let user = data.as_user().unwrap();
     assert_eq!((user.id.as_str(), &*user.public_key), ("!580e288e", &key(USER_KEY)[..]));
     assert_eq!((user.long_name(), user.short_name()), ("web:alice".into(), "WEB".into()));
-    let ours = User::new(USER, &user.long_name(), &user.short_name(), &user.public_key);
-    let outgoing = Outgoing::new(USER, NodeNumber::BROADCAST, packet.id);
-    let envelope = outgoing.on_channel(&long_fast(), &Data::user(&ours, false), USER);
-    assert_eq!(hex::encode(envelope.write()), USER_ENVELOPE);
+    let rebuilt = User::new(USER, &user.long_name(), &user.short_name(), &user.public_key);
+    let outgoing = PacketBuilder::new(USER, NodeNum::BROADCAST, packet.id);
+    let envelope = outgoing.channel_envelope(&long_fast(), &Data::user(&rebuilt, false), USER);
+    assert_eq!(hex::encode(envelope.to_bytes()), USER_ENVELOPE);
 }
 
 #[test]
-fn a_name_that_was_cut_in_a_character_is_read() {
+fn name_truncated_mid_character_drops_partial_character() {
     let user = User { long_name: "Zoë".as_bytes()[..3].to_vec(), ..User::default() };
     assert_eq!(user.long_name(), "Zo");
 }
 
 #[test]
-fn hops_are_changed_and_nothing_else() {
+fn with_hops_changes_only_hop_fields() {
     let patched = with_hops(&bytes(TEXT_ENVELOPE), 3).unwrap();
     assert_eq!(hex::encode(patched), TEXT_ENVELOPE);
     let patched = with_hops(&bytes(ACK_ENVELOPE), 5).unwrap();
@@ -131,47 +138,47 @@ fn hops_are_changed_and_nothing_else() {
         let expected = format!("0a{:02x}{expected}1a0121", expected.len() / 2);
         assert_eq!(hex::encode(with_hops(&bytes(&envelope), 200).unwrap()), expected);
     }
-    for wrong in ["", "0a", "0a0548", "1a0121", "0a000a00", "0a020b0c", "0a0248ff"] {
-        assert_eq!(with_hops(&bytes(wrong), 3), Err(Malformed), "{wrong}");
+    for invalid in ["", "0a", "0a0548", "1a0121", "0a000a00", "0a020b0c", "0a0248ff"] {
+        assert_eq!(with_hops(&bytes(invalid), 3), Err(MalformedPacket), "{invalid}");
     }
 }
 
 #[test]
-fn envelopes_are_whole_and_not_too_large() {
-    let whole = Envelope::read(&bytes(ACK_ENVELOPE)).unwrap();
-    let no_packet = Envelope { packet: None, ..whole.clone() };
-    let no_channel = Envelope { channel_id: String::new(), ..whole.clone() };
-    let no_gateway = Envelope { gateway_id: String::new(), ..whole.clone() };
-    let too_large = Envelope { channel_id: "a".repeat(ENVELOPE_BYTES_MAX), ..whole };
+fn incomplete_or_oversized_envelope_is_rejected() {
+    let valid = Envelope::parse(&bytes(ACK_ENVELOPE)).unwrap();
+    let no_packet = Envelope { packet: None, ..valid.clone() };
+    let no_channel = Envelope { channel_id: String::new(), ..valid.clone() };
+    let no_gateway = Envelope { gateway_id: String::new(), ..valid.clone() };
+    let too_large = Envelope { channel_id: "a".repeat(MAX_ENVELOPE_BYTES), ..valid };
     for envelope in [no_packet, no_channel, no_gateway, too_large] {
-        assert_eq!(Envelope::read(&envelope.write()), Err(Malformed));
+        assert_eq!(Envelope::parse(&envelope.to_bytes()), Err(MalformedPacket));
     }
 }
 
 proptest! {
     #[test]
-    fn nothing_that_comes_does_harm(
+    fn arbitrary_input_does_not_panic(
         noise in proptest::collection::vec(any::<u8>(), 0..300),
-        at in 0_usize..80,
+        offset in 0_usize..80,
     ) {
-        let mut near = bytes(TEXT_ENVELOPE).to_vec();
-        let end = near.len().min(at + noise.len());
-        near[at..end].copy_from_slice(&noise[..end - at]);
-        for input in [noise, near] {
+        let mut mutated = bytes(TEXT_ENVELOPE).to_vec();
+        let end = mutated.len().min(offset + noise.len());
+        mutated[offset..end].copy_from_slice(&noise[..end - offset]);
+        for input in [noise, mutated] {
             let input = Bytes::from(input);
             let _ = with_hops(&input, 3);
-            let _ = Data::read(&input).map(|data| (data.as_user(), data.as_outcome()));
+            let _ = Data::parse(&input).map(|data| (data.as_user(), data.as_routing()));
             let _ = long_fast().decrypt(&input, USER, 1);
-            if let Ok(envelope) = Envelope::read(&input) {
-                prop_assert_eq!(Envelope::read(&envelope.write()), Ok(envelope));
+            if let Ok(envelope) = Envelope::parse(&input) {
+                prop_assert_eq!(Envelope::parse(&envelope.to_bytes()), Ok(envelope));
             }
         }
     }
 
     #[test]
-    fn changed_hops_are_read_as_such(hops in 0_u32..=7) {
-        let before = Envelope::read(&bytes(USER_ENVELOPE)).unwrap();
-        let mut after = Envelope::read(&with_hops(&bytes(USER_ENVELOPE), hops).unwrap()).unwrap();
+    fn patched_hops_decode_correctly(hops in 0_u32..=7) {
+        let before = Envelope::parse(&bytes(USER_ENVELOPE)).unwrap();
+        let mut after = Envelope::parse(&with_hops(&bytes(USER_ENVELOPE), hops).unwrap()).unwrap();
         let packet = after.packet.as_mut().unwrap();
         prop_assert_eq!((packet.hop_limit, packet.hop_start), (hops, hops));
         (packet.hop_limit, packet.hop_start) = (3, 3);

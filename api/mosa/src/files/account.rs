@@ -1,87 +1,95 @@
 //! What each device has stored in files, as those tell it.
 
 use heliograph_contracts::entities::{
-    Domain, EntityId, EntityKind, Failure, Message, Row, Rows, Stop,
+    EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction, TxnError,
 };
 use serde::{Deserialize, Serialize};
 
-use super::rows::{self, Over, STORED, Told};
+use super::rows::{self, FILE_USAGE_KIND, FileExpired, UsageUpdate};
 
 /// So many files one sender has at most.
-pub(super) const STORED_FILES_MAX: u64 = 10_000;
+pub(super) const MAX_FILES_PER_SENDER: u64 = 10_000;
 /// Files of a banned device that are dropped in one change: each is told, and leaves its row.
-pub(super) const DROPPED_AT_ONCE: usize = 400;
+pub(super) const DROP_BATCH_SIZE: usize = 400;
 
 /// The row of how many bytes there are.
-const BYTES: &str = "bytes";
+const BYTES_KEY: &str = "bytes";
 /// The row of how many files.
-const COUNT: &str = "files";
+const COUNT_KEY: &str = "files";
 /// The row of a device whose files are not kept.
-const BANNED: &str = "banned";
+const BANNED_KEY: &str = "banned";
 /// Where all files are, by their ids: '0' follows '/'.
-const FILES: [&str; 2] = ["f/", "f0"];
+const FILE_RANGE: [&str; 2] = ["f/", "f0"];
 
 /// A row that says something by being there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct There;
-impl Row for There {}
+struct Marker;
+impl Row for Marker {}
 
 /// What a device has stored: bytes, and files.
-pub(super) fn sums(rows: &mut Rows<'_>) -> Result<(u64, u64), Stop> {
-    let mut sum = |key| -> Result<u64, Stop> {
-        let sum = rows.get::<i64>(key)?.unwrap_or_default();
-        Ok(u64::try_from(sum).unwrap_or_default())
+pub(super) fn read_usage(txn: &mut Transaction<'_>) -> Result<(u64, u64), TxnError> {
+    let mut counter = |key| -> Result<u64, TxnError> {
+        let counter = txn.get::<i64>(key)?.unwrap_or_default();
+        Ok(u64::try_from(counter).unwrap_or_default())
     };
-    Ok((sum(BYTES)?, sum(COUNT)?))
+    Ok((counter(BYTES_KEY)?, counter(COUNT_KEY)?))
 }
 
 /// Keeps no file of the device, or keeps them again. Answers how many it drops now: ask again until there is none.
-pub(super) fn ban(rows: &mut Rows<'_>, is_banned: bool) -> Result<usize, Stop> {
+pub(super) fn set_banned(txn: &mut Transaction<'_>, is_banned: bool) -> Result<usize, TxnError> {
     if !is_banned {
-        rows.delete(BANNED);
+        txn.delete(BANNED_KEY);
         return Ok(0);
     }
-    rows.put(BANNED, &There);
-    let files = rows.scan::<There>(FILES[0], FILES[1], DROPPED_AT_ONCE)?;
-    for (place, There) in &files {
-        let id = place.strip_prefix(FILES[0].as_bytes()).and_then(|id| str::from_utf8(id).ok());
-        rows.post(&id.and_then(rows::file).ok_or(Stop::Malformed)?, &Over);
-        rows.delete(place);
+    txn.put(BANNED_KEY, &Marker);
+    let files = txn.scan::<Marker>(FILE_RANGE[0], FILE_RANGE[1], DROP_BATCH_SIZE)?;
+    for (row_key, Marker) in &files {
+        let id =
+            row_key.strip_prefix(FILE_RANGE[0].as_bytes()).and_then(|id| str::from_utf8(id).ok());
+        txn.send_to_entity(
+            &id.and_then(rows::file_entity).ok_or(TxnError::Malformed)?,
+            &FileExpired,
+        );
+        txn.delete(row_key);
     }
-    rows.add(COUNT, -(files.len() as i64), i64::MIN..=i64::MAX);
+    txn.increment(COUNT_KEY, -(files.len() as i64), i64::MIN..=i64::MAX);
     Ok(files.len())
 }
 
-fn place(file: &EntityId) -> String {
-    format!("{}{}", FILES[0], file.key.as_str())
+fn file_key(file: &EntityId) -> String {
+    format!("{}{}", FILE_RANGE[0], file.key.as_str())
 }
 
 /// See the module.
-pub(crate) struct Stored;
+pub(crate) struct FileUsageHandler;
 
-impl Domain for Stored {
+impl EntityHandler for FileUsageHandler {
     fn kind(&self) -> EntityKind {
-        STORED
+        FILE_USAGE_KIND
     }
 
-    fn receive(&self, rows: &mut Rows<'_>, message: &Message) -> Result<(), Failure> {
-        let Told { grown, is_gone } = message.read()?;
-        rows.add(BYTES, grown, i64::MIN..=i64::MAX);
-        let place = place(&message.from);
-        let is_known = rows.get::<There>(&place)?.is_some();
-        if is_gone && is_known {
-            rows.delete(&place);
-            rows.add(COUNT, -1, i64::MIN..=i64::MAX);
+    fn on_message(
+        &self,
+        txn: &mut Transaction<'_>,
+        message: &EntityMessage,
+    ) -> Result<(), HandlerError> {
+        let UsageUpdate { delta_bytes, is_deleted } = message.decode()?;
+        txn.increment(BYTES_KEY, delta_bytes, i64::MIN..=i64::MAX);
+        let row_key = file_key(&message.from);
+        let is_tracked = txn.get::<Marker>(&row_key)?.is_some();
+        if is_deleted && is_tracked {
+            txn.delete(&row_key);
+            txn.increment(COUNT_KEY, -1, i64::MIN..=i64::MAX);
         }
-        if is_gone || grown < 0 {
+        if is_deleted || delta_bytes < 0 {
             return Ok(());
         }
-        if rows.get::<There>(BANNED)?.is_some() {
+        if txn.get::<Marker>(BANNED_KEY)?.is_some() {
             // It was on its way when its sender was banned.
-            rows.post(&message.from, &Over);
-        } else if !is_known {
-            rows.put(place, &There);
-            rows.add(COUNT, 1, i64::MIN..=i64::MAX);
+            txn.send_to_entity(&message.from, &FileExpired);
+        } else if !is_tracked {
+            txn.put(row_key, &Marker);
+            txn.increment(COUNT_KEY, 1, i64::MIN..=i64::MAX);
         }
         Ok(())
     }
@@ -90,66 +98,72 @@ impl Domain for Stored {
 #[cfg(test)]
 mod tests {
     use heliograph_contracts::{
-        entities::{Change, OnMap, Post, encode},
+        entities::{ChangeSet, OutboxMessage, TestEntity, encode},
         model::DeviceId,
     };
 
     use super::*;
 
     fn file(number: usize) -> EntityId {
-        rows::file(&format!("{number:032x}")).unwrap()
+        rows::file_entity(&format!("{number:032x}")).unwrap()
     }
 
-    fn account() -> OnMap {
-        OnMap::new(rows::stored(&DeviceId::new("alice").unwrap()))
+    fn usage_entity() -> TestEntity {
+        TestEntity::new(rows::usage_entity(&DeviceId::new("alice").unwrap()))
     }
 
-    fn tell(account: &mut OnMap, number: usize, grown: i64, is_gone: bool) -> Vec<EntityId> {
-        let message = Message::new(file(number), encode(&Told { grown, is_gone }));
-        dropped(&account.change(|rows| Stored.receive(rows, &message)).unwrap().1)
+    fn report_usage(
+        usage: &mut TestEntity,
+        number: usize,
+        delta_bytes: i64,
+        is_deleted: bool,
+    ) -> Vec<EntityId> {
+        let message =
+            EntityMessage::new(file(number), encode(&UsageUpdate { delta_bytes, is_deleted }));
+        dropped_files(&usage.transact(|txn| FileUsageHandler.on_message(txn, &message)).unwrap().1)
     }
 
-    fn dropped(change: &Change) -> Vec<EntityId> {
-        let posts = change.posts.iter().map(|post| match post {
-            Post::Entity(to, body) if *body == encode(&Over) => to.clone(),
+    fn dropped_files(change: &ChangeSet) -> Vec<EntityId> {
+        let messages = change.outbox.iter().map(|message| match message {
+            OutboxMessage::Entity(to, body) if *body == encode(&FileExpired) => to.clone(),
             other => panic!("{other:?}"),
         });
-        posts.collect()
+        messages.collect()
     }
 
     #[test]
-    fn files_count_once_until_they_are_gone() {
-        let mut account = account();
-        for (number, grown) in [(1, 10), (1, 5), (2, 7)] {
-            assert_eq!(tell(&mut account, number, grown, false), []);
+    fn file_is_counted_once_until_deleted() {
+        let mut usage = usage_entity();
+        for (number, delta_bytes) in [(1, 10), (1, 5), (2, 7)] {
+            assert_eq!(report_usage(&mut usage, number, delta_bytes, false), []);
         }
-        assert_eq!(account.change(sums).unwrap().0, (22, 2));
-        tell(&mut account, 1, -10, false);
-        tell(&mut account, 1, -5, true);
-        assert_eq!(account.change(sums).unwrap().0, (7, 1));
-        tell(&mut account, 1, 0, true);
-        assert_eq!(account.change(sums).unwrap().0, (7, 1));
+        assert_eq!(usage.transact(read_usage).unwrap().0, (22, 2));
+        report_usage(&mut usage, 1, -10, false);
+        report_usage(&mut usage, 1, -5, true);
+        assert_eq!(usage.transact(read_usage).unwrap().0, (7, 1));
+        report_usage(&mut usage, 1, 0, true);
+        assert_eq!(usage.transact(read_usage).unwrap().0, (7, 1));
     }
 
     #[test]
-    fn nothing_of_a_banned_device_stays_and_nothing_new_does() {
-        let mut account = account();
-        let all = DROPPED_AT_ONCE + 1;
-        for number in 0..all {
-            tell(&mut account, number, 1, false);
+    fn ban_drops_existing_and_in_flight_files() {
+        let mut usage = usage_entity();
+        let total = DROP_BATCH_SIZE + 1;
+        for number in 0..total {
+            report_usage(&mut usage, number, 1, false);
         }
-        let (count, change) = account.change(|rows| ban(rows, true)).unwrap();
-        assert_eq!((count, dropped(&change).len()), (DROPPED_AT_ONCE, DROPPED_AT_ONCE));
-        let (count, change) = account.change(|rows| ban(rows, true)).unwrap();
-        assert_eq!((count, dropped(&change)), (1, vec![file(all - 1)]));
-        assert_eq!(account.change(|rows| ban(rows, true)).unwrap().0, 0);
-        assert_eq!(tell(&mut account, all, 1, false), [file(all)], "it was on its way");
-        for number in 0..=all {
-            tell(&mut account, number, -1, true);
+        let (count, change) = usage.transact(|txn| set_banned(txn, true)).unwrap();
+        assert_eq!((count, dropped_files(&change).len()), (DROP_BATCH_SIZE, DROP_BATCH_SIZE));
+        let (count, change) = usage.transact(|txn| set_banned(txn, true)).unwrap();
+        assert_eq!((count, dropped_files(&change)), (1, vec![file(total - 1)]));
+        assert_eq!(usage.transact(|txn| set_banned(txn, true)).unwrap().0, 0);
+        assert_eq!(report_usage(&mut usage, total, 1, false), [file(total)], "it was on its way");
+        for number in 0..=total {
+            report_usage(&mut usage, number, -1, true);
         }
-        assert_eq!(account.change(sums).unwrap().0, (0, 0));
-        account.change(|rows| ban(rows, false)).unwrap();
-        assert_eq!(tell(&mut account, 7, 1, false), []);
-        assert_eq!(account.change(sums).unwrap().0, (1, 1));
+        assert_eq!(usage.transact(read_usage).unwrap().0, (0, 0));
+        usage.transact(|txn| set_banned(txn, false)).unwrap();
+        assert_eq!(report_usage(&mut usage, 7, 1, false), []);
+        assert_eq!(usage.transact(read_usage).unwrap().0, (1, 1));
     }
 }

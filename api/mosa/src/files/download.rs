@@ -15,90 +15,97 @@ use futures_util::{StreamExt as _, stream};
 use heliograph_contracts::{
     Feature, Principal,
     blobs::BlobError,
-    entities::{EntityId, Rows},
-    model::{Blob, DeviceId, PIECE_BYTES},
+    entities::{EntityId, Transaction},
+    model::{Blob, CHUNK_BYTES, DeviceId},
 };
-use heliograph_server::{Answer, Broken, Call, Content, Problem};
+use heliograph_server::{BodyError, HttpResponse, Problem, RequestContext, ResponseBody};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::time::Instant;
 
 use super::{
     rows,
-    rules::{fetched, find},
-    store::Store,
+    rules::{find_downloadable, record_download},
+    store::FileStore,
 };
 use crate::{codes, gateway::Gateway};
 
 /// How long a piece may take: two elections, and a node that is restarted.
-const PATIENCE: Duration = Duration::from_secs(60);
+const CHUNK_READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Gateway {
-    pub(crate) async fn fetch_file(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let principal = self.identify(call).await?;
+    pub(crate) async fn download_file(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let principal = self.authenticate(ctx).await?;
         let device = &principal.device;
-        let unknown = || {
+        let not_found = || {
             Problem::from(codes::NOT_FOUND)
                 .detail("There is no such file for this device: it is over, or not whole yet.")
         };
-        let holder = call.parameter("file").and_then(rows::file).ok_or_else(unknown)?;
-        let found = self.entities.read(&holder, self.deadline(), |rows| find(rows, device)).await?;
+        let entity = ctx.path_param("file").and_then(rows::file_entity).ok_or_else(not_found)?;
+        let found = self
+            .entities
+            .read(&entity, self.deadline(), |txn| find_downloadable(txn, device))
+            .await?;
         let found = match found {
-            None => self.find_for_linked(&holder, device).await?,
+            None => self.find_file_via_link(&entity, device).await?,
             found => found,
         };
-        let (file, is_new) = found.ok_or_else(unknown)?;
+        let (file, is_pending) = found.ok_or_else(not_found)?;
         // What is whole does not change any more.
-        let tag = HeaderValue::from_str(&format!("\"{}\"", file.tag(&holder)));
-        let tag = tag.expect("digits are a header value");
-        if call.parts.headers.get(header::IF_NONE_MATCH).is_some_and(|known| *known == tag) {
-            let mut response = Answer::new(Bytes::new().into());
+        let etag = HeaderValue::from_str(&format!("\"{}\"", file.etag(&entity)));
+        let etag = etag.expect("digits are a header value");
+        if ctx.parts.headers.get(header::IF_NONE_MATCH).is_some_and(|value| *value == etag) {
+            let mut response = HttpResponse::new(Bytes::new().into());
             *response.status_mut() = StatusCode::NOT_MODIFIED;
-            response.headers_mut().insert(header::ETAG, tag);
+            response.headers_mut().insert(header::ETAG, etag);
             return Ok(response);
         }
-        let (status, range) = match wanted(&call.parts.headers, &tag, file.bytes) {
+        let (status, range) = match parse_range(&ctx.parts.headers, &etag, file.bytes) {
             Some(Ok(range)) => (StatusCode::PARTIAL_CONTENT, range),
             None => (StatusCode::OK, 0..file.bytes),
-            Some(Err(NotThere)) => {
-                let all = HeaderValue::from_str(&format!("bytes */{}", file.bytes));
-                let all = all.expect("a number is a header value");
-                return Err(
-                    Problem::from(codes::RANGE_NOT_THERE).header(header::CONTENT_RANGE, all)
-                );
+            Some(Err(RangeNotSatisfiable)) => {
+                let content_range = HeaderValue::from_str(&format!("bytes */{}", file.bytes));
+                let content_range = content_range.expect("a number is a header value");
+                return Err(Problem::from(codes::RANGE_NOT_THERE)
+                    .header(header::CONTENT_RANGE, content_range));
             }
         };
-        let blobs = match call.parts.method == Method::HEAD {
+        let blobs = match ctx.parts.method == Method::HEAD {
             true => Arc::default(),
-            false => self.store.blobs_of(&holder, &file).await?,
+            false => self.file_store.file_blobs(&entity, &file).await?,
         };
-        let mut first = self.read_first_part(&holder, &blobs, &range).await?;
-        let source = Arc::new(Source {
-            store: self.store.clone(),
-            reader: is_new.then(|| device.clone()),
+        let mut first = self.read_first_part(&entity, &blobs, &range).await?;
+        let download = Arc::new(Download {
+            store: self.file_store.clone(),
+            recipient: is_pending.then(|| device.clone()),
             principal,
             start: range.start,
-            holder,
+            entity,
             end: AtomicU64::new(range.start),
         });
         // One at a time: whoever reads slowly holds up nobody else.
-        let pieces = stream::iter(parts(blobs, range.clone())).then(move |(blob, part, end)| {
-            Arc::clone(&source).piece(blob, part, end, first.take())
-        });
+        let chunks =
+            stream::iter(split_range(blobs, range.clone())).then(move |(blob, part, end)| {
+                Arc::clone(&download).read_chunk(blob, part, end, first.take())
+            });
         let bytes = range.end - range.start;
-        let mut response = Answer::new(Content::pieces(bytes, 2 * PIECE_BYTES, pieces));
+        let mut response =
+            HttpResponse::new(ResponseBody::from_chunks(bytes, 2 * CHUNK_BYTES, chunks));
         *response.status_mut() = status;
         let headers = response.headers_mut();
         let mime = HeaderValue::from_str(&file.mime).ok().filter(|mime| !mime.is_empty());
         let mime = mime.unwrap_or(HeaderValue::from_static("application/octet-stream"));
         headers.insert(header::CONTENT_TYPE, mime);
         // A stranger made it: no browser shall take it for a page of ours.
-        headers.insert(header::CONTENT_DISPOSITION, attachment(&file.name));
+        headers.insert(header::CONTENT_DISPOSITION, content_disposition(&file.name));
         headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("private, no-store"));
         headers.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-        headers.insert(header::ETAG, tag);
+        headers.insert(header::ETAG, etag);
         if status == StatusCode::PARTIAL_CONTENT {
             let range = format!("bytes {}-{}/{}", range.start, range.end - 1, file.bytes);
             let range = HeaderValue::from_str(&range).expect("numbers are a header value");
@@ -113,40 +120,41 @@ impl Gateway {
     /// error status. Returns `None` if the range is empty or the part is unavailable for now.
     async fn read_first_part(
         &self,
-        holder: &EntityId,
+        entity: &EntityId,
         blobs: &Arc<[Blob]>,
         range: &Range<u64>,
     ) -> Result<Option<Bytes>, Problem> {
         let read = async |part: Option<(Blob, Range<u64>, u64)>| {
             let Some((blob, part, _)) = part else { return Ok(None) };
-            match self.store.blobs.read(holder, &blob, part, self.deadline()).await {
+            match self.file_store.blobs.read(entity, &blob, part, self.deadline()).await {
                 Err(BlobError::Lost) => Err(Problem::from(codes::FILE_LOST)),
                 read => Ok(read.ok()),
             }
         };
-        let all = || parts(Arc::clone(blobs), range.clone());
-        let known = self.store.lost.list();
-        if !known.is_empty() {
+        let all_parts = || split_range(Arc::clone(blobs), range.clone());
+        let lost_chunks = self.file_store.lost_chunks.list();
+        if !lost_chunks.is_empty() {
             // The piece is read again because an operator may have restored it.
-            let was_lost = all().find(|(blob, part, _)| known.contains(&piece_of(blob, part)));
+            let was_lost =
+                all_parts().find(|(blob, part, _)| lost_chunks.contains(&chunk_id(blob, part)));
             read(was_lost).await?;
         }
-        let first = all().next();
+        let first = all_parts().next();
         read(first).await
     }
 
     /// The file if it is for a device that is linked with this one. That one has yet to fetch it.
-    async fn find_for_linked(
+    async fn find_file_via_link(
         &self,
-        holder: &EntityId,
+        entity: &EntityId,
         device: &DeviceId,
-    ) -> Result<Option<(rows::File, bool)>, Problem> {
-        if !self.entities.has(Feature::Senders) {
+    ) -> Result<Option<(rows::FileRow, bool)>, Problem> {
+        if !self.entities.has_feature(Feature::SenderControls) {
             return Ok(None);
         }
-        for link in self.linked(device).await? {
-            let find = |rows: &mut Rows<'_>| find(rows, &link.device);
-            if let Some((file, _)) = self.entities.read(holder, self.deadline(), find).await? {
+        for link in self.mutual_links(device).await? {
+            let find = |txn: &mut Transaction<'_>| find_downloadable(txn, &link.device);
+            if let Some((file, _)) = self.entities.read(entity, self.deadline(), find).await? {
                 return Ok(Some((file, false)));
             }
         }
@@ -156,17 +164,17 @@ impl Gateway {
 
 /// Nothing of the range that was asked for is in the file.
 #[derive(Debug, PartialEq, Eq)]
-struct NotThere;
+struct RangeNotSatisfiable;
 
 /// The part that a client wants (RFC 9110, section 14.2); `None` for all of it. Who wants several parts, or asks for
 /// what is no range, gets all.
-fn wanted(
+fn parse_range(
     headers: &HeaderMap,
-    tag: &HeaderValue,
+    etag: &HeaderValue,
     bytes: u64,
-) -> Option<Result<Range<u64>, NotThere>> {
+) -> Option<Result<Range<u64>, RangeNotSatisfiable>> {
     let text = headers.get(header::RANGE)?.to_str().ok()?;
-    if bytes == 0 || headers.get(header::IF_RANGE).is_some_and(|wanted| wanted != tag) {
+    if bytes == 0 || headers.get(header::IF_RANGE).is_some_and(|if_range| if_range != etag) {
         return None;
     }
     let (first, last) = text.strip_prefix("bytes=")?.split_once('-')?;
@@ -184,22 +192,25 @@ fn wanted(
             first..last.saturating_add(1).min(bytes)
         }
     };
-    Some(if range.start < range.end { Ok(range) } else { Err(NotThere) })
+    Some(if range.start < range.end { Ok(range) } else { Err(RangeNotSatisfiable) })
 }
 
 /// Each piece of the range: its blob, where it is in that, and where it ends in the file.
-fn parts(blobs: Arc<[Blob]>, range: Range<u64>) -> impl Iterator<Item = (Blob, Range<u64>, u64)> {
-    const PIECE: u64 = PIECE_BYTES as u64;
+fn split_range(
+    blobs: Arc<[Blob]>,
+    range: Range<u64>,
+) -> impl Iterator<Item = (Blob, Range<u64>, u64)> {
+    const CHUNK: u64 = CHUNK_BYTES as u64;
     let with_start = (0..blobs.len()).scan(0, move |start, index| {
         let (from, blob) = (*start, blobs[index].clone());
         *start += blob.bytes;
         Some((from, blob))
     });
     with_start.flat_map(move |(start, blob)| {
-        let inside = |at: u64| at.saturating_sub(start).min(blob.bytes);
-        let (from, to) = (inside(range.start), inside(range.end));
-        let pieces = from / PIECE..to.div_ceil(PIECE);
-        let parts = pieces.map(move |piece| from.max(piece * PIECE)..to.min((piece + 1) * PIECE));
+        let blob_offset = |offset: u64| offset.saturating_sub(start).min(blob.bytes);
+        let (from, to) = (blob_offset(range.start), blob_offset(range.end));
+        let chunks = from / CHUNK..to.div_ceil(CHUNK);
+        let parts = chunks.map(move |chunk| from.max(chunk * CHUNK)..to.min((chunk + 1) * CHUNK));
         parts
             .filter(|part| !part.is_empty())
             .map(move |part| (blob.clone(), part.clone(), start + part.end))
@@ -207,79 +218,84 @@ fn parts(blobs: Arc<[Blob]>, range: Range<u64>) -> impl Iterator<Item = (Blob, R
 }
 
 /// Returns the `Content-Disposition` value that makes a browser save the file under `name`.
-fn attachment(name: &str) -> HeaderValue {
+fn content_disposition(name: &str) -> HeaderValue {
     let name = utf8_percent_encode(name, NON_ALPHANUMERIC);
     let value = HeaderValue::from_str(&format!("attachment; filename*=UTF-8''{name}"));
     value.expect("it is plain ASCII")
 }
 
 /// Returns the blob's name and the number of the piece in which `part` begins.
-fn piece_of(blob: &Blob, part: &Range<u64>) -> ([u8; 16], u32) {
-    (blob.id, blob.part(part).map_or(0, |(index, _)| index))
+fn chunk_id(blob: &Blob, part: &Range<u64>) -> ([u8; 16], u32) {
+    (blob.id, blob.locate(part).map_or(0, |(index, _)| index))
 }
 
 /// Where the pieces of an answer come from.
-struct Source {
-    store: Store,
+struct Download {
+    store: FileStore,
     /// The caller, whose API key must stay valid during the download.
     principal: Principal,
-    holder: EntityId,
+    entity: EntityId,
     /// Who is sent them, unless it has all of the file.
-    reader: Option<DeviceId>,
+    recipient: Option<DeviceId>,
     /// Where the answer begins in the file.
     start: u64,
     /// Up to where pieces were handed out.
     end: AtomicU64,
 }
 
-impl Source {
+impl Download {
     /// Reads a piece, which ends at `end` in the file.
-    async fn piece(
+    async fn read_chunk(
         self: Arc<Self>,
         blob: Blob,
         part: Range<u64>,
         end: u64,
         already_read: Option<Bytes>,
-    ) -> Result<Bytes, Broken> {
-        let deadline = Instant::now() + PATIENCE;
+    ) -> Result<Bytes, BodyError> {
+        let deadline = Instant::now() + CHUNK_READ_TIMEOUT;
         // A slow download can outlive its API key by hours.
-        self.store.relay.confirm(&self.principal, deadline).await.map_err(|_| Broken)?;
-        if let Some(piece) = already_read {
+        self.store
+            .relay
+            .verify_principal(&self.principal, deadline)
+            .await
+            .map_err(|_| BodyError)?;
+        if let Some(chunk) = already_read {
             self.end.store(end, Ordering::Relaxed);
-            return Ok(piece);
+            return Ok(chunk);
         }
         loop {
-            match self.store.blobs.read(&self.holder, &blob, part.clone(), deadline).await {
-                Ok(piece) => {
+            match self.store.blobs.read(&self.entity, &blob, part.clone(), deadline).await {
+                Ok(chunk) => {
                     self.end.store(end, Ordering::Relaxed);
-                    return Ok(piece);
+                    return Ok(chunk);
                 }
                 Err(BlobError::Unavailable) if Instant::now() < deadline => {}
                 Err(BlobError::Lost) => {
-                    self.store.lost.add(piece_of(&blob, &part));
-                    return Err(Broken);
+                    self.store.lost_chunks.add(chunk_id(&blob, &part));
+                    return Err(BodyError);
                 }
-                Err(_) => return Err(Broken),
+                Err(_) => return Err(BodyError),
             }
         }
     }
 }
 
 /// The answer is over.
-impl Drop for Source {
+impl Drop for Download {
     fn drop(&mut self) {
         // Also where it broke off: the next one goes on from there, or from before.
         let part = self.start..*self.end.get_mut();
-        let Some(reader) = self.reader.take().filter(|_| !part.is_empty()) else { return };
-        let (store, holder) = (self.store.clone(), self.holder.clone());
-        let note = async move {
-            let code = |rows: &mut Rows<'_>| fetched(rows, &reader, &part);
-            let (once, deadline) = (store.entities.once(), store.deadline());
+        let Some(recipient) = self.recipient.take().filter(|_| !part.is_empty()) else { return };
+        let (store, entity) = (self.store.clone(), self.entity.clone());
+        let record_progress = async move {
+            let op = |txn: &mut Transaction<'_>| record_download(txn, &recipient, &part);
+            let (idempotency_key, deadline) =
+                (store.entities.new_idempotency_key(), store.deadline());
             // Where that fails the file stays until its time is over.
-            let _ = store.entities.change(&holder, once, deadline, code).await;
+            let _ = store.entities.transact(&entity, idempotency_key, deadline, op).await;
         };
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(note);
+            runtime.spawn(record_progress);
         }
     }
 }
@@ -291,15 +307,17 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn a_range_is_made_of_pieces_of_its_blobs() {
+    fn range_splits_at_blob_and_chunk_boundaries() {
         let blob = |id, bytes| Blob { id: [id; 16], key: [0; 32], bytes };
         let blobs: Arc<[Blob]> = [blob(1, 2 * MIB + 5), blob(2, 10), blob(3, MIB)].into();
-        let parts = |range| -> Vec<(u8, Range<u64>, u64)> {
-            parts(blobs.clone(), range).map(|(blob, part, end)| (blob.id[0], part, end)).collect()
+        let split = |range| -> Vec<(u8, Range<u64>, u64)> {
+            split_range(blobs.clone(), range)
+                .map(|(blob, part, end)| (blob.id[0], part, end))
+                .collect()
         };
         let start = 2 * MIB;
         assert_eq!(
-            parts(0..3 * MIB + 15),
+            split(0..3 * MIB + 15),
             [
                 (1, 0..MIB, MIB),
                 (1, MIB..2 * MIB, start),
@@ -309,38 +327,40 @@ mod tests {
             ]
         );
         assert_eq!(
-            parts(start + 4..start + 7),
+            split(start + 4..start + 7),
             [(1, start + 4..start + 5, start + 5), (2, 0..2, start + 7)]
         );
-        assert_eq!(parts(0..0), []);
+        assert_eq!(split(0..0), []);
     }
 
     #[test]
-    fn ranges_are_those_of_the_standard() {
-        let tag = HeaderValue::from_static("\"a\"");
-        let of = |range: &'static str, condition: &'static str| {
+    fn range_header_follows_rfc_9110() {
+        let etag = HeaderValue::from_static("\"a\"");
+        let parse = |range: &'static str, condition: &'static str| {
             let mut headers = HeaderMap::new();
             headers.insert(header::RANGE, HeaderValue::from_static(range));
             if !condition.is_empty() {
                 headers.insert(header::IF_RANGE, HeaderValue::from_static(condition));
             }
-            wanted(&headers, &tag, 100)
+            parse_range(&headers, &etag, 100)
         };
-        assert_eq!(of("bytes=10-19", ""), Some(Ok(10..20)));
-        assert_eq!(of("bytes=90-", "\"a\""), Some(Ok(90..100)));
-        assert_eq!(of("bytes=-5", ""), Some(Ok(95..100)));
-        assert_eq!(of("bytes=-500", ""), Some(Ok(0..100)));
-        assert_eq!(of("bytes=90-200", ""), Some(Ok(90..100)));
-        for none in ["bytes=100-", "bytes=100-200", "bytes=-0"] {
-            assert_eq!(of(none, ""), Some(Err(NotThere)), "{none}");
+        assert_eq!(parse("bytes=10-19", ""), Some(Ok(10..20)));
+        assert_eq!(parse("bytes=90-", "\"a\""), Some(Ok(90..100)));
+        assert_eq!(parse("bytes=-5", ""), Some(Ok(95..100)));
+        assert_eq!(parse("bytes=-500", ""), Some(Ok(0..100)));
+        assert_eq!(parse("bytes=90-200", ""), Some(Ok(90..100)));
+        for unsatisfiable in ["bytes=100-", "bytes=100-200", "bytes=-0"] {
+            assert_eq!(parse(unsatisfiable, ""), Some(Err(RangeNotSatisfiable)), "{unsatisfiable}");
         }
-        for all in ["bytes=0-1,5-6", "lines=1-2", "bytes=x", "bytes=5-2", "bytes=-", "bytes=+1-2"] {
-            assert_eq!(of(all, ""), None, "{all}");
+        for ignored in
+            ["bytes=0-1,5-6", "lines=1-2", "bytes=x", "bytes=5-2", "bytes=-", "bytes=+1-2"]
+        {
+            assert_eq!(parse(ignored, ""), None, "{ignored}");
         }
-        assert_eq!(of("bytes=10-19", "\"b\""), None, "it is another file by now");
-        assert_eq!(wanted(&HeaderMap::new(), &tag, 100), None);
+        assert_eq!(parse("bytes=10-19", "\"b\""), None, "it is another file by now");
+        assert_eq!(parse_range(&HeaderMap::new(), &etag, 100), None);
         let mut headers = HeaderMap::new();
         headers.insert(header::RANGE, HeaderValue::from_static("bytes=0-"));
-        assert_eq!(wanted(&headers, &tag, 0), None, "an empty file has no parts");
+        assert_eq!(parse_range(&headers, &etag, 0), None, "an empty file has no parts");
     }
 }

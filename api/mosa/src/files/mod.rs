@@ -12,10 +12,10 @@ mod sent;
 mod store;
 mod uploads;
 
-pub(crate) use account::Stored;
-pub(crate) use awaited::Awaited;
-pub(crate) use claims::Claims;
-pub(crate) use routes::{CHUNKS_MAX, UPLOAD_BYTES_MAX};
-pub(crate) use rules::{FILE_BYTES_MAX, Files};
-pub(crate) use store::Store;
-pub(crate) use uploads::{Senders, Uploads, senders};
+pub(crate) use account::FileUsageHandler;
+pub(crate) use awaited::UnregisteredQuota;
+pub(crate) use claims::UploadMatcher;
+pub(crate) use routes::{MAX_CHUNKS, MAX_UPLOAD_BYTES};
+pub(crate) use rules::{FileHandler, MAX_FILE_BYTES};
+pub(crate) use store::FileStore;
+pub(crate) use uploads::{SenderListHandler, SenderUploadsHandler, sender_list_entity};

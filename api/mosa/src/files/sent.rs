@@ -1,78 +1,86 @@
 //! What a sender asks about its files by the ids that it gave them, and their end where it is banned.
 
 use heliograph_contracts::{
-    Fate, MessageRef,
-    entities::{EntityId, Rows},
+    MessageRef, MessageStatus,
+    entities::{EntityId, Transaction},
     model::{DeviceId, MessageId},
 };
 use heliograph_server::Problem;
 use tokio::time::Instant;
 
 use super::{
-    account::{DROPPED_AT_ONCE, ban, sums},
-    claims::chunked,
-    routes::at_once,
-    rows::{self, File},
-    rules::take_back,
+    account::{DROP_BATCH_SIZE, read_usage, set_banned},
+    claims::chunked_file_id,
+    routes::single_upload_file_id,
+    rows::{self, FileRow},
+    rules::cancel_for_recipient,
 };
 use crate::gateway::Gateway;
 
 impl Gateway {
     /// Files that may be meant: by their own id, or by their sender's.
-    fn files_under(&self, message: &MessageRef) -> Vec<EntityId> {
+    fn candidate_files(&self, message: &MessageRef) -> Vec<EntityId> {
         let MessageRef { sender, recipient, message_id } = message;
-        let named = [
-            at_once(&self.entities, sender, recipient, message_id),
-            chunked(&self.entities, sender, message_id),
+        let derived = [
+            single_upload_file_id(&self.entities, sender, recipient, message_id),
+            chunked_file_id(&self.entities, sender, message_id),
         ];
-        let named = named.into_iter().flatten().map(|id| rows::file(&hex::encode(id)));
-        [rows::file(message_id.as_str())].into_iter().chain(named).flatten().collect()
+        let derived = derived.into_iter().flatten().map(|id| rows::file_entity(&hex::encode(id)));
+        [rows::file_entity(message_id.as_str())].into_iter().chain(derived).flatten().collect()
     }
 
     /// What became of a file.
-    pub(crate) async fn file_fate(&self, message: &MessageRef) -> Result<Option<Fate>, Problem> {
-        for file in self.files_under(message) {
-            let fate = self.relay.fate(notice(&file, message), self.deadline()).await?;
-            if fate.is_some() {
-                return Ok(fate);
+    pub(crate) async fn file_status(
+        &self,
+        message: &MessageRef,
+    ) -> Result<Option<MessageStatus>, Problem> {
+        for file in self.candidate_files(message) {
+            let status = self
+                .relay
+                .message_status(notification_ref(&file, message), self.deadline())
+                .await?;
+            if status.is_some() {
+                return Ok(status);
             }
         }
         Ok(None)
     }
 
     /// Takes a file back from a recipient who has not heard of it, whole or not.
-    pub(crate) async fn take_file_back(
+    pub(crate) async fn cancel_file(
         &self,
         message: &MessageRef,
-    ) -> Result<Option<Fate>, Problem> {
-        let mut answer = None;
-        for file in self.files_under(message) {
-            let read = |rows: &mut Rows<'_>| rows.get::<File>("");
+    ) -> Result<Option<MessageStatus>, Problem> {
+        let mut result = None;
+        for file in self.candidate_files(message) {
+            let read = |txn: &mut Transaction<'_>| txn.get::<FileRow>("");
             let found = self.entities.read(&file, self.deadline(), read).await?;
             if found.is_none_or(|found| found.sender != message.sender) {
                 continue;
             }
-            let cancel = || self.relay.cancel(notice(&file, message), self.deadline());
-            let mut fate = cancel().await?;
-            if matches!(fate, None | Some(Fate::Cancelled)) {
-                let code =
-                    |rows: &mut Rows<'_>| take_back(rows, &message.sender, &message.recipient);
-                let (once, deadline) = (self.entities.once(), self.deadline());
-                if self.entities.change(&file, once, deadline, code).await? {
+            let cancel = || self.relay.cancel(notification_ref(&file, message), self.deadline());
+            let mut status = cancel().await?;
+            if matches!(status, None | Some(MessageStatus::Cancelled)) {
+                let op = |txn: &mut Transaction<'_>| {
+                    cancel_for_recipient(txn, &message.sender, &message.recipient)
+                };
+                let (idempotency_key, deadline) =
+                    (self.entities.new_idempotency_key(), self.deadline());
+                if self.entities.transact(&file, idempotency_key, deadline, op).await? {
                     // They may have been told just now.
                     cancel().await?;
-                    fate = Some(Fate::Cancelled);
+                    status = Some(MessageStatus::Cancelled);
                 }
             }
-            answer = answer.or(fate);
+            result = result.or(status);
         }
-        Ok(answer)
+        Ok(result)
     }
 
     /// How many files a device has stored, and what they take.
-    pub(crate) async fn stored_files(&self, device: &DeviceId) -> Result<(u64, u64), Problem> {
+    pub(crate) async fn file_usage(&self, device: &DeviceId) -> Result<(u64, u64), Problem> {
         let (bytes, files) =
-            self.entities.read(&rows::stored(device), self.deadline(), sums).await?;
+            self.entities.read(&rows::usage_entity(device), self.deadline(), read_usage).await?;
         Ok((files, bytes))
     }
 
@@ -83,13 +91,15 @@ impl Gateway {
         is_banned: bool,
         deadline: Instant,
     ) -> Result<usize, Problem> {
-        let (account, mut dropped) = (rows::stored(device), 0);
+        let (usage, mut dropped) = (rows::usage_entity(device), 0);
         loop {
-            let code = |rows: &mut Rows<'_>| ban(rows, is_banned);
-            let count =
-                self.entities.change(&account, self.entities.once(), deadline, code).await?;
+            let op = |txn: &mut Transaction<'_>| set_banned(txn, is_banned);
+            let count = self
+                .entities
+                .transact(&usage, self.entities.new_idempotency_key(), deadline, op)
+                .await?;
             dropped += count;
-            if count < DROPPED_AT_ONCE {
+            if count < DROP_BATCH_SIZE {
                 return Ok(dropped);
             }
         }
@@ -97,7 +107,7 @@ impl Gateway {
 }
 
 /// The message that tells of a file.
-fn notice(file: &EntityId, message: &MessageRef) -> MessageRef {
+fn notification_ref(file: &EntityId, message: &MessageRef) -> MessageRef {
     let message_id = MessageId::new(file.key.as_str()).expect("digits are an id");
     MessageRef { message_id, ..message.clone() }
 }

@@ -8,92 +8,95 @@ use std::{
 
 use bytes::Bytes;
 use heliograph_contracts::{
-    Deposit, Feature, Outgoing, Relay, RelayError, Surroundings,
-    blobs::{BlobError, Blobs, Upload},
-    entities::{ChangeError, Entities, EntityError, EntityId, Once, Rows},
-    is_newcomer,
-    model::{Blob, DeviceId, PIECE_BYTES},
+    Env, Feature, NewMessage, QuotaCheck, Relay, RelayError,
+    blobs::{BlobError, BlobService, Upload},
+    entities::{ChangeError, Entities, EntityError, EntityId, IdempotencyKey, Transaction},
+    is_new_device,
+    model::{Blob, CHUNK_BYTES, DeviceId},
 };
-use heliograph_server::{Claim, Limit, Problem};
+use heliograph_server::{LimitPolicy, MemoryReservation, Problem};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{
-    account::{STORED_FILES_MAX, sums},
-    claims::Messages,
+    account::{MAX_FILES_PER_SENDER, read_usage},
+    claims::MatchCandidates,
     rows,
     rules::{
-        Arrival, Progress, Refusal, Sought, Tidings, add, blobs, claim, is_told, refused,
-        unclaimed, untold,
+        FileError, IncomingChunk, PendingNotifications, UnaddressedFile, UploadProgress, add_chunk,
+        add_recipients, find_new_recipients, list_blobs, mark_notified, pending_notifications,
+        remove_rejecting_recipient,
     },
-    uploads::{seek, sent, uploads},
+    uploads::{record_messages, register_file, uploads_entity},
 };
 use crate::{
-    annex::{self, Annex},
+    annex::{self, MessageMetadata},
     codes,
 };
 
 /// How often a chunk is finished anew whose replicas changed meanwhile.
-const ATTEMPTS: usize = 3;
+const MAX_FINISH_ATTEMPTS: usize = 3;
 /// Chunks and files that are remembered: some megabytes.
-const FETCHED_MAX: usize = 100_000;
+const BLOB_LIST_CACHE_CAPACITY: usize = 100_000;
 /// Lost parts that a node remembers. A client retries within seconds, so a few are enough.
-const LOST_PARTS_MAX: usize = 1024;
+const MAX_LOST_CHUNKS: usize = 1024;
 
 /// Why a chunk that was written is not taken.
 #[derive(Debug, thiserror::Error)]
-enum Untaken {
+enum UploadError {
     #[error(transparent)]
     Blob(#[from] BlobError),
     #[error(transparent)]
-    Change(#[from] ChangeError<Refusal>),
+    Transaction(#[from] ChangeError<FileError>),
 }
 
-impl Untaken {
+impl UploadError {
     /// Whether the file certainly does not hold it.
-    fn is_certain(&self) -> bool {
-        !matches!(self, Self::Change(ChangeError::Failed(EntityError::Unavailable)))
+    fn is_definite(&self) -> bool {
+        !matches!(self, Self::Transaction(ChangeError::Failed(EntityError::Unavailable)))
     }
 }
 
-impl From<Untaken> for Problem {
-    fn from(untaken: Untaken) -> Self {
-        match untaken {
-            Untaken::Blob(error) => error.into(),
-            Untaken::Change(error) => error.into(),
+impl From<UploadError> for Problem {
+    fn from(error: UploadError) -> Self {
+        match error {
+            UploadError::Blob(error) => error.into(),
+            UploadError::Transaction(error) => error.into(),
         }
     }
 }
 
 /// What takes files in. Cloning shares it.
 #[derive(Clone)]
-pub(crate) struct Store {
+pub(crate) struct FileStore {
     pub(crate) entities: Entities,
-    pub(crate) blobs: Arc<dyn Blobs>,
+    pub(crate) blobs: Arc<dyn BlobService>,
     pub(crate) relay: Arc<dyn Relay>,
-    pub(crate) surroundings: Surroundings,
+    pub(crate) env: Env,
     /// How long each step may take.
     pub(crate) step_timeout: Duration,
-    pub(crate) fetched: Arc<Fetched>,
-    pub(crate) lost: Arc<LostParts>,
+    pub(crate) blob_list_cache: Arc<BlobListCache>,
+    pub(crate) lost_chunks: Arc<LostChunks>,
 }
 
-/// The chunks of files that were fetched lately, by [`rows::File::tag`]: whole files do not change, and are fetched in
+/// The chunks of files that were fetched lately, by [`rows::FileRow::etag`]: whole files do not change, and are fetched in
 /// many parts.
 #[derive(Default)]
-pub(crate) struct Fetched(Mutex<VecDeque<(String, Arc<[Blob]>)>>);
+pub(crate) struct BlobListCache(Mutex<VecDeque<(String, Arc<[Blob]>)>>);
 
-impl Fetched {
-    fn find(&self, tag: &str) -> Option<Arc<[Blob]>> {
-        let known = self.0.lock();
-        known.iter().find(|(known, _)| known == tag).map(|(_, blobs)| Arc::clone(blobs))
+impl BlobListCache {
+    fn get(&self, etag: &str) -> Option<Arc<[Blob]>> {
+        let entries = self.0.lock();
+        entries.iter().find(|(entries, _)| entries == etag).map(|(_, blobs)| Arc::clone(blobs))
     }
 
-    fn keep(&self, tag: String, blobs: &Arc<[Blob]>) {
-        let mut known = self.0.lock();
-        known.push_back((tag, Arc::clone(blobs)));
-        while known.iter().map(|(_, blobs)| blobs.len() + 1).sum::<usize>() > FETCHED_MAX {
-            known.pop_front();
+    fn insert(&self, etag: String, blobs: &Arc<[Blob]>) {
+        let mut entries = self.0.lock();
+        entries.push_back((etag, Arc::clone(blobs)));
+        while entries.iter().map(|(_, blobs)| blobs.len() + 1).sum::<usize>()
+            > BLOB_LIST_CACHE_CAPACITY
+        {
+            entries.pop_front();
         }
     }
 }
@@ -103,139 +106,155 @@ impl Fetched {
 /// A response that has already begun can only be aborted. The client's retry then finds the piece
 /// here and gets a proper error.
 #[derive(Default)]
-pub(crate) struct LostParts(Mutex<VecDeque<([u8; 16], u32)>>);
+pub(crate) struct LostChunks(Mutex<VecDeque<([u8; 16], u32)>>);
 
-impl LostParts {
+impl LostChunks {
     pub(super) fn list(&self) -> Vec<([u8; 16], u32)> {
         self.0.lock().iter().copied().collect()
     }
 
-    pub(super) fn add(&self, piece: ([u8; 16], u32)) {
-        let mut lost = self.0.lock();
-        lost.retain(|known| *known != piece);
-        lost.truncate(LOST_PARTS_MAX - 1);
-        lost.push_front(piece);
+    pub(super) fn add(&self, chunk: ([u8; 16], u32)) {
+        let mut lost_chunks = self.0.lock();
+        lost_chunks.retain(|existing| *existing != chunk);
+        lost_chunks.truncate(MAX_LOST_CHUNKS - 1);
+        lost_chunks.push_front(chunk);
     }
 }
 
-impl Store {
+impl FileStore {
     pub(crate) fn deadline(&self) -> Instant {
         Instant::now() + self.step_timeout
     }
 
     /// The chunks of a whole file, in order.
-    pub(super) async fn blobs_of(
+    pub(super) async fn file_blobs(
         &self,
-        holder: &EntityId,
-        file: &rows::File,
+        entity: &EntityId,
+        file: &rows::FileRow,
     ) -> Result<Arc<[Blob]>, Problem> {
-        let tag = file.tag(holder);
-        if let Some(known) = self.fetched.find(&tag) {
-            return Ok(known);
+        let etag = file.etag(entity);
+        if let Some(cached) = self.blob_list_cache.get(&etag) {
+            return Ok(cached);
         }
-        let found: Arc<[Blob]> = self.entities.read(holder, self.deadline(), blobs).await?.into();
+        let found: Arc<[Blob]> =
+            self.entities.read(entity, self.deadline(), list_blobs).await?.into();
         if found.iter().map(|blob| blob.bytes).sum::<u64>() != file.bytes {
             // Its time has ended since it was looked at.
             return Err(codes::NOT_FOUND.into());
         }
-        self.fetched.keep(tag, &found);
+        self.blob_list_cache.insert(etag, &found);
         Ok(found)
     }
 
     /// Takes a chunk, also where its sender does not wait for the answer: what is on disk counts for them. Once the
     /// file is whole its recipients are told. `held` is the memory that the chunk takes.
-    pub(super) async fn take(
+    pub(super) async fn accept_chunk(
         &self,
         file: EntityId,
-        arrival: Arrival,
+        incoming: IncomingChunk,
         data: Vec<u8>,
-        held: Claim,
-    ) -> Result<Progress, Problem> {
+        reservation: MemoryReservation,
+    ) -> Result<UploadProgress, Problem> {
         let store = self.clone();
-        let taken = tokio::spawn(async move {
-            let sender = arrival.sender.clone();
-            let progress = store.add(&file, arrival, data.into()).await?;
-            drop(held);
-            if progress.is_seeking {
-                store.seek(&file, &sender).await?;
+        let task = tokio::spawn(async move {
+            let sender = incoming.sender.clone();
+            let progress = store.persist_chunk(&file, incoming, data.into()).await?;
+            drop(reservation);
+            if progress.is_unaddressed {
+                store.match_unaddressed_file(&file, &sender).await?;
             }
-            if progress.is_whole {
-                store.tell(&file).await?;
+            if progress.is_complete {
+                store.notify_recipients(&file).await?;
             }
             Ok(progress)
         });
-        taken.await.unwrap_or_else(|_panicked| Err(codes::INTERNAL.into()))
+        task.await.unwrap_or_else(|_panicked| Err(codes::INTERNAL.into()))
     }
 
-    async fn add(
+    async fn persist_chunk(
         &self,
         file: &EntityId,
-        arrival: Arrival,
+        incoming: IncomingChunk,
         data: Bytes,
-    ) -> Result<Progress, Problem> {
-        let known = |rows: &mut Rows<'_>| add(rows, &arrival, Duration::MAX, None);
-        let (known, once) =
-            (self.entities.read(file, self.deadline(), known).await?, self.entities.once());
-        if let Some(progress) = known.filter(|progress| progress.is_known) {
+    ) -> Result<UploadProgress, Problem> {
+        let existing = |txn: &mut Transaction<'_>| add_chunk(txn, &incoming, Duration::MAX, None);
+        let (existing, idempotency_key) = (
+            self.entities.read(file, self.deadline(), existing).await?,
+            self.entities.new_idempotency_key(),
+        );
+        if let Some(progress) = existing.filter(|progress| progress.is_duplicate) {
             return Ok(progress);
         }
-        let time_max = self.admit(&arrival, known.is_some()).await?;
-        if known.is_some() {
-            let code = |rows: &mut Rows<'_>| add(rows, &arrival, time_max, None);
-            let added = self.entities.change(file, once, self.deadline(), code).await?;
+        let max_ttl = self.check_quota(&incoming, existing.is_some()).await?;
+        if existing.is_some() {
+            let op = |txn: &mut Transaction<'_>| add_chunk(txn, &incoming, max_ttl, None);
+            let added = self.entities.transact(file, idempotency_key, self.deadline(), op).await?;
             return added.ok_or_else(|| codes::FILE_GONE.into());
         }
-        let upload = self.blobs.begin(file)?;
-        let added = self.upload(file, (&arrival, time_max), (&upload, data), once).await;
-        let is_in_vain = match &added {
-            Ok(progress) => !progress.holds,
-            Err(untaken) => untaken.is_certain(),
+        let upload = self.blobs.start_upload(file)?;
+        let added =
+            self.upload_blob(file, (&incoming, max_ttl), (&upload, data), idempotency_key).await;
+        let is_unreferenced = match &added {
+            Ok(progress) => !progress.references_blob,
+            Err(error) => error.is_definite(),
         };
-        if is_in_vain {
-            self.blobs.abandon(file, &upload, arrival.bytes, self.deadline()).await;
+        if is_unreferenced {
+            self.blobs.abort_upload(file, &upload, incoming.bytes, self.deadline()).await;
         }
         Ok(added?)
     }
 
     /// Refuses a chunk that there is no room for, before anything of it is kept: files meet the rules that messages do.
     /// One `is_there` that only says more of its file. Answers how long the file may stay.
-    async fn admit(&self, arrival: &Arrival, is_there: bool) -> Result<Duration, Problem> {
-        let Arrival { sender, is_newcomer, about, total, bytes, .. } = arrival;
-        let account = rows::stored(sender);
-        let (stored, files) = self.entities.read(&account, self.deadline(), sums).await?;
-        let own = self.relay.quota(sender).file_bytes;
-        let most = own.unwrap_or_else(|| self.relay.terms().sender_file_bytes_max);
-        if !is_there && (most > 0 && stored + bytes > most || files >= STORED_FILES_MAX) {
-            let limit = Limit { name: "files", most: STORED_FILES_MAX as u32, seconds: None };
-            return Err(Problem::from(codes::FILES_FULL).over(limit));
+    async fn check_quota(
+        &self,
+        incoming: &IncomingChunk,
+        is_stored: bool,
+    ) -> Result<Duration, Problem> {
+        let IncomingChunk { sender, is_new_device, attributes, total_chunks, bytes, .. } = incoming;
+        let usage = rows::usage_entity(sender);
+        let (stored_bytes, files) = self.entities.read(&usage, self.deadline(), read_usage).await?;
+        let quota_override = self.relay.quota(sender).file_bytes;
+        let max_bytes =
+            quota_override.unwrap_or_else(|| self.relay.client_policy().max_sender_file_bytes);
+        if !is_stored
+            && (max_bytes > 0 && stored_bytes + bytes > max_bytes || files >= MAX_FILES_PER_SENDER)
+        {
+            let limit = LimitPolicy {
+                name: "files",
+                quota: MAX_FILES_PER_SENDER as u32,
+                window_secs: None,
+            };
+            return Err(Problem::from(codes::FILES_FULL).limit_exceeded(limit));
         }
-        let deposit = Deposit {
+        let quota_check = QuotaCheck {
             sender: sender.clone(),
-            is_newcomer: *is_newcomer,
-            recipient: about.recipient.clone(),
+            is_new_device: *is_new_device,
+            recipient: attributes.recipient.clone(),
             // All chunks but the last are of one size.
-            bytes: bytes * u64::from(*total),
+            bytes: bytes * u64::from(*total_chunks),
         };
-        Ok(self.relay.may_keep(deposit, self.deadline()).await?)
+        Ok(self.relay.check_quota(quota_check, self.deadline()).await?)
     }
 
-    async fn upload(
+    async fn upload_blob(
         &self,
         file: &EntityId,
-        (arrival, time_max): (&Arrival, Duration),
+        (incoming, max_ttl): (&IncomingChunk, Duration),
         (upload, data): (&Upload, Bytes),
-        once: Once,
-    ) -> Result<Progress, Untaken> {
-        for (index, from) in (0..).zip((0..data.len()).step_by(PIECE_BYTES)) {
-            let piece = data.slice(from..data.len().min(from + PIECE_BYTES));
-            self.blobs.write(file, upload, index, piece, self.deadline()).await?;
+        idempotency_key: IdempotencyKey,
+    ) -> Result<UploadProgress, UploadError> {
+        for (index, offset) in (0..).zip((0..data.len()).step_by(CHUNK_BYTES)) {
+            let chunk = data.slice(offset..data.len().min(offset + CHUNK_BYTES));
+            self.blobs.write_chunk(file, upload, index, chunk, self.deadline()).await?;
         }
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_FINISH_ATTEMPTS {
             let mut uploaded =
-                self.blobs.finish(file, upload, arrival.bytes, self.deadline()).await?;
-            uploaded.of_newcomer = arrival.is_newcomer && self.entities.has(Feature::Shaping);
-            let code = |rows: &mut Rows<'_>| add(rows, arrival, time_max, Some(&uploaded));
-            match self.entities.change(file, once, self.deadline(), code).await {
+                self.blobs.finish_upload(file, upload, incoming.bytes, self.deadline()).await?;
+            uploaded.from_new_device =
+                incoming.is_new_device && self.entities.has_feature(Feature::RuntimeSettings);
+            let op = |txn: &mut Transaction<'_>| add_chunk(txn, incoming, max_ttl, Some(&uploaded));
+            match self.entities.transact(file, idempotency_key, self.deadline(), op).await {
                 // Other replicas vote by now.
                 Err(ChangeError::Failed(EntityError::NotUploaded)) => {}
                 added => return Ok(added?.expect("it came with its blob")),
@@ -245,103 +264,127 @@ impl Store {
     }
 
     /// Whether a device registered within the last day.
-    async fn is_newcomer(&self, device: &DeviceId) -> Result<bool, Problem> {
-        if !self.entities.has(Feature::Senders) {
+    async fn is_new_device(&self, device: &DeviceId) -> Result<bool, Problem> {
+        if !self.entities.has_feature(Feature::SenderControls) {
             return Ok(false);
         }
-        let facts = self.relay.device(device, self.deadline()).await?;
-        let now_ms = self.surroundings.clock.wall_ms();
-        Ok(facts.is_some_and(|facts| is_newcomer(facts.registered_ms, now_ms)))
+        let info = self.relay.device(device, self.deadline()).await?;
+        let now_ms = self.env.clock.wall_ms();
+        Ok(info.is_some_and(|info| is_new_device(info.registered_ms, now_ms)))
     }
 
     /// Tells those whom a whole file is for and who do not know of it yet.
     ///
     /// # Errors
     /// One that passes, if there is one: whoever can be told is.
-    pub(super) async fn tell(&self, file: &EntityId) -> Result<(), Problem> {
-        let Some(tidings) = self.entities.read(file, self.deadline(), untold).await? else {
+    pub(super) async fn notify_recipients(&self, file: &EntityId) -> Result<(), Problem> {
+        let Some(pending) =
+            self.entities.read(file, self.deadline(), pending_notifications).await?
+        else {
             return Ok(());
         };
-        let Tidings { sender, message_id, priority, ttl, members, recipients, receipt_for, bytes } =
-            tidings;
-        let annex = Annex {
-            members: members.into(),
-            file: Some(file.key.as_str().into()),
-            ..Annex::default()
+        let PendingNotifications {
+            sender,
+            message_id,
+            priority,
+            ttl,
+            extra_fields,
+            recipients,
+            receipt_for,
+            bytes,
+        } = pending;
+        let metadata = MessageMetadata {
+            extra_fields: extra_fields.into(),
+            file_id: Some(file.key.as_str().into()),
+            ..MessageMetadata::default()
         };
-        let (content, annex_bytes) = annex.join(Bytes::new());
-        let is_newcomer = self.is_newcomer(&sender).await?;
-        let mut told = Ok(());
+        let (content, metadata_bytes) = metadata.prepend_to(Bytes::new());
+        let is_new_device = self.is_new_device(&sender).await?;
+        let mut result = Ok(());
         for recipient in recipients {
-            let deposit = Deposit {
+            let quota_check = QuotaCheck {
                 sender: sender.clone(),
-                is_newcomer: false,
+                is_new_device: false,
                 recipient: Some(recipient.clone()),
                 bytes,
             };
-            if let Err(problem) = self.count_if_awaited(file, deposit, ttl).await {
-                told = worth_another_try(told, problem);
+            if let Err(problem) = self.charge_unregistered_quota(file, quota_check, ttl).await {
+                result = prefer_retryable(result, problem);
                 continue;
             }
-            let message = Outgoing {
+            let message = NewMessage {
                 sender: sender.clone(),
-                is_newcomer,
+                is_new_device,
                 // Whom it is for was noted when it came.
-                notes_contacts: false,
+                auto_approves_contacts: false,
                 recipient: recipient.clone(),
                 message_id: message_id.clone(),
                 priority,
                 ttl: Some(ttl),
                 content: content.clone(),
-                annex_bytes,
-                receipt: receipt_for.as_ref().map(annex::receipts),
+                metadata_bytes,
+                receipt: receipt_for.as_ref().map(annex::build_receipts),
             };
             if let Err(error) = self.relay.send(message, self.deadline()).await {
                 if error == RelayError::NotAccepted {
-                    let code = |rows: &mut Rows<'_>| refused(rows, &recipient);
-                    let (once, deadline) = (self.entities.once(), self.deadline());
-                    self.entities.change(file, once, deadline, code).await?;
+                    let op =
+                        |txn: &mut Transaction<'_>| remove_rejecting_recipient(txn, &recipient);
+                    let (idempotency_key, deadline) =
+                        (self.entities.new_idempotency_key(), self.deadline());
+                    self.entities.transact(file, idempotency_key, deadline, op).await?;
                 }
-                told = worth_another_try(told, error.into());
+                result = prefer_retryable(result, error.into());
                 continue;
             }
-            let code = |rows: &mut Rows<'_>| is_told(rows, &recipient);
-            self.entities.change(file, self.entities.once(), self.deadline(), code).await?;
+            let op = |txn: &mut Transaction<'_>| mark_notified(txn, &recipient);
+            self.entities
+                .transact(file, self.entities.new_idempotency_key(), self.deadline(), op)
+                .await?;
         }
-        told
+        result
     }
 
     /// Has a file that is for nobody yet be for those to whom a message went under its id.
-    async fn seek(&self, file: &EntityId, sender: &DeviceId) -> Result<(), Problem> {
-        let uploads = uploads(sender);
-        let look = |rows: &mut Rows<'_>| seek(rows, file.key.as_str());
-        let (is_news, mut recipients) = self.entities.read(&uploads, self.deadline(), look).await?;
-        if is_news {
-            let code = |rows: &mut Rows<'_>| look(rows).map(drop);
-            self.entities.change(&uploads, self.entities.once(), self.deadline(), code).await?;
+    async fn match_unaddressed_file(
+        &self,
+        file: &EntityId,
+        sender: &DeviceId,
+    ) -> Result<(), Problem> {
+        let entity = uploads_entity(sender);
+        let register_op = |txn: &mut Transaction<'_>| register_file(txn, file.key.as_str());
+        let (is_new, mut recipients) =
+            self.entities.read(&entity, self.deadline(), register_op).await?;
+        if is_new {
+            let op = |txn: &mut Transaction<'_>| register_op(txn).map(drop);
+            self.entities
+                .transact(&entity, self.entities.new_idempotency_key(), self.deadline(), op)
+                .await?;
             // A message that comes from now on finds the file.
-            recipients = self.entities.read(&uploads, self.deadline(), look).await?.1;
+            recipients = self.entities.read(&entity, self.deadline(), register_op).await?.1;
         }
         match recipients.is_empty() {
             true => Ok(()),
-            false => self.address(file, &recipients).await,
+            false => self.assign_recipients(file, &recipients).await,
         }
     }
 
     /// Notes messages of a sender of such files. Answers which files seek somebody, and whom they found.
-    pub(super) async fn sent(
+    pub(super) async fn match_messages(
         &self,
         sender: &DeviceId,
-        messages: &Messages,
+        messages: &MatchCandidates,
     ) -> Result<BTreeMap<EntityId, Vec<DeviceId>>, Problem> {
-        let named: Vec<_> =
-            messages.iter().map(|(file, to)| (hex::encode(file), to.clone())).collect();
-        let code = |rows: &mut Rows<'_>| sent(rows, &named);
-        let (once, deadline) = (self.entities.once(), self.deadline());
-        let sought = self.entities.change(&uploads(sender), once, deadline, code).await?;
+        let candidates: Vec<_> = messages
+            .iter()
+            .map(|(file, recipient)| (hex::encode(file), recipient.clone()))
+            .collect();
+        let op = |txn: &mut Transaction<'_>| record_messages(txn, &candidates);
+        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
+        let matched =
+            self.entities.transact(&uploads_entity(sender), idempotency_key, deadline, op).await?;
         let mut files: BTreeMap<_, Vec<DeviceId>> = BTreeMap::new();
-        for (file, recipient) in sought.iter().filter_map(|at| named.get(*at)) {
-            let file = rows::file(file).expect("it was made as one");
+        for (file, recipient) in matched.iter().filter_map(|index| candidates.get(*index)) {
+            let file = rows::file_entity(file).expect("it was made as one");
             files.entry(file).or_default().push(recipient.clone());
         }
         Ok(files)
@@ -350,47 +393,49 @@ impl Store {
     /// Has a file be for these as well, if they would take it, and tells them once it is whole.
     ///
     /// # Errors
-    /// As [`Store::tell`].
-    pub(super) async fn address(
+    /// As [`FileStore::notify_recipients`].
+    pub(super) async fn assign_recipients(
         &self,
         file: &EntityId,
         recipients: &[DeviceId],
     ) -> Result<(), Problem> {
-        let others = |rows: &mut Rows<'_>| unclaimed(rows, recipients);
-        let Some(Sought { sender, bytes, recipients }) =
-            self.entities.read(file, self.deadline(), others).await?
+        let read = |txn: &mut Transaction<'_>| find_new_recipients(txn, recipients);
+        let Some(UnaddressedFile { sender, bytes, recipients }) =
+            self.entities.read(file, self.deadline(), read).await?
         else {
             return Ok(());
         };
-        let (mut claims, mut addressed) = (Vec::new(), Ok(()));
+        let (mut accepted, mut result) = (Vec::new(), Ok(()));
         for recipient in recipients {
-            let deposit = Deposit {
+            let quota_check = QuotaCheck {
                 sender: sender.clone(),
                 // What it takes of the room for newcomers was counted when it came.
-                is_newcomer: false,
+                is_new_device: false,
                 recipient: Some(recipient.clone()),
                 bytes,
             };
-            match self.relay.may_keep(deposit, self.deadline()).await {
-                Ok(time_max) => claims.push((recipient, time_max)),
-                Err(error) => addressed = worth_another_try(addressed, error.into()),
+            match self.relay.check_quota(quota_check, self.deadline()).await {
+                Ok(max_ttl) => accepted.push((recipient, max_ttl)),
+                Err(error) => result = prefer_retryable(result, error.into()),
             }
         }
-        if !claims.is_empty() {
-            let code = |rows: &mut Rows<'_>| claim(rows, &claims);
-            self.entities.change(file, self.entities.once(), self.deadline(), code).await?;
+        if !accepted.is_empty() {
+            let op = |txn: &mut Transaction<'_>| add_recipients(txn, &accepted);
+            self.entities
+                .transact(file, self.entities.new_idempotency_key(), self.deadline(), op)
+                .await?;
         }
-        match self.tell(file).await {
-            Ok(()) => addressed,
-            Err(problem) => worth_another_try(addressed, problem),
+        match self.notify_recipients(file).await {
+            Ok(()) => result,
+            Err(problem) => prefer_retryable(result, problem),
         }
     }
 }
 
 /// Of two problems the one that passes: nobody is given up for another who never takes anything.
-fn worth_another_try(known: Result<(), Problem>, problem: Problem) -> Result<(), Problem> {
-    match known {
-        Err(known) if known.retry_after_seconds().is_some() => Err(known),
+fn prefer_retryable(previous: Result<(), Problem>, problem: Problem) -> Result<(), Problem> {
+    match previous {
+        Err(previous) if previous.retry_after_seconds().is_some() => Err(previous),
         _ => Err(problem),
     }
 }

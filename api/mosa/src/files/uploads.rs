@@ -5,54 +5,57 @@
 use std::time::Duration;
 
 use heliograph_contracts::{
-    entities::{Domain, EntityId, EntityKind, Failure, Message, Row, Rows, Stop},
+    entities::{
+        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction,
+        TxnError,
+    },
     model::DeviceId,
 };
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use serde::{Deserialize, Serialize};
 
-use crate::lists::listed;
+use crate::lists::scan_list;
 
 /// The list; one entity.
-const SENDERS: EntityKind = EntityKind(18);
+const SENDER_LIST_KIND: EntityKind = EntityKind(18);
 /// What is known of a sender.
-const UPLOADS: EntityKind = EntityKind(17);
+const SENDER_UPLOADS_KIND: EntityKind = EntityKind(17);
 /// Senders that are listed at most. Then the one goes that was there longest, and comes again with its next file.
-const SENDERS_MAX: usize = 4_096;
+const MAX_LISTED_SENDERS: usize = 4_096;
 /// For so long nobody is listed anew.
-const LISTED_MS: u64 = 24 * 60 * 60 * 1000;
+const RELIST_INTERVAL_MS: u64 = 24 * 60 * 60 * 1000;
 /// Files of a sender that are known at most, and messages. Then the oldest goes.
-pub(super) const KNOWN_MAX: usize = 100;
+pub(super) const MAX_TRACKED_PER_SENDER: usize = 100;
 /// After so long without either nothing is known of a sender.
-const QUIET: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+const IDLE_TTL: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// Where the names of listed senders are.
-const NAMES: [&str; 2] = ["", "g"];
+const SENDER_RANGE: [&str; 2] = ["", "g"];
 /// Where files are, by their ids; '0' follows '/'.
-const FILES: [&str; 2] = ["f/", "f0"];
-/// Where messages are, by what [`Secret`] makes of the ids that files would have.
-const MESSAGES: [&str; 2] = ["m/", "m0"];
+const FILE_RANGE: [&str; 2] = ["f/", "f0"];
+/// Where messages are, by what [`RecipientCipher`] makes of the ids that files would have.
+const MESSAGE_RANGE: [&str; 2] = ["m/", "m0"];
 
 /// Since when something is known, in milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Since(u64);
-impl Row for Since {}
+struct RecordedAt(u64);
+impl Row for RecordedAt {}
 
 /// A message, and since when it is known.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Sent {
+struct SentMessageRow {
     nonce: [u8; NONCE_LEN],
     /// Its recipient.
     #[serde(with = "serde_bytes")]
-    sealed: Vec<u8>,
-    since: Since,
+    ciphertext: Vec<u8>,
+    recorded_at: RecordedAt,
 }
-impl Row for Sent {}
+impl Row for SentMessageRow {}
 
 /// What follows from the id that a file would have, which is on no disk until the file comes.
-struct Secret([u8; 32]);
+struct RecipientCipher([u8; 32]);
 
-impl Secret {
+impl RecipientCipher {
     fn new(file: &str) -> Self {
         Self(blake3::derive_key(
             "heliograph 1 recipients of messages that files may come for",
@@ -61,9 +64,12 @@ impl Secret {
     }
 
     /// Where messages under the id are.
-    fn places(&self) -> [String; 2] {
-        let place = blake3::keyed_hash(&self.0, b"").to_hex();
-        [format!("{}{}/", MESSAGES[0], &place[..32]), format!("{}{}0", MESSAGES[0], &place[..32])]
+    fn key_range(&self) -> [String; 2] {
+        let prefix = blake3::keyed_hash(&self.0, b"").to_hex();
+        [
+            format!("{}{}/", MESSAGE_RANGE[0], &prefix[..32]),
+            format!("{}{}0", MESSAGE_RANGE[0], &prefix[..32]),
+        ]
     }
 
     fn key(&self) -> LessSafeKey {
@@ -72,152 +78,182 @@ impl Secret {
 
     /// The place of a message to `recipient`, and what is kept there. The same recipient makes the same of it, and each
     /// another nonce.
-    fn seal(&self, recipient: &DeviceId, since: Since) -> (String, Sent) {
+    fn encrypt(&self, recipient: &DeviceId, recorded_at: RecordedAt) -> (String, SentMessageRow) {
         let hash = blake3::keyed_hash(&self.0, recipient.as_str().as_bytes());
         let nonce = *hash.as_bytes().first_chunk().expect("a hash is longer");
-        let mut sealed = recipient.as_str().as_bytes().to_vec();
+        let mut ciphertext = recipient.as_str().as_bytes().to_vec();
         self.key()
             .seal_in_place_append_tag(
                 Nonce::assume_unique_for_key(nonce),
                 Aad::empty(),
-                &mut sealed,
+                &mut ciphertext,
             )
             .expect("an id is short");
-        let place = format!("{}{}", self.places()[0], &hash.to_hex()[..32]);
-        (place, Sent { nonce, sealed, since })
+        let row_key = format!("{}{}", self.key_range()[0], &hash.to_hex()[..32]);
+        (row_key, SentMessageRow { nonce, ciphertext, recorded_at })
     }
 
-    fn open(&self, Sent { nonce, mut sealed, .. }: Sent) -> Result<DeviceId, Stop> {
+    fn decrypt(
+        &self,
+        SentMessageRow { nonce, mut ciphertext, .. }: SentMessageRow,
+    ) -> Result<DeviceId, TxnError> {
         let nonce = Nonce::assume_unique_for_key(nonce);
-        let opened = self.key().open_in_place(nonce, Aad::empty(), &mut sealed);
-        let opened = opened.ok().and_then(|id| std::str::from_utf8(id).ok());
-        opened.and_then(|id| DeviceId::new(id).ok()).ok_or(Stop::Malformed)
+        let plaintext = self.key().open_in_place(nonce, Aad::empty(), &mut ciphertext);
+        let plaintext = plaintext.ok().and_then(|id| std::str::from_utf8(id).ok());
+        plaintext.and_then(|id| DeviceId::new(id).ok()).ok_or(TxnError::Malformed)
     }
 }
 
 /// A sender tells the list that it names nobody, and itself that nothing came for long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Told;
-impl Row for Told {}
+struct Signal;
+impl Row for Signal {}
 
 /// Where the list is.
-pub(crate) fn senders() -> EntityId {
-    EntityId::new(SENDERS, "all").expect("a word is a key")
+pub(crate) fn sender_list_entity() -> EntityId {
+    EntityId::new(SENDER_LIST_KIND, "all").expect("a word is a key")
 }
 
 /// What is known of a sender.
-pub(super) fn uploads(sender: &DeviceId) -> EntityId {
-    EntityId::of_device(UPLOADS, sender)
+pub(super) fn uploads_entity(sender: &DeviceId) -> EntityId {
+    EntityId::for_device(SENDER_UPLOADS_KIND, sender)
 }
 
 /// How a sender is called on the list.
-pub(super) fn name(sender: &str) -> String {
+pub(super) fn sender_key(sender: &str) -> String {
     blake3::hash(sender.as_bytes()).to_hex()[..32].to_owned()
 }
 
 /// All names on the list.
-pub(super) fn names(rows: &mut Rows<'_>) -> Result<Vec<String>, Stop> {
-    let listed = listed::<Since>(rows, NAMES, usize::MAX)?;
-    Ok(listed.into_iter().map(|(name, _)| name).collect())
+pub(super) fn list_senders(txn: &mut Transaction<'_>) -> Result<Vec<String>, TxnError> {
+    let entries = scan_list::<RecordedAt>(txn, SENDER_RANGE, usize::MAX)?;
+    Ok(entries.into_iter().map(|(key, _)| key).collect())
 }
 
 /// A file seeks somebody. Answers whether that is news, and to whom messages went under its id.
-pub(super) fn seek(rows: &mut Rows<'_>, file: &str) -> Result<(bool, Vec<DeviceId>), Stop> {
-    let place = format!("{}{file}", FILES[0]);
-    let is_news = rows.get::<Since>(&place)?.is_none();
-    if is_news {
-        make_room::<Since>(rows, FILES, KNOWN_MAX, |since| *since)?;
-        let now = Since(rows.now()?);
-        rows.put(place, &now);
-        rows.later("", QUIET, &Told);
-        rows.post(&senders(), &Told);
+pub(super) fn register_file(
+    txn: &mut Transaction<'_>,
+    file: &str,
+) -> Result<(bool, Vec<DeviceId>), TxnError> {
+    let row_key = format!("{}{file}", FILE_RANGE[0]);
+    let is_new = txn.get::<RecordedAt>(&row_key)?.is_none();
+    if is_new {
+        evict_oldest_if_full::<RecordedAt>(
+            txn,
+            FILE_RANGE,
+            MAX_TRACKED_PER_SENDER,
+            |recorded_at| *recorded_at,
+        )?;
+        let now = RecordedAt(txn.now()?);
+        txn.put(row_key, &now);
+        txn.set_timer("", IDLE_TTL, &Signal);
+        txn.send_to_entity(&sender_list_entity(), &Signal);
     }
-    let secret = Secret::new(file);
-    let [from, to] = secret.places();
-    let sent = rows.scan::<Sent>(from, to, KNOWN_MAX)?;
-    let recipients = sent.into_iter().map(|(_, sent)| secret.open(sent));
-    Ok((is_news, recipients.collect::<Result<_, _>>()?))
+    let cipher = RecipientCipher::new(file);
+    let [from, to] = cipher.key_range();
+    let message_rows = txn.scan::<SentMessageRow>(from, to, MAX_TRACKED_PER_SENDER)?;
+    let recipients = message_rows.into_iter().map(|(_, message_rows)| cipher.decrypt(message_rows));
+    Ok((is_new, recipients.collect::<Result<_, _>>()?))
 }
 
 /// Its sender sent messages, each under the id that a file would have. Answers which of them a file seeks.
-pub(super) fn sent(
-    rows: &mut Rows<'_>,
+pub(super) fn record_messages(
+    txn: &mut Transaction<'_>,
     messages: &[(String, DeviceId)],
-) -> Result<Vec<usize>, Stop> {
-    let since = Since(rows.now()?);
-    let mut sought = Vec::new();
-    for (at, (file, recipient)) in messages.iter().enumerate() {
-        let (place, message) = Secret::new(file).seal(recipient, since);
-        if rows.get::<Sent>(&place)?.is_none() {
-            make_room::<Sent>(rows, MESSAGES, KNOWN_MAX, |sent| sent.since)?;
-            rows.put(place, &message);
+) -> Result<Vec<usize>, TxnError> {
+    let recorded_at = RecordedAt(txn.now()?);
+    let mut matched = Vec::new();
+    for (index, (file, recipient)) in messages.iter().enumerate() {
+        let (row_key, message) = RecipientCipher::new(file).encrypt(recipient, recorded_at);
+        if txn.get::<SentMessageRow>(&row_key)?.is_none() {
+            evict_oldest_if_full::<SentMessageRow>(
+                txn,
+                MESSAGE_RANGE,
+                MAX_TRACKED_PER_SENDER,
+                |row| row.recorded_at,
+            )?;
+            txn.put(row_key, &message);
         }
-        if rows.get::<Since>(format!("{}{file}", FILES[0]))?.is_some() {
-            sought.push(at);
+        if txn.get::<RecordedAt>(format!("{}{file}", FILE_RANGE[0]))?.is_some() {
+            matched.push(index);
         }
     }
-    rows.later("", QUIET, &Told);
-    Ok(sought)
+    txn.set_timer("", IDLE_TTL, &Signal);
+    Ok(matched)
 }
 
 /// Has the oldest one go where there are as many as may be.
-fn make_room<T: Row>(
-    rows: &mut Rows<'_>,
+fn evict_oldest_if_full<T: Row>(
+    txn: &mut Transaction<'_>,
     [from, to]: [&str; 2],
-    most: usize,
-    since: impl Fn(&T) -> Since,
-) -> Result<(), Stop> {
-    let known = rows.scan::<T>(from, to, usize::MAX)?;
-    if known.len() >= most
-        && let Some((oldest, _)) = known.iter().min_by_key(|(_, one)| since(one).0)
+    capacity: usize,
+    recorded_at: impl Fn(&T) -> RecordedAt,
+) -> Result<(), TxnError> {
+    let entries = txn.scan::<T>(from, to, usize::MAX)?;
+    if entries.len() >= capacity
+        && let Some((oldest, _)) = entries.iter().min_by_key(|(_, entry)| recorded_at(entry).0)
     {
-        rows.delete(oldest);
+        txn.delete(oldest);
     }
     Ok(())
 }
 
 /// What is known of senders.
-pub(crate) struct Uploads;
+pub(crate) struct SenderUploadsHandler;
 
-impl Domain for Uploads {
+impl EntityHandler for SenderUploadsHandler {
     fn kind(&self) -> EntityKind {
-        UPLOADS
+        SENDER_UPLOADS_KIND
     }
 
-    fn receive(&self, rows: &mut Rows<'_>, message: &Message) -> Result<(), Failure> {
-        let Told = message.read()?;
-        let files = rows.scan::<Since>(FILES[0], FILES[1], usize::MAX)?.into_iter();
-        let messages = rows.scan::<Sent>(MESSAGES[0], MESSAGES[1], usize::MAX)?.into_iter();
-        let places: Vec<_> =
-            files.map(|(place, _)| place).chain(messages.map(|(place, _)| place)).collect();
-        places.iter().for_each(|place| rows.delete(place));
+    fn on_message(
+        &self,
+        txn: &mut Transaction<'_>,
+        message: &EntityMessage,
+    ) -> Result<(), HandlerError> {
+        let Signal = message.decode()?;
+        let files = txn.scan::<RecordedAt>(FILE_RANGE[0], FILE_RANGE[1], usize::MAX)?.into_iter();
+        let messages =
+            txn.scan::<SentMessageRow>(MESSAGE_RANGE[0], MESSAGE_RANGE[1], usize::MAX)?.into_iter();
+        let row_keys: Vec<_> =
+            files.map(|(row_key, _)| row_key).chain(messages.map(|(row_key, _)| row_key)).collect();
+        row_keys.iter().for_each(|row_key| txn.delete(row_key));
         Ok(())
     }
 }
 
 /// The list of them.
-pub(crate) struct Senders;
+pub(crate) struct SenderListHandler;
 
-impl Domain for Senders {
+impl EntityHandler for SenderListHandler {
     fn kind(&self) -> EntityKind {
-        SENDERS
+        SENDER_LIST_KIND
     }
 
-    fn receive(&self, rows: &mut Rows<'_>, message: &Message) -> Result<(), Failure> {
-        let Told = message.read()?;
-        let (name, now_ms) = (name(message.from.key.as_str()), rows.now()?);
-        if rows.get::<Since>(&name)?.is_some_and(|since| now_ms < since.0 + LISTED_MS) {
+    fn on_message(
+        &self,
+        txn: &mut Transaction<'_>,
+        message: &EntityMessage,
+    ) -> Result<(), HandlerError> {
+        let Signal = message.decode()?;
+        let (key, now_ms) = (sender_key(message.from.key.as_str()), txn.now()?);
+        if txn
+            .get::<RecordedAt>(&key)?
+            .is_some_and(|recorded_at| now_ms < recorded_at.0 + RELIST_INTERVAL_MS)
+        {
             return Ok(());
         }
-        make_room::<Since>(rows, NAMES, SENDERS_MAX, |since| *since)?;
-        rows.put(name, &Since(now_ms));
+        evict_oldest_if_full::<RecordedAt>(txn, SENDER_RANGE, MAX_LISTED_SENDERS, |recorded_at| {
+            *recorded_at
+        })?;
+        txn.put(key, &RecordedAt(now_ms));
         Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::{OnMap, Post, encode};
+    use heliograph_contracts::entities::{OutboxMessage, TestEntity, encode};
 
     use super::*;
 
@@ -230,67 +266,67 @@ mod tests {
     }
 
     #[test]
-    fn a_file_and_a_message_find_each_other_whichever_comes_first() {
-        let mut known = OnMap::new(uploads(&device("alice")));
-        let (first, change) = known.change(|rows| seek(rows, &id(1))).unwrap();
+    fn file_and_message_match_in_either_order() {
+        let mut entity = TestEntity::new(uploads_entity(&device("alice")));
+        let (first, change) = entity.transact(|txn| register_file(txn, &id(1))).unwrap();
         assert_eq!(first, (true, vec![]));
-        assert_eq!(change.posts, [Post::Entity(senders(), encode(&Told))]);
+        assert_eq!(change.outbox, [OutboxMessage::Entity(sender_list_entity(), encode(&Signal))]);
         let messages = [(id(2), device("bob")), (id(1), device("carol"))];
-        assert_eq!(known.change(|rows| sent(rows, &messages)).unwrap().0, [1]);
-        let also = [(id(2), device("dave"))];
-        assert!(known.change(|rows| sent(rows, &also)).unwrap().0.is_empty());
-        let (is_news, mut found) = known.change(|rows| seek(rows, &id(2))).unwrap().0;
+        assert_eq!(entity.transact(|txn| record_messages(txn, &messages)).unwrap().0, [1]);
+        let more = [(id(2), device("dave"))];
+        assert!(entity.transact(|txn| record_messages(txn, &more)).unwrap().0.is_empty());
+        let (is_new, mut found) = entity.transact(|txn| register_file(txn, &id(2))).unwrap().0;
         found.sort();
-        assert_eq!((is_news, found), (true, vec![device("bob"), device("dave")]));
-        assert!(!known.change(|rows| seek(rows, &id(2))).unwrap().0.0);
+        assert_eq!((is_new, found), (true, vec![device("bob"), device("dave")]));
+        assert!(!entity.transact(|txn| register_file(txn, &id(2))).unwrap().0.0);
 
-        let quiet = Message::new(uploads(&device("alice")), encode(&Told));
-        known.change(|rows| Uploads.receive(rows, &quiet)).unwrap();
-        assert_eq!(known.change(|rows| seek(rows, &id(2))).unwrap().0, (true, vec![]));
+        let idle_timeout = EntityMessage::new(uploads_entity(&device("alice")), encode(&Signal));
+        entity.transact(|txn| SenderUploadsHandler.on_message(txn, &idle_timeout)).unwrap();
+        assert_eq!(entity.transact(|txn| register_file(txn, &id(2))).unwrap().0, (true, vec![]));
     }
 
     #[test]
-    fn a_sender_forgets_its_own_alone() {
-        let mut known = OnMap::new(uploads(&device("mallory")));
-        for number in 0..=KNOWN_MAX {
-            known.now_ms += 1;
-            known.change(|rows| seek(rows, &id(number))).unwrap();
+    fn sender_at_capacity_evicts_oldest_entry() {
+        let mut entity = TestEntity::new(uploads_entity(&device("mallory")));
+        for number in 0..=MAX_TRACKED_PER_SENDER {
+            entity.now_ms += 1;
+            entity.transact(|txn| register_file(txn, &id(number))).unwrap();
             let message = [(id(1_000 + number), device("bob"))];
-            known.change(|rows| sent(rows, &message)).unwrap();
+            entity.transact(|txn| record_messages(txn, &message)).unwrap();
         }
-        let mut is_news = |number| known.change(|rows| seek(rows, &id(number))).unwrap().0;
-        assert_eq!(is_news(KNOWN_MAX), (false, vec![]));
-        assert_eq!(is_news(1_000), (true, vec![]), "the oldest went");
-        assert_eq!(is_news(1_001), (true, vec![device("bob")]));
+        let mut is_new = |number| entity.transact(|txn| register_file(txn, &id(number))).unwrap().0;
+        assert_eq!(is_new(MAX_TRACKED_PER_SENDER), (false, vec![]));
+        assert_eq!(is_new(1_000), (true, vec![]), "the oldest went");
+        assert_eq!(is_new(1_001), (true, vec![device("bob")]));
     }
 
     #[test]
-    fn a_sender_is_listed_once() {
-        let mut list = OnMap::new(senders());
+    fn sender_list_deduplicates_and_evicts_oldest() {
+        let mut list = TestEntity::new(sender_list_entity());
         list.now_ms = 1;
-        let mut tell = |sender: String| {
+        let mut list_sender = |sender: String| {
             list.now_ms += 1;
-            let told = Message::new(uploads(&device(&sender)), encode(&Told));
-            list.change(|rows| Senders.receive(rows, &told)).unwrap();
-            list.change(names).unwrap().0
+            let signal = EntityMessage::new(uploads_entity(&device(&sender)), encode(&Signal));
+            list.transact(|txn| SenderListHandler.on_message(txn, &signal)).unwrap();
+            list.transact(list_senders).unwrap().0
         };
-        assert_eq!(tell("alice".into()), [name("alice")]);
-        assert_eq!(tell("alice".into()), [name("alice")]);
-        let mut full = OnMap::new(senders());
+        assert_eq!(list_sender("alice".into()), [sender_key("alice")]);
+        assert_eq!(list_sender("alice".into()), [sender_key("alice")]);
+        let mut full = TestEntity::new(sender_list_entity());
         full.now_ms = 1_000_000;
-        for first in (0..SENDERS_MAX as u64).step_by(256) {
-            let put = |rows: &mut Rows<'_>| -> Result<(), Stop> {
+        for first in (0..MAX_LISTED_SENDERS as u64).step_by(256) {
+            let put = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
                 for number in first..first + 256 {
-                    rows.put(name(&number.to_string()), &Since(number));
+                    txn.put(sender_key(&number.to_string()), &RecordedAt(number));
                 }
                 Ok(())
             };
-            full.change(put).unwrap();
+            full.transact(put).unwrap();
         }
-        let told = Message::new(uploads(&device("alice")), encode(&Told));
-        full.change(|rows| Senders.receive(rows, &told)).unwrap();
-        let names = full.change(names).unwrap().0;
-        assert_eq!(names.len(), SENDERS_MAX);
-        assert!(names.contains(&name("alice")) && !names.contains(&name("0")));
+        let signal = EntityMessage::new(uploads_entity(&device("alice")), encode(&Signal));
+        full.transact(|txn| SenderListHandler.on_message(txn, &signal)).unwrap();
+        let keys = full.transact(list_senders).unwrap().0;
+        assert_eq!(keys.len(), MAX_LISTED_SENDERS);
+        assert!(keys.contains(&sender_key("alice")) && !keys.contains(&sender_key("0")));
     }
 }

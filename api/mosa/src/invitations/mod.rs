@@ -8,5 +8,5 @@ mod routes;
 mod rows;
 mod rules;
 
-pub(crate) use routes::token_of;
-pub(crate) use rules::{Invitations, List, give_back, redeem};
+pub(crate) use routes::presented_invitation;
+pub(crate) use rules::{InvitationHandler, InvitationListHandler, redeem, undo_redemption};

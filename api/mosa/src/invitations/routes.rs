@@ -3,18 +3,18 @@
 use std::time::Duration;
 
 use heliograph_contracts::entities::EntityId;
-use heliograph_server::{Answer, Call, Problem, answer_json};
+use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde::Deserialize;
 use serde_json::json;
 
 use super::{
-    rows::{INVITATION, Invitation, list},
+    rows::{INVITATION_KIND, InvitationRow, list_entity},
     rules,
 };
 use crate::{
     codes,
-    fields::{Object, field},
+    fields::{JsonObject, field_error},
     gateway::Gateway,
 };
 
@@ -22,125 +22,144 @@ use crate::{
 /// second.
 const TOKEN_BYTES: usize = 10;
 /// The longest note, in characters.
-const NOTE_MAX: usize = 200;
+const MAX_NOTE_CHARS: usize = 200;
 /// The longest time: a year and a day.
-const TIME_MAX: Duration = Duration::from_secs(366 * 24 * 60 * 60);
+const MAX_TTL: Duration = Duration::from_secs(366 * 24 * 60 * 60);
 /// The most devices of one invitation: each is a row beside it, and all go in one change.
-pub(super) const DEVICES_MAX: u32 = 900;
+pub(super) const MAX_DEVICES: u32 = 900;
 
 /// The id of the invitation with this token.
-fn id(token: &str) -> String {
+fn invitation_id(token: &str) -> String {
     let hash = blake3::derive_key("heliograph 2026 invitation v1", token.trim().as_bytes());
     hex::encode(&hash[..16])
 }
 
-fn entity(id: &str) -> Option<EntityId> {
+fn invitation_entity(id: &str) -> Option<EntityId> {
     let is_id = id.len() == 32 && id.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-    is_id.then(|| EntityId::new(INVITATION, id).expect("digits are a key"))
+    is_id.then(|| EntityId::new(INVITATION_KIND, id).expect("digits are a key"))
 }
 
 /// The invitation that a device shows: in the address that was typed in, a header field or the body.
-pub(crate) fn token_of(call: &Call, body: &Object<'_>) -> Option<EntityId> {
-    let header = call.parts.headers.get("x-mosa-invite").and_then(|value| value.to_str().ok());
-    let shown = call.parameter("invite").or(header).map(str::to_owned);
-    let token = shown.or_else(|| body.text("invite").ok().flatten().map(Into::into))?;
-    entity(&id(&token))
+pub(crate) fn presented_invitation(
+    ctx: &RequestContext,
+    body: &JsonObject<'_>,
+) -> Option<EntityId> {
+    let header = ctx.parts.headers.get("x-mosa-invite").and_then(|value| value.to_str().ok());
+    let presented = ctx.path_param("invite").or(header).map(str::to_owned);
+    let token = presented.or_else(|| body.string("invite").ok().flatten().map(Into::into))?;
+    invitation_entity(&invitation_id(&token))
 }
 
 /// What an operator wants.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Wish {
-    #[serde(default = "one")]
+struct CreateInvitationRequest {
+    #[serde(default = "default_devices")]
     devices: u32,
     seconds: u64,
     #[serde(default)]
     note: String,
 }
 
-fn one() -> u32 {
+fn default_devices() -> u32 {
     1
 }
 
 /// What operators ask for.
 impl Gateway {
     /// Makes an invitation; its token is shown once.
-    pub(crate) async fn invite(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let body = call.body(call.body_bytes_max()).await?;
-        let Wish { devices, seconds, note } = serde_json::from_slice(&body).map_err(|_| {
+    pub(crate) async fn create_invitation(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let body = ctx.body(ctx.max_body_bytes()).await?;
+        let CreateInvitationRequest { devices, seconds, note } = serde_json::from_slice(&body).map_err(|_| {
             Problem::from(codes::BAD_JSON)
                 .detail("Send {\"seconds\": …, \"devices\": …, \"note\": \"…\"}; only seconds must be there.")
         })?;
-        let wrong = |name, detail: String| Problem::from(vec![field(name, "out_of_range", detail)]);
-        if !(1..=DEVICES_MAX).contains(&devices) {
-            return Err(wrong("devices", format!("must be 1 to {DEVICES_MAX}")));
+        let out_of_range =
+            |name, detail: String| Problem::from(vec![field_error(name, "out_of_range", detail)]);
+        if !(1..=MAX_DEVICES).contains(&devices) {
+            return Err(out_of_range("devices", format!("must be 1 to {MAX_DEVICES}")));
         }
-        let time = Duration::from_secs(seconds);
-        if time.is_zero() || time > TIME_MAX {
-            return Err(wrong("seconds", format!("must be 1 to {}", TIME_MAX.as_secs())));
+        let ttl = Duration::from_secs(seconds);
+        if ttl.is_zero() || ttl > MAX_TTL {
+            return Err(out_of_range("seconds", format!("must be 1 to {}", MAX_TTL.as_secs())));
         }
-        if note.chars().count() > NOTE_MAX || note.chars().any(char::is_control) {
-            return Err(wrong("note", format!("must be a line of at most {NOTE_MAX} characters")));
+        if note.chars().count() > MAX_NOTE_CHARS || note.chars().any(char::is_control) {
+            return Err(out_of_range(
+                "note",
+                format!("must be a line of at most {MAX_NOTE_CHARS} characters"),
+            ));
         }
         let mut token = [0; TOKEN_BYTES];
-        self.surroundings.entropy.fill(&mut token);
+        self.env.entropy.fill(&mut token);
         let token = hex::encode(token);
-        let id = id(&token);
-        let entity = entity(&id).expect("it was made as one");
+        let id = invitation_id(&token);
+        let entity = invitation_entity(&id).expect("it was made as one");
         let invitation = self
             .entities
-            .change(&entity, self.entities.once(), self.deadline(), |rows| {
-                rules::create(rows, devices, time, &note)
+            .transact(&entity, self.entities.new_idempotency_key(), self.deadline(), |txn| {
+                rules::create(txn, devices, ttl, &note)
             })
             .await?;
         tracing::info!(devices, "an operator invites devices");
-        let mut body = describe(&id, &invitation);
+        let mut body = invitation_json(&id, &invitation);
         body["token"] = token.into();
         if let Some(url) = &self.config.public_url {
             body["gateway"] = url.as_str().into();
         }
-        Ok(answer_json(StatusCode::OK, &body))
+        Ok(json_response(StatusCode::OK, &body))
     }
 
     /// Lists them, as far as the list has heard of them: milliseconds later.
-    pub(crate) async fn invitations(&self, _: &mut Call) -> Result<Answer, Problem> {
-        let all = self.entities.read(&list(), self.deadline(), rules::all).await?;
-        let all: Vec<_> = all.iter().map(|(id, invitation)| describe(id, invitation)).collect();
-        Ok(answer_json(StatusCode::OK, &json!({ "invitations": all })))
+    pub(crate) async fn list_invitations(
+        &self,
+        _: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let entries = self.entities.read(&list_entity(), self.deadline(), rules::list_all).await?;
+        let entries: Vec<_> =
+            entries.iter().map(|(id, invitation)| invitation_json(id, invitation)).collect();
+        Ok(json_response(StatusCode::OK, &json!({ "invitations": entries })))
     }
 
     /// Withdraws one. Who came in by it stays.
-    pub(crate) async fn withdraw(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let unknown = || {
+    pub(crate) async fn revoke_invitation(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let not_found = || {
             Problem::from(codes::NOT_FOUND)
                 .detail("There is no such invitation: it is over, or was withdrawn.")
         };
-        let entity = call.parameter("id").and_then(entity).ok_or_else(unknown)?;
-        let once = self.entities.once();
-        let was_there =
-            self.entities.change(&entity, once, self.deadline(), rules::withdraw).await?;
-        match was_there {
-            true => Ok(answer_json(StatusCode::OK, &json!({ "outcome": "done" }))),
-            false => Err(unknown()),
+        let entity = ctx.path_param("id").and_then(invitation_entity).ok_or_else(not_found)?;
+        let idempotency_key = self.entities.new_idempotency_key();
+        let existed = self
+            .entities
+            .transact(&entity, idempotency_key, self.deadline(), rules::revoke)
+            .await?;
+        match existed {
+            true => Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" }))),
+            false => Err(not_found()),
         }
     }
 }
 
-fn describe(id: &str, invitation: &Invitation) -> serde_json::Value {
+fn invitation_json(id: &str, invitation: &InvitationRow) -> serde_json::Value {
     json!({
         "id": id,
-        "devices": invitation.devices_max,
+        "devices": invitation.max_devices,
         "registered": invitation.devices,
         "expires": invitation.expires_ms / 1000,
         "note": invitation.note,
     })
 }
 
-impl From<rules::Refusal> for Problem {
-    fn from(refusal: rules::Refusal) -> Self {
-        match refusal {
-            rules::Refusal::Invalid => codes::INVITATION_INVALID.into(),
-            rules::Refusal::Stop(stop) => stop.into(),
+impl From<rules::InvitationError> for Problem {
+    fn from(error: rules::InvitationError) -> Self {
+        match error {
+            rules::InvitationError::Invalid => codes::INVITATION_INVALID.into(),
+            rules::InvitationError::Txn(error) => error.into(),
         }
     }
 }

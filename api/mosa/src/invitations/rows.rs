@@ -4,15 +4,15 @@ use heliograph_contracts::entities::{EntityId, EntityKind, Row};
 use serde::{Deserialize, Serialize};
 
 /// An invitation. Its key is its id: half of the hash of its token, hexadecimal.
-pub(super) const INVITATION: EntityKind = EntityKind(1);
+pub(super) const INVITATION_KIND: EntityKind = EntityKind(1);
 /// All that there are; one entity.
-pub(super) const LIST: EntityKind = EntityKind(2);
+pub(super) const INVITATION_LIST_KIND: EntityKind = EntityKind(2);
 
-/// The row of an invitation itself; beside it stands one for each [`Guest`], under `guest/` and the device's id.
+/// The row of an invitation itself; beside it stands one for each [`RedemptionRow`], under `guest/` and the device's id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Invitation {
+pub(super) struct InvitationRow {
     /// How many devices it lets in.
-    pub(super) devices_max: u32,
+    pub(super) max_devices: u32,
     /// How many it has let in.
     pub(super) devices: u32,
     /// Until when, in milliseconds since the Unix epoch.
@@ -20,30 +20,30 @@ pub(super) struct Invitation {
     /// For whom it is, in the operator's words.
     pub(super) note: String,
 }
-impl Row for Invitation {}
+impl Row for InvitationRow {}
 
 /// A device that was let in.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Guest {
+pub(super) struct RedemptionRow {
     /// With this public key alone.
     #[serde(with = "serde_bytes")]
-    pub(super) key: [u8; 32],
+    pub(super) public_key: [u8; 32],
     /// Whether it has come more than once.
-    pub(super) came_again: bool,
+    pub(super) is_repeated: bool,
 }
-impl Row for Guest {}
+impl Row for RedemptionRow {}
 
 /// The time of an invitation is over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Over;
-impl Row for Over {}
+pub(super) struct InvitationExpired;
+impl Row for InvitationExpired {}
 
 /// What an invitation tells the list: how it is now, or that it is gone.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Told(pub(super) Option<Invitation>);
-impl Row for Told {}
+pub(super) struct ListUpdate(pub(super) Option<InvitationRow>);
+impl Row for ListUpdate {}
 
 /// The list.
-pub(super) fn list() -> EntityId {
-    EntityId::new(LIST, "all").expect("a word is a key")
+pub(super) fn list_entity() -> EntityId {
+    EntityId::new(INVITATION_LIST_KIND, "all").expect("a word is a key")
 }

@@ -5,34 +5,37 @@
 
 use allocation_counter::measure;
 use heliograph_contracts::{
-    Terms,
+    ClientPolicy,
     model::{DeviceId, Message, MessageId, Priority},
 };
 
 use heliograph_websocket::{
-    Outbox,
-    codec::{Decoder, Event, Flow, Opcode, Role, write_masked_frame},
+    SendBuffer,
+    codec::{DecodeEvent, Decoder, EndpointRole, Flow, Opcode, write_masked_frame},
 };
 
 use super::frames;
 use crate::{
-    address::Address,
-    fields::Object,
+    address::PublicUrls,
+    fields::JsonObject,
     wire::{MessageRequest, parse_acknowledgement, write_message},
 };
 
 const MESSAGES: usize = 128;
-const MESSAGE_BYTES_MAX: usize = 256 << 10;
+const MAX_MESSAGE_BYTES: usize = 256 << 10;
 
 /// Asserts that `work` on a batch takes no more than so many allocations.
-fn at_most(bound: u64, what: &str, work: impl FnOnce()) {
-    let counted = measure(work).count_total;
-    println!("{what}: {counted} allocations, bound {bound}");
-    assert!(counted <= bound, "{what}: {counted} allocations for {MESSAGES} messages, not {bound}");
+fn assert_max_allocations(bound: u64, label: &str, work: impl FnOnce()) {
+    let allocations = measure(work).count_total;
+    println!("{label}: {allocations} allocations, bound {bound}");
+    assert!(
+        allocations <= bound,
+        "{label}: {allocations} allocations for {MESSAGES} messages, not {bound}"
+    );
 }
 
 /// Frames of a client, as they come from its socket.
-fn masked(text: impl Fn(usize) -> String) -> Vec<u8> {
+fn masked_frames(text: impl Fn(usize) -> String) -> Vec<u8> {
     let mut bytes = Vec::new();
     for number in 0..MESSAGES {
         write_masked_frame(&mut bytes, Opcode::Text, text(number).as_bytes(), [1, 2, 3, 4]);
@@ -41,30 +44,30 @@ fn masked(text: impl Fn(usize) -> String) -> Vec<u8> {
 }
 
 /// Hands each message of `bytes` to `take`.
-fn decode(bytes: &mut [u8], mut take: impl FnMut(&str)) {
-    let mut decoder = Decoder::new(Role::Server, MESSAGE_BYTES_MAX);
-    let used = decoder.feed(bytes, |event| {
-        let Event::Text(text) = event else { panic!("not a text: {event:?}") };
-        take(text);
+fn decode(bytes: &mut [u8], mut on_text: impl FnMut(&str)) {
+    let mut decoder = Decoder::new(EndpointRole::Server, MAX_MESSAGE_BYTES);
+    let consumed = decoder.feed(bytes, |event| {
+        let DecodeEvent::Text(text) = event else { panic!("not a text: {event:?}") };
+        on_text(text);
         Flow::Continue
     });
-    assert_eq!(used.unwrap(), bytes.len());
+    assert_eq!(consumed.unwrap(), bytes.len());
 }
 
 #[test]
-fn messages_come_in_with_no_more_allocations() {
+fn parsing_messages_stays_within_allocation_budget() {
     let content = "A".repeat(344);
-    let mut bytes = masked(|number| {
+    let mut bytes = masked_frames(|number| {
         format!(
             r#"{{"type":"message","recipient_id":"box-{number}","message_id":"{number:032x}","content":"{content}"}}"#
         )
     });
     let mut requests = Vec::with_capacity(MESSAGES);
-    at_most(512, "taking 128 messages in", || {
+    assert_max_allocations(512, "taking 128 messages in", || {
         decode(&mut bytes, |text| {
-            let object = Object::parse(text.as_bytes()).unwrap();
-            assert_eq!(object.text("type").unwrap().as_deref(), Some("message"));
-            let request = MessageRequest::parse(&object, &Terms::default()).unwrap();
+            let object = JsonObject::parse(text.as_bytes()).unwrap();
+            assert_eq!(object.string("type").unwrap().as_deref(), Some("message"));
+            let request = MessageRequest::parse(&object, &ClientPolicy::default()).unwrap();
             requests.push(request);
         });
     });
@@ -72,12 +75,13 @@ fn messages_come_in_with_no_more_allocations() {
 }
 
 #[test]
-fn acknowledgements_come_in_with_no_more_allocations() {
-    let mut bytes = masked(|number| format!(r#"{{"type":"ack","message_ids":["{number:032x}"]}}"#));
+fn parsing_acks_stays_within_allocation_budget() {
+    let mut bytes =
+        masked_frames(|number| format!(r#"{{"type":"ack","message_ids":["{number:032x}"]}}"#));
     let mut count = 0;
-    at_most(640, "taking 128 acknowledgements in", || {
+    assert_max_allocations(640, "taking 128 acknowledgements in", || {
         decode(&mut bytes, |text| {
-            let object = Object::parse(text.as_bytes()).unwrap();
+            let object = JsonObject::parse(text.as_bytes()).unwrap();
             count += parse_acknowledgement(&object).unwrap().len();
         });
     });
@@ -85,7 +89,7 @@ fn acknowledgements_come_in_with_no_more_allocations() {
 }
 
 #[test]
-fn messages_and_answers_go_out_with_no_more_allocations() {
+fn writing_messages_and_responses_stays_within_allocation_budget() {
     let recipient = DeviceId::new("box-7").unwrap();
     let message = |number: usize| Message {
         seq: number as u64,
@@ -98,18 +102,18 @@ fn messages_and_answers_go_out_with_no_more_allocations() {
         blob: None,
     };
     let messages: Vec<_> = (0..MESSAGES).map(message).collect();
-    let mut out = Outbox::default();
+    let mut out = SendBuffer::default();
     let mut buffer = Vec::with_capacity(1024);
-    at_most(150, "writing 128 messages", || {
+    assert_max_allocations(150, "writing 128 messages", || {
         for message in &messages {
             buffer.clear();
-            write_message(&mut buffer, message, &recipient, &Address::default());
-            out.text(&buffer);
+            write_message(&mut buffer, message, &recipient, &PublicUrls::default());
+            out.push_text(&buffer);
         }
     });
-    at_most(900, "writing 128 answers", || {
+    assert_max_allocations(900, "writing 128 answers", || {
         for message in &messages {
-            out.text(&frames::accepted(
+            out.push_text(&frames::accepted(
                 message.message_id.as_str(),
                 message.accepted_ms,
                 false,

@@ -12,88 +12,99 @@ use bytes::Bytes;
 use futures_util::Stream;
 use futures_util::future::BoxFuture;
 use heliograph_contracts::{
-    Principal, Session, Window,
+    DeliveryWindow, Principal, Session,
     model::{Message, Priority},
 };
-use heliograph_server::{Answer, Broken, Budget, Call, Problem, answer_events, metrics::Held};
+use heliograph_server::{
+    BodyError, HttpResponse, MemoryBudget, Problem, RequestContext, metrics::GaugeGuard,
+    sse_response,
+};
 use tokio::time::{Interval, interval};
 
 use super::{
     frames,
-    mailbox::{Mailbox, Next},
+    mailbox::{QueueItem, SendQueue},
 };
 use crate::{
-    address::Address,
+    address::PublicUrls,
     cursor::Cursor,
     gateway::Gateway,
-    metrics::{self, DEVICES},
+    metrics::{self, CONNECTED_DEVICES},
     wire::write_message,
 };
 
 /// Between two signs of life: proxies cut what is silent for a minute.
-const PULSE: Duration = Duration::from_secs(25);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(25);
 
 impl Gateway {
-    pub(crate) async fn stream(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let principal = self.identify(call).await?;
-        let last = call.parts.headers.get("last-event-id").and_then(|last| last.to_str().ok());
-        let cursor = last.and_then(Cursor::parse).unwrap_or_default();
-        let address = self.address(&call.origin());
-        Ok(answer_events(Events::new(self, call.budget(), principal, cursor, address)))
+    pub(crate) async fn stream_messages(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let principal = self.authenticate(ctx).await?;
+        let last_event_id = ctx
+            .parts
+            .headers
+            .get("last-event-id")
+            .and_then(|last_event_id| last_event_id.to_str().ok());
+        let cursor = last_event_id.and_then(Cursor::parse).unwrap_or_default();
+        let urls = self.public_urls(&ctx.origin());
+        Ok(sse_response(EventStream::new(self, ctx.budget(), principal, cursor, urls)))
     }
 }
 
-struct Events {
+struct EventStream {
     principal: Principal,
-    address: Arc<Address>,
+    urls: Arc<PublicUrls>,
     session: Arc<dyn Session>,
-    mailbox: Arc<Mailbox>,
+    send_queue: Arc<SendQueue>,
     cursor: Cursor,
     /// Handed out last: the connection has taken it when the next one is asked for.
-    handed: Option<(Priority, u64)>,
-    pulse: Interval,
-    leaving: BoxFuture<'static, ()>,
-    _held: Held,
+    last_yielded: Option<(Priority, u64)>,
+    keepalive: Interval,
+    draining: BoxFuture<'static, ()>,
+    _connected_gauge: GaugeGuard,
 }
 
-impl Events {
+impl EventStream {
     fn new(
         gateway: &Gateway,
-        budget: &Budget,
+        budget: &MemoryBudget,
         principal: Principal,
         cursor: Cursor,
-        address: Arc<Address>,
+        urls: Arc<PublicUrls>,
     ) -> Self {
-        let mailbox = Arc::new(Mailbox::new(budget.claim()));
+        let send_queue = Arc::new(SendQueue::new(budget.reservation()));
         let socket = &gateway.config.socket;
-        let window = Window { messages: socket.window_messages, bytes: socket.window_bytes };
+        let window =
+            DeliveryWindow { messages: socket.window_messages, bytes: socket.window_bytes };
         let session =
-            gateway.relay.connect(&principal, &[], window, Arc::clone(&mailbox) as Arc<_>);
-        let poll = gateway.departures.long_poll(Duration::MAX);
+            gateway.relay.connect(&principal, &[], window, Arc::clone(&send_queue) as Arc<_>);
+        let poll = gateway.drain.long_poll(Duration::MAX);
         Self {
             principal,
-            address,
+            urls,
             session,
-            mailbox,
+            send_queue,
             cursor,
-            handed: None,
-            pulse: interval(PULSE),
-            leaving: Box::pin(async move { poll.over().await }),
-            _held: Held::new(DEVICES),
+            last_yielded: None,
+            keepalive: interval(KEEPALIVE_INTERVAL),
+            draining: Box::pin(async move { poll.finished().await }),
+            _connected_gauge: GaugeGuard::new(CONNECTED_DEVICES),
         }
     }
 
-    fn message(&mut self, message: &Message) -> Option<Bytes> {
-        let place = message.place();
-        if !self.cursor.take(place.0, place.1, message.accepted_ms) {
+    fn message_event(&mut self, message: &Message) -> Option<Bytes> {
+        let position = message.position();
+        if !self.cursor.advance(position.0, position.1, message.accepted_ms) {
             // It got it over an earlier connection, and has not acknowledged it yet.
-            self.session.written(&[place]);
+            self.session.mark_delivered(&[position]);
             return None;
         }
-        self.handed = Some(place);
+        self.last_yielded = Some(position);
         let mut json = Vec::new();
-        write_message(&mut json, message, &self.principal.device, &self.address);
-        Some(event(format!("id: {}\n", self.cursor.text()).into_bytes(), &json))
+        write_message(&mut json, message, &self.principal.device, &self.urls);
+        Some(finish_event(format!("id: {}\n", self.cursor.encode()).into_bytes(), &json))
     }
 }
 
@@ -102,44 +113,47 @@ impl Events {
 /// Fields that are passed through from the sender keep their formatting, so they may contain line
 /// breaks. A line break would end the data field and truncate the message. JSON allows raw
 /// line breaks only between tokens, where a space means the same.
-fn event(mut event: Vec<u8>, json: &[u8]) -> Bytes {
+fn finish_event(mut event: Vec<u8>, json: &[u8]) -> Bytes {
     event.extend_from_slice(b"data: ");
     event.extend(json.iter().map(|&byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte }));
     event.extend_from_slice(b"\n\n");
     event.into()
 }
 
-impl Stream for Events {
-    type Item = Result<Bytes, Broken>;
+impl Stream for EventStream {
+    type Item = Result<Bytes, BodyError>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if let Some(place) = self.handed.take() {
-            self.session.written(&[place]);
-            metrics::delivered(1);
+        if let Some(position) = self.last_yielded.take() {
+            self.session.mark_delivered(&[position]);
+            metrics::record_delivered(1);
         }
         // The device connects again, to another node where this one goes away.
-        if self.mailbox.poll_close(cx).is_some() || self.leaving.as_mut().poll(cx).is_ready() {
+        if self.send_queue.poll_close(cx).is_some() || self.draining.as_mut().poll(cx).is_ready() {
             return Poll::Ready(None);
         }
-        while let Some((_, next)) = self.mailbox.poll_take(cx) {
-            let event = match next {
-                Next::Message(message) => self.message(&message),
-                Next::Skipped(priority, [from, to], reason) => {
-                    self.cursor.take(priority, to, 0);
-                    Some(event(Vec::new(), &frames::skipped(priority, from, to, reason, None)))
+        while let Some((_, item)) = self.send_queue.poll_pop(cx) {
+            let event = match item {
+                QueueItem::Message(message) => self.message_event(&message),
+                QueueItem::Skipped(priority, [from, to], reason) => {
+                    self.cursor.advance(priority, to, 0);
+                    Some(finish_event(
+                        Vec::new(),
+                        &frames::skipped(priority, from, to, reason, None),
+                    ))
                 }
-                Next::Live(frame) => Some(event(Vec::new(), &frame)),
+                QueueItem::Ephemeral(frame) => Some(finish_event(Vec::new(), &frame)),
             };
             if let Some(event) = event {
                 return Poll::Ready(Some(Ok(event)));
             }
         }
-        self.pulse.poll_tick(cx).map(|_| Some(Ok(Bytes::from_static(b":\n\n"))))
+        self.keepalive.poll_tick(cx).map(|_| Some(Ok(Bytes::from_static(b":\n\n"))))
     }
 }
 
-impl Drop for Events {
+impl Drop for EventStream {
     fn drop(&mut self) {
-        self.mailbox.close();
+        self.send_queue.close();
     }
 }

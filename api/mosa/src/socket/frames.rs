@@ -8,13 +8,13 @@ use heliograph_server::Problem;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::{fields::Object, wire::write_text};
+use crate::{fields::JsonObject, wire::write_json_string};
 
 /// What the device showed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Entry {
+pub(super) enum AuthMethod {
     /// Its API key, which was checked.
-    Key,
+    ApiKey,
     /// A ticket: its key is yet to be confirmed, and until then nothing is done in its name.
     Ticket,
 }
@@ -24,7 +24,7 @@ pub(super) fn auth_success(
     device: &DeviceId,
     ack: &str,
     server_time: u64,
-    entry: Entry,
+    auth_method: AuthMethod,
 ) -> Vec<u8> {
     let mut frame = json!({
         "type": "auth_success",
@@ -32,7 +32,7 @@ pub(super) fn auth_success(
         "ack": ack,
         "server_time": server_time,
     });
-    if entry == Entry::Ticket {
+    if auth_method == AuthMethod::Ticket {
         frame["resumed"] = Value::Bool(true);
     }
     encode(&frame)
@@ -50,12 +50,12 @@ pub(super) fn resume(hint: &ResumeHint) -> Vec<u8> {
 
 /// `{"type":"auth_error",…}`.
 pub(super) fn auth_error(problem: &Problem) -> Vec<u8> {
-    encode(&of_problem("auth_error", problem))
+    encode(&problem_frame("auth_error", problem))
 }
 
 /// What an answer is about: fields of the frame that it answers.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct About<'a> {
+pub(super) struct ErrorContext<'a> {
     /// The message.
     pub(super) message_id: Option<&'a str>,
     /// Which attached device the frame came from, or names.
@@ -63,9 +63,9 @@ pub(super) struct About<'a> {
 }
 
 /// `{"type":"error",…}`.
-pub(super) fn error(problem: &Problem, about: About<'_>) -> Vec<u8> {
-    let mut frame = of_problem("error", problem);
-    for (name, value) in [("message_id", about.message_id), ("device_id", about.device)] {
+pub(super) fn error(problem: &Problem, context: ErrorContext<'_>) -> Vec<u8> {
+    let mut frame = problem_frame("error", problem);
+    for (name, value) in [("message_id", context.message_id), ("device_id", context.device)] {
         if let Some(value) = value {
             frame[name] = Value::from(value);
         }
@@ -81,7 +81,7 @@ pub(super) fn attached(device: &DeviceId) -> Vec<u8> {
 /// `{"type":"detached",…}`, with the reason where the client did not ask for it.
 pub(super) fn detached(device: &str, problem: Option<&Problem>) -> Vec<u8> {
     let mut frame =
-        problem.map_or(json!({ "type": "detached" }), |problem| of_problem("detached", problem));
+        problem.map_or(json!({ "type": "detached" }), |problem| problem_frame("detached", problem));
     frame["device_id"] = Value::from(device);
     encode(&frame)
 }
@@ -138,18 +138,18 @@ pub(super) fn skipped(
 }
 
 /// A live frame as it is forwarded: all that the client sent, with the sender we know.
-pub(super) fn live(object: &Object<'_>, sender: &DeviceId) -> Vec<u8> {
+pub(super) fn ephemeral(object: &JsonObject<'_>, sender: &DeviceId) -> Vec<u8> {
     let mut out = Vec::with_capacity(256);
     out.extend_from_slice(b"{\"sender_id\":");
-    write_text(&mut out, sender.as_str());
+    write_json_string(&mut out, sender.as_str());
     for (index, (name, value)) in object.fields().enumerate() {
         // Of several the last counts: to the recipient as to us.
-        let comes_again = || object.fields().skip(index + 1).any(|(later, _)| later == name);
-        if name == "sender_id" || comes_again() {
+        let is_repeated = || object.fields().skip(index + 1).any(|(other, _)| other == name);
+        if name == "sender_id" || is_repeated() {
             continue;
         }
         out.push(b',');
-        write_text(&mut out, name);
+        write_json_string(&mut out, name);
         out.push(b':');
         out.extend_from_slice(value.get().as_bytes());
     }
@@ -157,7 +157,7 @@ pub(super) fn live(object: &Object<'_>, sender: &DeviceId) -> Vec<u8> {
     out
 }
 
-fn of_problem(kind: &str, problem: &Problem) -> Value {
+fn problem_frame(kind: &str, problem: &Problem) -> Value {
     let mut frame = json!({
         "type": kind,
         "code": problem.code().as_str(),

@@ -12,24 +12,24 @@ mod protocol;
 
 use std::sync::Arc;
 
-use heliograph_server::{Problem, Upgrade};
+use heliograph_server::{Problem, UpgradeRequest};
 use heliograph_websocket::Protocol;
 
 use crate::gateway::Gateway;
 use protocol::DeviceProtocol;
 
 /// Takes a connection in: who it is, its first frame says.
-pub(crate) fn accept(
+pub(crate) fn accept_json(
     gateway: &Arc<Gateway>,
-    upgrade: Upgrade<'_>,
+    upgrade: UpgradeRequest<'_>,
 ) -> Result<Box<dyn Protocol>, Problem> {
     Ok(Box::new(DeviceProtocol::new(gateway, upgrade, false)))
 }
 
 /// The same where frames are MessagePack.
-pub(crate) fn accept_packed(
+pub(crate) fn accept_msgpack(
     gateway: &Arc<Gateway>,
-    upgrade: Upgrade<'_>,
+    upgrade: UpgradeRequest<'_>,
 ) -> Result<Box<dyn Protocol>, Problem> {
     Ok(Box::new(DeviceProtocol::new(gateway, upgrade, true)))
 }
@@ -41,8 +41,8 @@ mod tests {
     /// With tokio's task and socket, the subscription and the kernel's share this keeps an idle
     /// connection below 4 KiB; the measurement is in the tests of this crate.
     #[test]
-    fn idle_state_is_small() {
+    fn idle_connection_state_fits_size_limits() {
         assert!(size_of::<DeviceProtocol>() <= 96);
-        assert!(size_of::<open::Open>() <= 384);
+        assert!(size_of::<open::DeviceConnection>() <= 384);
     }
 }

@@ -14,415 +14,453 @@ use std::{
 
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use heliograph_contracts::{
-    Accepted, AckItem, Acknowledgement, CloseReason, LiveFrame, LiveOutcome, Principal, RelayError,
-    Session, Window,
+    Accepted, AckItem, Acknowledgement, CloseReason, DeliveryWindow, EphemeralFrame,
+    EphemeralOutcome, Principal, RelayError, Session,
     model::{DeviceId, MessageId, Priority},
 };
-use heliograph_server::{Budget, Claim, Problem, Spent, metrics::Held};
+use heliograph_server::{
+    BandwidthBucket, MemoryBudget, MemoryReservation, Problem, metrics::GaugeGuard,
+};
 use heliograph_websocket::{
-    Outbox,
+    SendBuffer,
     codec::{CloseCode, Flow},
 };
 use tokio::time::Instant;
 
 use self::{
-    downlink::{Unacknowledged, write},
-    key::Confirming,
+    downlink::{Unacknowledged, write_message_frame},
+    key::KeyCheck,
 };
 use super::{
-    attached::{Attachment, Village},
-    frames::{self, About, Entry},
-    mailbox::{Mailbox, Next},
-    packed::say,
+    attached::{AttachedDevices, Attachment},
+    frames::{self, AuthMethod, ErrorContext},
+    mailbox::{QueueItem, SendQueue},
+    packed::send_frame,
 };
 use crate::{
-    address::Address,
+    address::PublicUrls,
     codes,
-    fields::Object,
+    fields::JsonObject,
     gateway::Gateway,
-    metrics::DEVICES,
+    metrics::CONNECTED_DEVICES,
     wire::{MessageRequest, parse_acknowledgement},
 };
 
 /// How long a live frame may take: later it is worth nothing.
-const LIVE_TIMEOUT: Duration = Duration::from_secs(2);
+const EPHEMERAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The largest live frame: half of what waits for a recipient at most.
-const LIVE_BYTES_MAX: usize = 128 * 1024;
+const MAX_EPHEMERAL_FRAME_BYTES: usize = 128 * 1024;
 /// How long a connection that has to go may take to bring to an end what is under way: answers
 /// to its messages take milliseconds, Pongs a round trip.
-const QUIET_PATIENCE: Duration = Duration::from_secs(1);
+const QUIESCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long answers may take after that, while nothing more is taken in.
-const LANDED_PATIENCE: Duration = Duration::from_secs(2);
+const IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a sender is told that nobody listens, for each recipient.
-const UNAVAILABLE_PAUSE: Duration = Duration::from_secs(1);
+const UNAVAILABLE_NOTICE_INTERVAL: Duration = Duration::from_secs(1);
 /// Those remembered for that.
-const UNAVAILABLE_MAX: usize = 256;
+const MAX_UNAVAILABLE_NOTICES: usize = 256;
 /// Delivered and not acknowledged messages of one connection; then it must answer Pings first.
-const UNACKNOWLEDGED_MAX: usize = 4_096;
+const MAX_UNACKNOWLEDGED: usize = 4_096;
 /// How something under way ended.
-enum Outcome {
+enum Completion {
     /// Of which attached device, if any.
     Sent(MessageId, Option<DeviceId>, Result<Accepted, RelayError>),
     /// From which attached device, if any, and to whom.
-    Live(Option<DeviceId>, DeviceId, Result<LiveOutcome, RelayError>),
+    Ephemeral(Option<DeviceId>, DeviceId, Result<EphemeralOutcome, RelayError>),
     /// A device wants to be attached: as which one, and what it got earlier.
     Attach(Result<Principal, RelayError>, Option<DeviceId>, Vec<(Priority, u64)>),
 }
 
 /// Something under way, and the bytes that it holds.
-type Flight = BoxFuture<'static, (Outcome, usize)>;
+type RequestFuture = BoxFuture<'static, (Completion, usize)>;
 
 /// How far a connection is that has to go.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Leaving {
-    No,
+enum DrainPhase {
+    NotDraining,
     /// Nothing more is delivered; what is under way comes to its end, until then.
-    UntilQuiet(Instant),
+    Quiescing(Instant),
     /// Nothing more is taken in, either.
-    UntilLanded(Instant),
+    AwaitingInFlight(Instant),
     /// All is said.
-    Over,
+    Closed,
 }
 
 /// An authenticated connection.
-pub(super) struct Open {
+pub(super) struct DeviceConnection {
     gateway: Arc<Gateway>,
     principal: Principal,
     session: Arc<dyn Session>,
-    mailbox: Arc<Mailbox>,
-    acknowledgement: Acknowledgement,
+    send_queue: Arc<SendQueue>,
+    ack_mode: Acknowledgement,
     authenticated_at: Instant,
     unacknowledged: Unacknowledged,
     /// In the outbox, not yet taken by the socket.
     unwritten: Vec<(Priority, u64)>,
     /// `None` while nothing is under way.
-    flights: Option<Box<FuturesUnordered<Flight>>>,
+    in_flight: Option<Box<FuturesUnordered<RequestFuture>>>,
     /// For what they hold.
-    claim: Claim,
-    told_unavailable: HashMap<(Option<DeviceId>, DeviceId), Instant>,
+    reservation: MemoryReservation,
+    unavailable_notices: HashMap<(Option<DeviceId>, DeviceId), Instant>,
     /// Where the client has ever attached a device.
-    village: Option<Box<Village>>,
-    confirming: Option<Box<Confirming>>,
+    attached_devices: Option<Box<AttachedDevices>>,
+    key_check: Option<Box<KeyCheck>>,
     /// What came and went lately, each way.
-    link: [Spent; 2],
-    leaving: Leaving,
-    is_packed: bool,
-    _held: Held,
+    link_buckets: [BandwidthBucket; 2],
+    drain_phase: DrainPhase,
+    is_msgpack: bool,
+    _connected_gauge: GaugeGuard,
 }
 
-impl Open {
+impl DeviceConnection {
     /// Subscribes the connection to its mailbox. `received` is what the device got earlier.
     pub(super) fn new(
         gateway: Arc<Gateway>,
-        budget: &Budget,
-        (principal, entry): (Principal, Entry),
-        acknowledgement: Acknowledgement,
+        budget: &MemoryBudget,
+        (principal, auth_method): (Principal, AuthMethod),
+        ack_mode: Acknowledgement,
         received: &[(Priority, u64)],
-        is_packed: bool,
+        is_msgpack: bool,
     ) -> Self {
-        let mailbox = Arc::new(Mailbox::new(budget.claim()));
-        let claim = budget.claim();
+        let send_queue = Arc::new(SendQueue::new(budget.reservation()));
+        let reservation = budget.reservation();
         let socket = &gateway.config.socket;
-        let window = Window { messages: socket.window_messages, bytes: socket.window_bytes };
-        let sink = Arc::clone(&mailbox) as Arc<_>;
+        let window =
+            DeliveryWindow { messages: socket.window_messages, bytes: socket.window_bytes };
+        let sink = Arc::clone(&send_queue) as Arc<_>;
         let session = gateway.relay.connect(&principal, received, window, sink);
-        let had: Vec<AckItem> = match acknowledgement {
+        let implicit_acks: Vec<AckItem> = match ack_mode {
             // The application itself lists these messages, so it has seen them.
             Acknowledgement::Pong => {
                 received.iter().map(|(priority, seq)| AckItem::Seq(*priority, *seq)).collect()
             }
             Acknowledgement::Explicit => Vec::new(),
         };
-        let confirming = match entry {
-            Entry::Key => {
-                session.acknowledge(&had);
+        let key_check = match auth_method {
+            AuthMethod::ApiKey => {
+                session.acknowledge(&implicit_acks);
                 None
             }
-            Entry::Ticket => Some(Confirming::ticket(&gateway, &principal, had)),
+            AuthMethod::Ticket => Some(KeyCheck::for_ticket(&gateway, &principal, implicit_acks)),
         };
         Self {
             gateway,
             principal,
             session,
-            mailbox,
-            acknowledgement,
+            send_queue,
+            ack_mode,
             authenticated_at: Instant::now(),
             unacknowledged: Unacknowledged::default(),
             unwritten: Vec::new(),
-            flights: None,
-            claim,
-            told_unavailable: HashMap::new(),
-            village: None,
-            confirming,
-            link: [Spent::default(); 2],
-            leaving: Leaving::No,
-            is_packed,
-            _held: Held::new(DEVICES),
+            in_flight: None,
+            reservation,
+            unavailable_notices: HashMap::new(),
+            attached_devices: None,
+            key_check,
+            link_buckets: [BandwidthBucket::default(); 2],
+            drain_phase: DrainPhase::NotDraining,
+            is_msgpack,
+            _connected_gauge: GaugeGuard::new(CONNECTED_DEVICES),
         }
     }
 
     /// Whether one more may be under way.
-    pub(super) fn takes_input(&self) -> bool {
-        let flights = self.flights.as_ref().map_or(0, |flights| flights.len());
+    pub(super) fn is_ready_for_input(&self) -> bool {
+        let in_flight = self.in_flight.as_ref().map_or(0, |in_flight| in_flight.len());
         // While clients hold much, each has one thing under way: others wait in its socket.
-        let is_short = self.claim.budget().is_short();
-        let flights_max = if is_short { 1 } else { self.gateway.config.socket.in_flight_max };
-        let has_deferred = self.village.as_ref().is_some_and(|village| village.has_deferred());
-        let may_act = self.confirming.is_none()
+        let is_under_pressure = self.reservation.budget().is_under_pressure();
+        let max_in_flight =
+            if is_under_pressure { 1 } else { self.gateway.config.socket.max_in_flight };
+        let has_deferred = self
+            .attached_devices
+            .as_ref()
+            .is_some_and(|attached_devices| attached_devices.has_deferred());
+        let can_process = self.key_check.is_none()
             && !has_deferred
-            && matches!(self.leaving, Leaving::No | Leaving::UntilQuiet(_));
-        may_act && flights < flights_max
+            && matches!(self.drain_phase, DrainPhase::NotDraining | DrainPhase::Quiescing(_));
+        can_process && in_flight < max_in_flight
     }
 
     /// The node goes away: nothing more is delivered, and once all is said the connection closes.
-    pub(super) fn leave(&mut self) {
-        if self.leaving == Leaving::No {
-            self.leaving = Leaving::UntilQuiet(Instant::now() + QUIET_PATIENCE);
+    pub(super) fn start_drain(&mut self) {
+        if self.drain_phase == DrainPhase::NotDraining {
+            self.drain_phase = DrainPhase::Quiescing(Instant::now() + QUIESCE_TIMEOUT);
         }
     }
 
-    /// When [`Open::expired`] wants to be called.
+    /// When [`DeviceConnection::on_deadline`] wants to be called.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        match self.leaving {
-            Leaving::No | Leaving::Over => None,
-            Leaving::UntilQuiet(until) | Leaving::UntilLanded(until) => Some(until),
+        match self.drain_phase {
+            DrainPhase::NotDraining | DrainPhase::Closed => None,
+            DrainPhase::Quiescing(deadline) | DrainPhase::AwaitingInFlight(deadline) => {
+                Some(deadline)
+            }
         }
     }
 
     /// Whoever cannot stop talking is not listened to any more; whoever gets no answers goes
     /// without them.
-    pub(super) fn expired(&mut self, out: &mut Outbox) {
-        match self.leaving {
-            Leaving::UntilQuiet(_) => {
-                self.leaving = Leaving::UntilLanded(Instant::now() + LANDED_PATIENCE);
+    pub(super) fn on_deadline(&mut self, out: &mut SendBuffer) {
+        match self.drain_phase {
+            DrainPhase::Quiescing(_) => {
+                self.drain_phase = DrainPhase::AwaitingInFlight(Instant::now() + IN_FLIGHT_TIMEOUT);
             }
-            Leaving::UntilLanded(_) => self.say_goodbye(out),
-            Leaving::No | Leaving::Over => {}
+            DrainPhase::AwaitingInFlight(_) => self.finish_drain(out),
+            DrainPhase::NotDraining | DrainPhase::Closed => {}
         }
     }
 
-    fn say_goodbye(&mut self, out: &mut Outbox) {
-        self.leaving = Leaving::Over;
-        if let Some(hint) = self.gateway.relay.farewell(&self.principal) {
-            say(out, self.is_packed, &frames::resume(&hint));
+    fn finish_drain(&mut self, out: &mut SendBuffer) {
+        self.drain_phase = DrainPhase::Closed;
+        if let Some(hint) = self.gateway.relay.resume_hint(&self.principal) {
+            send_frame(out, self.is_msgpack, &frames::resume(&hint));
         }
         out.close(CloseCode::Restart);
     }
 
     /// Whether nothing is under way in either direction.
-    fn is_quiet(&self) -> bool {
-        let waits_for_pongs =
-            matches!(self.leaving, Leaving::UntilQuiet(_)) && !self.unacknowledged.items.is_empty();
-        self.flights.is_none() && self.confirming.is_none() && !waits_for_pongs
+    fn is_quiescent(&self) -> bool {
+        let waits_for_pongs = matches!(self.drain_phase, DrainPhase::Quiescing(_))
+            && !self.unacknowledged.items.is_empty();
+        self.in_flight.is_none() && self.key_check.is_none() && !waits_for_pongs
     }
 
     /// One frame of the client. What may be about devices that are being attached waits until they are.
-    pub(super) fn frame(
+    pub(super) fn on_frame(
         &mut self,
         text: &str,
-        object: &Object<'_>,
-        out: &mut Outbox,
+        object: &JsonObject<'_>,
+        out: &mut SendBuffer,
         cx: &mut Context<'_>,
     ) -> Flow {
-        let kind = object.text("type").ok().flatten();
-        if let Some(village) = &mut self.village
-            && village.attaching > 0
+        let kind = object.string("type").ok().flatten();
+        if let Some(attached_devices) = &mut self.attached_devices
+            && attached_devices.pending_attaches > 0
             && kind.as_deref() != Some("attach")
         {
-            if village.defer(text).is_err() {
-                let about = About::default();
-                say(out, self.is_packed, &frames::error(&codes::OVERLOADED.into(), about));
+            if attached_devices.defer(text).is_err() {
+                let context = ErrorContext::default();
+                send_frame(
+                    out,
+                    self.is_msgpack,
+                    &frames::error(&codes::OVERLOADED.into(), context),
+                );
             }
             return Flow::Pause;
         }
         let result = match kind.as_deref() {
-            Some("message") => self.message(object, out, cx),
-            Some("audio_stream" | "video_signal") => self.live(object, out, cx),
-            Some("ack") => self.ack(object),
-            Some("attach") => self.attach(object, out, cx),
-            Some("detach") => self.allow(None).and_then(|()| self.detach(object, out)),
+            Some("message") => self.on_message(object, out, cx),
+            Some("audio_stream" | "video_signal") => self.on_ephemeral(object, out, cx),
+            Some("ack") => self.on_ack(object),
+            Some("attach") => self.on_attach(object, out, cx),
+            Some("detach") => {
+                self.check_rate_limit(None).and_then(|()| self.on_detach(object, out))
+            }
             Some("auth") => Err(codes::ALREADY_AUTHENTICATED.into()),
             Some("subscribe_presence") => Err(codes::NOT_SUPPORTED.into()),
-            _ => self.allow(None).and(Err(codes::UNKNOWN_TYPE.into())),
+            _ => self.check_rate_limit(None).and(Err(codes::UNKNOWN_TYPE.into())),
         };
         if let Err(problem) = result {
-            let text = |name| object.text(name).ok().flatten();
-            let named = match kind.as_deref() {
+            let text = |name| object.string(name).ok().flatten();
+            let device_id = match kind.as_deref() {
                 Some("attach" | "detach") => text("device_id"),
-                _ if self.village.is_some() => text("sender_id"),
+                _ if self.attached_devices.is_some() => text("sender_id"),
                 _ => None,
             };
             let id = text("message_id");
-            let about = About { message_id: id.as_deref(), device: named.as_deref() };
-            say(out, self.is_packed, &frames::error(&problem, about));
+            let context = ErrorContext { message_id: id.as_deref(), device: device_id.as_deref() };
+            send_frame(out, self.is_msgpack, &frames::error(&problem, context));
         }
-        if self.takes_input() { Flow::Continue } else { Flow::Pause }
+        if self.is_ready_for_input() { Flow::Continue } else { Flow::Pause }
     }
 
     /// Takes one request from the allowance of whoever speaks.
-    fn allow(&self, speaker: Option<&Attachment>) -> Result<(), Problem> {
-        let device = speaker.map_or(&self.principal.device, |speaker| speaker.guest.device());
-        self.gateway.take(device).check()
+    fn check_rate_limit(&self, attached_sender: Option<&Attachment>) -> Result<(), Problem> {
+        let device = attached_sender
+            .map_or(&self.principal.device, |attached_sender| attached_sender.attached.device());
+        self.gateway.consume_rate_limit(device).check()
     }
 
-    fn message(
+    fn on_message(
         &mut self,
-        object: &Object<'_>,
-        out: &mut Outbox,
+        object: &JsonObject<'_>,
+        out: &mut SendBuffer,
         cx: &mut Context<'_>,
     ) -> Result<(), Problem> {
-        let speaker = self.speaker(object)?;
-        self.allow(speaker.as_ref())?;
-        let request = MessageRequest::parse(object, &self.gateway.relay.terms())?;
+        let attached_sender = self.attached_sender(object)?;
+        self.check_rate_limit(attached_sender.as_ref())?;
+        let request = MessageRequest::parse(object, &self.gateway.relay.client_policy())?;
         let id = request.message_id.clone().unwrap_or_else(MessageId::random);
-        let principal =
-            speaker.as_ref().map_or(&self.principal, |speaker| &speaker.guest.principal);
-        let outgoing = self.gateway.outgoing(principal, id.clone(), request);
-        let (sender, session) = match speaker {
-            Some(Attachment { guest, session }) => (Some(guest.device().clone()), session),
+        let principal = attached_sender
+            .as_ref()
+            .map_or(&self.principal, |attached_sender| &attached_sender.attached.principal);
+        let message = self.gateway.build_message(principal, id.clone(), request);
+        let (sender, session) = match attached_sender {
+            Some(Attachment { attached, session }) => (Some(attached.device().clone()), session),
             None => (None, Arc::clone(&self.session)),
         };
-        let paced = self.pace(sender.as_ref())?;
+        let throttled = self.throttle_send(sender.as_ref())?;
         let deadline = self.gateway.deadline();
-        let bytes = self.hold(outgoing.content.len())?;
-        let flight: Flight = match paced {
-            Some(paced) => {
-                let sent = paced.send(session, outgoing);
-                Box::pin(async move { (Outcome::Sent(id, sender, sent.await), bytes) })
+        let bytes = self.reserve_memory(message.content.len())?;
+        let future: RequestFuture = match throttled {
+            Some(throttled) => {
+                let result = throttled.send(session, message);
+                Box::pin(async move { (Completion::Sent(id, sender, result.await), bytes) })
             }
             None => Box::pin(async move {
-                (Outcome::Sent(id, sender, session.send(outgoing, deadline).await), bytes)
+                (Completion::Sent(id, sender, session.send(message, deadline).await), bytes)
             }),
         };
-        self.start(flight, out, cx);
+        self.start_request(future, out, cx);
         Ok(())
     }
 
-    fn live(
+    fn on_ephemeral(
         &mut self,
-        object: &Object<'_>,
-        out: &mut Outbox,
+        object: &JsonObject<'_>,
+        out: &mut SendBuffer,
         cx: &mut Context<'_>,
     ) -> Result<(), Problem> {
-        let speaker = self.speaker(object)?;
-        self.allow(speaker.as_ref())?;
-        let recipient = object.device("recipient_id").map_err(|error| vec![error])?;
-        let speaker = speaker.map(|speaker| speaker.guest.device().clone());
-        if !self.gateway.relay.terms().live_frames {
+        let attached_sender = self.attached_sender(object)?;
+        self.check_rate_limit(attached_sender.as_ref())?;
+        let recipient = object.device_id("recipient_id").map_err(|error| vec![error])?;
+        let attached_sender =
+            attached_sender.map(|attached_sender| attached_sender.attached.device().clone());
+        if !self.gateway.relay.client_policy().ephemeral_frames_enabled {
             // A call has some fifty frames a second: one answer a second says it.
-            return match self.is_to_be_told((speaker, recipient)) {
+            return match self.should_notify_unavailable((attached_sender, recipient)) {
                 true => Err(codes::SWITCHED_OFF.into()),
                 false => Ok(()),
             };
         }
-        let sender = speaker.as_ref().unwrap_or(&self.principal.device);
-        let frame = LiveFrame {
+        let sender = attached_sender.as_ref().unwrap_or(&self.principal.device);
+        let frame = EphemeralFrame {
             sender: sender.clone(),
             recipient: recipient.clone(),
-            payload: frames::live(object, sender).into(),
+            payload: frames::ephemeral(object, sender).into(),
         };
-        if frame.payload.len() > LIVE_BYTES_MAX {
+        if frame.payload.len() > MAX_EPHEMERAL_FRAME_BYTES {
             return Err(codes::CONTENT_TOO_LARGE.into());
         }
         let relay = Arc::clone(&self.gateway.relay);
-        let deadline = Instant::now() + LIVE_TIMEOUT;
-        let bytes = self.hold(frame.payload.len())?;
-        let flight = Box::pin(async move {
-            (Outcome::Live(speaker, recipient, relay.live(frame, deadline).await), bytes)
+        let deadline = Instant::now() + EPHEMERAL_TIMEOUT;
+        let bytes = self.reserve_memory(frame.payload.len())?;
+        let future = Box::pin(async move {
+            (
+                Completion::Ephemeral(
+                    attached_sender,
+                    recipient,
+                    relay.send_ephemeral(frame, deadline).await,
+                ),
+                bytes,
+            )
         });
-        self.start(flight, out, cx);
+        self.start_request(future, out, cx);
         Ok(())
     }
 
-    fn ack(&mut self, object: &Object<'_>) -> Result<(), Problem> {
+    fn on_ack(&mut self, object: &JsonObject<'_>) -> Result<(), Problem> {
         let items = parse_acknowledgement(object)?;
-        if let Some(speaker) = self.speaker(object)?
-            && let Some(village) = &mut self.village
+        if let Some(attached_sender) = self.attached_sender(object)?
+            && let Some(attached_devices) = &mut self.attached_devices
         {
-            village.acknowledge(&speaker.guest, &items);
+            attached_devices.acknowledge(&attached_sender.attached, &items);
             return Ok(());
         }
-        self.acknowledgement = Acknowledgement::Explicit;
+        self.ack_mode = Acknowledgement::Explicit;
         self.unacknowledged = Unacknowledged::default();
         self.session.acknowledge(&items);
         Ok(())
     }
 
-    fn hold(&mut self, bytes: usize) -> Result<usize, Problem> {
-        self.claim.grow(bytes).map_err(|_exhausted| codes::OVERLOADED)?;
+    fn reserve_memory(&mut self, bytes: usize) -> Result<usize, Problem> {
+        self.reservation.try_grow(bytes).map_err(|_exhausted| codes::OVERLOADED)?;
         Ok(bytes)
     }
 
     /// Starts something. It is polled at once: the cluster keeps the order in which messages were.
-    fn start(&mut self, mut flight: Flight, out: &mut Outbox, cx: &mut Context<'_>) {
-        match flight.as_mut().poll(cx) {
-            Poll::Ready(outcome) => self.land(outcome, out),
-            Poll::Pending => self.flights.get_or_insert_default().push(flight),
+    fn start_request(
+        &mut self,
+        mut future: RequestFuture,
+        out: &mut SendBuffer,
+        cx: &mut Context<'_>,
+    ) {
+        match future.as_mut().poll(cx) {
+            Poll::Ready(completion) => self.on_completed(completion, out),
+            Poll::Pending => self.in_flight.get_or_insert_default().push(future),
         }
     }
 
-    fn land(&mut self, (outcome, bytes): (Outcome, usize), out: &mut Outbox) {
-        self.claim.shrink(bytes);
-        match outcome {
-            Outcome::Sent(id, sender, Ok(accepted)) => {
-                let (at, duplicate) = (accepted.accepted_ms, accepted.duplicate);
-                let frame = frames::accepted(id.as_str(), at, duplicate, sender.as_ref());
-                say(out, self.is_packed, &frame);
+    fn on_completed(&mut self, (completion, bytes): (Completion, usize), out: &mut SendBuffer) {
+        self.reservation.shrink(bytes);
+        match completion {
+            Completion::Sent(id, sender, Ok(accepted)) => {
+                let (accepted_ms, duplicate) = (accepted.accepted_ms, accepted.duplicate);
+                let frame = frames::accepted(id.as_str(), accepted_ms, duplicate, sender.as_ref());
+                send_frame(out, self.is_msgpack, &frame);
             }
-            Outcome::Sent(id, sender, Err(error)) => {
+            Completion::Sent(id, sender, Err(error)) => {
                 let device = sender.as_ref().map(DeviceId::as_str);
-                let about = About { message_id: Some(id.as_str()), device };
-                say(out, self.is_packed, &frames::error(&error.into(), about));
+                let context = ErrorContext { message_id: Some(id.as_str()), device };
+                send_frame(out, self.is_msgpack, &frames::error(&error.into(), context));
             }
-            Outcome::Attach(answer, named, received) => {
-                self.village().attaching -= 1;
-                let device = answer.as_ref().ok().map(|principal| principal.device.clone());
-                let attached = answer.map_err(Problem::from).and_then(|principal| {
-                    self.attach_now(principal, named.as_ref(), &received, out)
+            Completion::Attach(result, device_id, received) => {
+                self.attached_devices_mut().pending_attaches -= 1;
+                let device = result.as_ref().ok().map(|principal| principal.device.clone());
+                let attached = result.map_err(Problem::from).and_then(|principal| {
+                    self.finish_attach(principal, device_id.as_ref(), &received, out)
                 });
                 if let Err(problem) = attached {
-                    let device = named.as_ref().or(device.as_ref()).map(DeviceId::as_str);
-                    let about = About { message_id: None, device };
-                    say(out, self.is_packed, &frames::error(&problem, about));
+                    let device = device_id.as_ref().or(device.as_ref()).map(DeviceId::as_str);
+                    let context = ErrorContext { message_id: None, device };
+                    send_frame(out, self.is_msgpack, &frames::error(&problem, context));
                 }
             }
-            Outcome::Live(_, _, Ok(LiveOutcome::Forwarded | LiveOutcome::Untold)) => {}
-            Outcome::Live(sender, recipient, Ok(LiveOutcome::Unavailable) | Err(_)) => {
-                self.tell_unavailable((sender, recipient), out);
+            Completion::Ephemeral(
+                _,
+                _,
+                Ok(EphemeralOutcome::Forwarded | EphemeralOutcome::Undisclosed),
+            ) => {}
+            Completion::Ephemeral(
+                sender,
+                recipient,
+                Ok(EphemeralOutcome::Unavailable) | Err(_),
+            ) => {
+                self.notify_unavailable((sender, recipient), out);
             }
         }
     }
 
-    fn tell_unavailable(&mut self, call: (Option<DeviceId>, DeviceId), out: &mut Outbox) {
-        if self.is_to_be_told(call.clone()) {
-            say(out, self.is_packed, &frames::unavailable(&call.1, call.0.as_ref()));
+    fn notify_unavailable(&mut self, pair: (Option<DeviceId>, DeviceId), out: &mut SendBuffer) {
+        if self.should_notify_unavailable(pair.clone()) {
+            send_frame(out, self.is_msgpack, &frames::unavailable(&pair.1, pair.0.as_ref()));
         }
     }
 
     /// Whether it is time to say again that frames of a call come to nobody.
-    fn is_to_be_told(&mut self, call: (Option<DeviceId>, DeviceId)) -> bool {
+    fn should_notify_unavailable(&mut self, pair: (Option<DeviceId>, DeviceId)) -> bool {
         let now = Instant::now();
-        let told = &mut self.told_unavailable;
-        told.retain(|_, at| now.duration_since(*at) < UNAVAILABLE_PAUSE);
-        if told.contains_key(&call) || told.len() >= UNAVAILABLE_MAX {
+        let notices = &mut self.unavailable_notices;
+        notices.retain(|_, sent_at| now.duration_since(*sent_at) < UNAVAILABLE_NOTICE_INTERVAL);
+        if notices.contains_key(&pair) || notices.len() >= MAX_UNAVAILABLE_NOTICES {
             return false;
         }
-        told.insert(call, now);
+        notices.insert(pair, now);
         true
     }
 
     /// Adds what waits to the outbox.
-    pub(super) fn poll(&mut self, address: &Address, out: &mut Outbox, cx: &mut Context<'_>) {
+    pub(super) fn poll(&mut self, urls: &PublicUrls, out: &mut SendBuffer, cx: &mut Context<'_>) {
         // A revoked key ends the connection even while its socket takes nothing.
-        match self.mailbox.poll_close(cx) {
+        match self.send_queue.poll_close(cx) {
             None => {}
-            Some(CloseReason::NodeRestarts) => self.leave(),
+            Some(CloseReason::NodeRestarting) => self.start_drain(),
             Some(CloseReason::KeyRevoked) => {
-                if self.leaving != Leaving::Over {
-                    self.leaving = Leaving::Over;
-                    self.ask_why();
+                if self.drain_phase != DrainPhase::Closed {
+                    self.drain_phase = DrainPhase::Closed;
+                    self.check_revocation_reason();
                 }
-                self.poll_confirming(out, cx);
+                self.poll_key_check(out, cx);
                 return;
             }
             Some(reason) => {
@@ -430,49 +468,53 @@ impl Open {
                 return;
             }
         }
-        self.let_go(out);
-        self.poll_confirming(out, cx);
+        self.detach_closed(out);
+        self.poll_key_check(out, cx);
         if !out.is_empty() {
             return;
         }
-        self.poll_flights(out, cx);
-        self.take_up(out, cx);
-        if self.leaving != Leaving::No {
-            if self.leaving != Leaving::Over && out.is_empty() && self.is_quiet() {
-                self.say_goodbye(out);
+        self.poll_in_flight(out, cx);
+        self.process_deferred(out, cx);
+        if self.drain_phase != DrainPhase::NotDraining {
+            if self.drain_phase != DrainPhase::Closed && out.is_empty() && self.is_quiescent() {
+                self.finish_drain(out);
             }
             return;
         }
-        while out.has_room() && self.unacknowledged.items.len() < UNACKNOWLEDGED_MAX {
+        while out.has_capacity() && self.unacknowledged.items.len() < MAX_UNACKNOWLEDGED {
             if out.is_ping_due() {
-                self.cover(out);
+                self.send_ack_ping(out);
             }
-            let Some((guest, next)) = self.mailbox.poll_take(cx) else {
-                if let Some(village) = &self.village {
-                    village.go_on(self.mailbox.take_refused());
+            let Some((attached, item)) = self.send_queue.poll_pop(cx) else {
+                if let Some(attached_devices) = &self.attached_devices {
+                    attached_devices.resume_delivery(self.send_queue.take_stalled());
                 }
                 break;
             };
-            if let Some(guest) = guest {
-                self.hand_on(&guest, next, address, out);
+            if let Some(attached) = attached {
+                self.deliver_to_attached(&attached, item, urls, out);
                 continue;
             }
-            match next {
-                Next::Message(message) => self.deliver(&message, address, out),
-                Next::Skipped(priority, [from, to], reason) => {
-                    say(out, self.is_packed, &frames::skipped(priority, from, to, reason, None));
+            match item {
+                QueueItem::Message(message) => self.deliver(&message, urls, out),
+                QueueItem::Skipped(priority, [from, to], reason) => {
+                    send_frame(
+                        out,
+                        self.is_msgpack,
+                        &frames::skipped(priority, from, to, reason, None),
+                    );
                 }
-                Next::Live(frame) => say(out, self.is_packed, &frame),
+                QueueItem::Ephemeral(frame) => send_frame(out, self.is_msgpack, &frame),
             }
         }
-        self.cover(out);
+        self.send_ack_ping(out);
     }
 
-    fn poll_flights(&mut self, out: &mut Outbox, cx: &mut Context<'_>) {
-        while let Some(flights) = &mut self.flights {
-            match flights.poll_next_unpin(cx) {
-                Poll::Ready(Some(outcome)) => self.land(outcome, out),
-                Poll::Ready(None) => self.flights = None,
+    fn poll_in_flight(&mut self, out: &mut SendBuffer, cx: &mut Context<'_>) {
+        while let Some(in_flight) = &mut self.in_flight {
+            match in_flight.poll_next_unpin(cx) {
+                Poll::Ready(Some(completion)) => self.on_completed(completion, out),
+                Poll::Ready(None) => self.in_flight = None,
                 Poll::Pending => break,
             }
         }
@@ -482,13 +524,13 @@ impl Open {
 fn close_code(reason: CloseReason) -> CloseCode {
     match reason {
         CloseReason::SlowReader => CloseCode::TooSlow,
-        CloseReason::NodeRestarts => CloseCode::Restart,
+        CloseReason::NodeRestarting => CloseCode::Restart,
         _ => CloseCode::TryAgainLater,
     }
 }
 
-impl Drop for Open {
+impl Drop for DeviceConnection {
     fn drop(&mut self) {
-        self.mailbox.close();
+        self.send_queue.close();
     }
 }

@@ -6,68 +6,68 @@
 
 use std::{fmt, io::Write as _};
 
-use heliograph_websocket::Outbox;
+use heliograph_websocket::SendBuffer;
 use serde::{
     Serialize,
     de::{DeserializeSeed, Deserializer, Error as _, MapAccess, SeqAccess, Visitor},
 };
 use serde_json::value::RawValue;
 
-use crate::{base64, wire::write_text};
+use crate::{base64, wire::write_json_string};
 
 /// The field that is binary.
-const CONTENT: &str = "content";
+const CONTENT_FIELD: &str = "content";
 /// Maps in maps; frames have two.
-const DEPTH_MAX: usize = 16;
+const MAX_DEPTH: usize = 16;
 
 /// Adds a frame of JSON to what is sent, as the client reads it.
-pub(super) fn say(out: &mut Outbox, is_packed: bool, frame: &[u8]) {
-    match is_packed {
-        true => out.binary(&pack(frame)),
-        false => out.text(frame),
+pub(super) fn send_frame(out: &mut SendBuffer, is_msgpack: bool, frame: &[u8]) {
+    match is_msgpack {
+        true => out.push_binary(&json_to_msgpack(frame)),
+        false => out.push_text(frame),
     }
 }
 
 /// A frame of JSON as MessagePack. What its sender put into it and MessagePack cannot say, such as half a character or
 /// a number without end, is left out.
-fn pack(frame: &[u8]) -> Vec<u8> {
-    let mut packed = Vec::with_capacity(frame.len());
+fn json_to_msgpack(frame: &[u8]) -> Vec<u8> {
+    let mut encoded = Vec::with_capacity(frame.len());
     let mut frame = serde_json::Deserializer::from_slice(frame);
-    frame.deserialize_map(Frame(&mut packed)).expect("our frames are JSON objects");
-    packed
+    frame.deserialize_map(FrameTranscoder(&mut encoded)).expect("our frames are JSON objects");
+    encoded
 }
 
 /// Writes an object's members as MessagePack, each that can be.
-struct Frame<'a>(&'a mut Vec<u8>);
+struct FrameTranscoder<'a>(&'a mut Vec<u8>);
 
-impl<'de> Visitor<'de> for Frame<'_> {
+impl<'de> Visitor<'de> for FrameTranscoder<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a frame")
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<(), A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
         let out = self.0;
         out.extend_from_slice(&[MAP_16, 0, 0]);
         let mut count = 0_u16;
-        while let Some(name) = members.next_key::<String>()? {
-            let value: &RawValue = members.next_value()?;
-            let before = out.len();
-            add(out, &name);
-            let is_there = match content(&name, value) {
+        while let Some(name) = map.next_key::<String>()? {
+            let value: &RawValue = map.next_value()?;
+            let start = out.len();
+            write_msgpack(out, &name);
+            let is_encoded = match decode_content(&name, value) {
                 Some(content) => {
-                    add(out, serde_bytes::Bytes::new(&content));
+                    write_msgpack(out, serde_bytes::Bytes::new(&content));
                     true
                 }
                 None => {
                     let mut value = serde_json::Deserializer::from_str(value.get());
-                    Packed(out).deserialize(&mut value).is_ok()
+                    ToMsgpack(out).deserialize(&mut value).is_ok()
                 }
             };
-            match count.checked_add(1).filter(|_| is_there) {
-                Some(more) => count = more,
-                None => out.truncate(before),
+            match count.checked_add(1).filter(|_| is_encoded) {
+                Some(next_count) => count = next_count,
+                None => out.truncate(start),
             }
         }
         out[1..3].copy_from_slice(&count.to_be_bytes());
@@ -76,12 +76,13 @@ impl<'de> Visitor<'de> for Frame<'_> {
 }
 
 /// What a member stands for, if it is one whose text is Base64.
-fn content(name: &str, value: &RawValue) -> Option<Vec<u8>> {
-    let text = value.get().strip_prefix('"')?.strip_suffix('"').filter(|_| name == CONTENT)?;
+fn decode_content(name: &str, value: &RawValue) -> Option<Vec<u8>> {
+    let text =
+        value.get().strip_prefix('"')?.strip_suffix('"').filter(|_| name == CONTENT_FIELD)?;
     let content = base64::decode(text).ok()?;
-    let mut again = Vec::with_capacity(text.len());
-    base64::encode_into(&content, &mut again);
-    (again == text.as_bytes()).then_some(content)
+    let mut reencoded = Vec::with_capacity(text.len());
+    base64::encode_into(&content, &mut reencoded);
+    (reencoded == text.as_bytes()).then_some(content)
 }
 
 /// How containers begin whose length is told with 16 and 32 bits (MessagePack's specification, formats).
@@ -89,29 +90,29 @@ const MAP_16: u8 = 0xde;
 const MAP_32: u8 = 0xdf;
 const ARRAY_32: u8 = 0xdd;
 
-fn add(out: &mut Vec<u8>, value: impl Serialize) {
+fn write_msgpack(out: &mut Vec<u8>, value: impl Serialize) {
     rmp_serde::encode::write(out, &value).expect("memory takes it");
 }
 
 /// Writes what is read as MessagePack.
-struct Packed<'a>(&'a mut Vec<u8>);
+struct ToMsgpack<'a>(&'a mut Vec<u8>);
 
-impl Packed<'_> {
+impl ToMsgpack<'_> {
     /// Writes a container: `fill` adds to it and answers how much.
-    fn container<E>(
+    fn write_container<E>(
         self,
-        kind: u8,
+        marker: u8,
         fill: impl FnOnce(&mut Vec<u8>) -> Result<u32, E>,
     ) -> Result<(), E> {
-        let length = self.0.len() + 1;
-        self.0.extend_from_slice(&[kind, 0, 0, 0, 0]);
+        let length_offset = self.0.len() + 1;
+        self.0.extend_from_slice(&[marker, 0, 0, 0, 0]);
         let count = fill(self.0)?;
-        self.0[length..length + 4].copy_from_slice(&count.to_be_bytes());
+        self.0[length_offset..length_offset + 4].copy_from_slice(&count.to_be_bytes());
         Ok(())
     }
 }
 
-impl<'de> DeserializeSeed<'de> for Packed<'_> {
+impl<'de> DeserializeSeed<'de> for ToMsgpack<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, value: D) -> Result<(), D::Error> {
@@ -119,7 +120,7 @@ impl<'de> DeserializeSeed<'de> for Packed<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Packed<'_> {
+impl<'de> Visitor<'de> for ToMsgpack<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -127,50 +128,50 @@ impl<'de> Visitor<'de> for Packed<'_> {
     }
 
     fn visit_unit<E>(self) -> Result<(), E> {
-        add(self.0, ());
+        write_msgpack(self.0, ());
         Ok(())
     }
 
     fn visit_bool<E>(self, value: bool) -> Result<(), E> {
-        add(self.0, value);
+        write_msgpack(self.0, value);
         Ok(())
     }
 
     fn visit_i64<E>(self, value: i64) -> Result<(), E> {
-        add(self.0, value);
+        write_msgpack(self.0, value);
         Ok(())
     }
 
     fn visit_u64<E>(self, value: u64) -> Result<(), E> {
-        add(self.0, value);
+        write_msgpack(self.0, value);
         Ok(())
     }
 
     fn visit_f64<E>(self, value: f64) -> Result<(), E> {
-        add(self.0, value);
+        write_msgpack(self.0, value);
         Ok(())
     }
 
     fn visit_str<E>(self, text: &str) -> Result<(), E> {
-        add(self.0, text);
+        write_msgpack(self.0, text);
         Ok(())
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
-        self.container(ARRAY_32, |out| {
+        self.write_container(ARRAY_32, |out| {
             let mut count = 0;
-            while items.next_element_seed(Packed(out))?.is_some() {
+            while items.next_element_seed(ToMsgpack(out))?.is_some() {
                 count += 1;
             }
             Ok(count)
         })
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<(), A::Error> {
-        self.container(MAP_32, |out| {
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
+        self.write_container(MAP_32, |out| {
             let mut count = 0;
-            while members.next_key_seed(Packed(out))?.is_some() {
-                members.next_value_seed(Packed(out))?;
+            while map.next_key_seed(ToMsgpack(out))?.is_some() {
+                map.next_value_seed(ToMsgpack(out))?;
                 count += 1;
             }
             Ok(count)
@@ -179,24 +180,24 @@ impl<'de> Visitor<'de> for Packed<'_> {
 }
 
 /// A client's frame as JSON; `None` for what is none.
-pub(super) fn unpack(frame: &[u8]) -> Option<String> {
+pub(super) fn msgpack_to_json(frame: &[u8]) -> Option<String> {
     let mut json = Vec::with_capacity(frame.len() * 3 / 2);
     let mut frame = rmp_serde::Deserializer::new(frame);
-    frame.set_max_depth(DEPTH_MAX);
-    Unpacked(&mut json).deserialize(&mut frame).ok()?;
+    frame.set_max_depth(MAX_DEPTH);
+    ToJson(&mut json).deserialize(&mut frame).ok()?;
     frame.into_inner().is_empty().then(|| String::from_utf8(json).expect("JSON is text"))
 }
 
 /// Writes what is read as JSON.
-struct Unpacked<'a>(&'a mut Vec<u8>);
+struct ToJson<'a>(&'a mut Vec<u8>);
 
-impl Unpacked<'_> {
-    fn add(self, value: impl fmt::Display) {
+impl ToJson<'_> {
+    fn write_display(self, value: impl fmt::Display) {
         write!(self.0, "{value}").expect("memory takes it");
     }
 }
 
-impl<'de> DeserializeSeed<'de> for Unpacked<'_> {
+impl<'de> DeserializeSeed<'de> for ToJson<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, value: D) -> Result<(), D::Error> {
@@ -204,7 +205,7 @@ impl<'de> DeserializeSeed<'de> for Unpacked<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Unpacked<'_> {
+impl<'de> Visitor<'de> for ToJson<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -212,22 +213,22 @@ impl<'de> Visitor<'de> for Unpacked<'_> {
     }
 
     fn visit_unit<E>(self) -> Result<(), E> {
-        self.add("null");
+        self.write_display("null");
         Ok(())
     }
 
     fn visit_bool<E>(self, value: bool) -> Result<(), E> {
-        self.add(value);
+        self.write_display(value);
         Ok(())
     }
 
     fn visit_i64<E>(self, value: i64) -> Result<(), E> {
-        self.add(value);
+        self.write_display(value);
         Ok(())
     }
 
     fn visit_u64<E>(self, value: u64) -> Result<(), E> {
-        self.add(value);
+        self.write_display(value);
         Ok(())
     }
 
@@ -235,12 +236,12 @@ impl<'de> Visitor<'de> for Unpacked<'_> {
         if !value.is_finite() {
             return Err(E::custom("no number"));
         }
-        self.add(value);
+        self.write_display(value);
         Ok(())
     }
 
     fn visit_str<E>(self, text: &str) -> Result<(), E> {
-        write_text(self.0, text);
+        write_json_string(self.0, text);
         Ok(())
     }
 
@@ -253,36 +254,36 @@ impl<'de> Visitor<'de> for Unpacked<'_> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
         let out = self.0;
-        let begin = out.len();
+        let start = out.len();
         out.push(b'[');
-        while items.next_element_seed(Unpacked(out))?.is_some() {
+        while items.next_element_seed(ToJson(out))?.is_some() {
             out.push(b',');
         }
-        end(out, begin, b']');
+        close_container(out, start, b']');
         Ok(())
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<(), A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
         let out = self.0;
-        let begin = out.len();
+        let start = out.len();
         out.push(b'{');
-        while let Some(name) = members.next_key::<String>().map_err(A::Error::custom)? {
-            write_text(out, &name);
+        while let Some(name) = map.next_key::<String>().map_err(A::Error::custom)? {
+            write_json_string(out, &name);
             out.push(b':');
-            members.next_value_seed(Unpacked(out))?;
+            map.next_value_seed(ToJson(out))?;
             out.push(b',');
         }
-        end(out, begin, b'}');
+        close_container(out, start, b'}');
         Ok(())
     }
 }
 
 /// Ends what began there, in place of its last comma.
-fn end(out: &mut Vec<u8>, begin: usize, with: u8) {
-    if out.len() > begin + 1 {
+fn close_container(out: &mut Vec<u8>, start: usize, delimiter: u8) {
+    if out.len() > start + 1 {
         out.pop();
     }
-    out.push(with);
+    out.push(delimiter);
 }
 
 #[cfg(test)]
@@ -291,37 +292,44 @@ mod tests {
 
     use super::*;
 
-    fn read(packed: &[u8]) -> Value {
-        serde_json::from_str(&unpack(packed).unwrap()).unwrap()
+    fn decode(encoded: &[u8]) -> Value {
+        serde_json::from_str(&msgpack_to_json(encoded).unwrap()).unwrap()
     }
 
     #[test]
-    fn a_frame_reads_back_and_content_is_binary() {
+    fn frame_round_trips_with_binary_content() {
         let frame = json!({
             "type": "message", "content": "aGVsbG8=", "seq": 7, "less": -1, "half": 0.5,
             "many": [true, null, { "content": "aGVsbG8=", "none": [], "nothing": {} }],
         });
-        let packed = pack(frame.to_string().as_bytes());
-        let binary = packed.windows(7).filter(|part| part == b"\xc4\x05hello");
-        assert_eq!(binary.count(), 1, "that of the frame alone: {packed:x?}");
-        assert_eq!(read(&packed), frame);
-        for cut in 0..packed.len() {
-            assert_eq!(unpack(&packed[..cut]), None);
+        let encoded = json_to_msgpack(frame.to_string().as_bytes());
+        let binary = encoded.windows(7).filter(|part| part == b"\xc4\x05hello");
+        assert_eq!(binary.count(), 1, "that of the frame alone: {encoded:x?}");
+        assert_eq!(decode(&encoded), frame);
+        for len in 0..encoded.len() {
+            assert_eq!(msgpack_to_json(&encoded[..len]), None);
         }
-        assert_eq!(unpack(&[&packed[..], &[0xc0]].concat()), None);
-        assert_eq!(unpack(&[0x91; 100]), None, "too deep");
+        assert_eq!(msgpack_to_json(&[&encoded[..], &[0xc0]].concat()), None);
+        assert_eq!(msgpack_to_json(&[0x91; 100]), None, "too deep");
         for text in ["okay?", "aGVsbG8", "a b="] {
             let frame = json!({ "content": text });
-            assert_eq!(read(&pack(frame.to_string().as_bytes())), frame, "text stays text");
+            assert_eq!(
+                decode(&json_to_msgpack(frame.to_string().as_bytes())),
+                frame,
+                "text stays text"
+            );
         }
     }
 
     #[test]
-    fn what_it_cannot_say_is_left_out() {
+    fn unrepresentable_fields_are_omitted() {
         let deep = "[".repeat(500) + &"]".repeat(500);
         let frame = format!(
             r#"{{"a":1e999,"type":"message","half":"\ud83d","deep":{deep},"in":[1,"\udc00"],"b":2}}"#
         );
-        assert_eq!(read(&pack(frame.as_bytes())), json!({ "type": "message", "b": 2 }));
+        assert_eq!(
+            decode(&json_to_msgpack(frame.as_bytes())),
+            json!({ "type": "message", "b": 2 })
+        );
     }
 }

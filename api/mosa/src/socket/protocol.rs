@@ -9,40 +9,42 @@ use futures_util::future::BoxFuture;
 use heliograph_contracts::{
     Acknowledgement, ApiKey, Principal, RelayError, ResumeTicket, model::Priority,
 };
-use heliograph_server::{Budget, Problem, Upgrade, Way};
+use heliograph_server::{MemoryBudget, Problem, TrafficDirection, UpgradeRequest};
 use heliograph_websocket::{
-    Outbox, Protocol,
+    Protocol, SendBuffer,
     codec::{CloseCode, Flow},
 };
 use tokio::time::Instant;
 
 use super::{
-    frames::{self, Entry},
-    open::Open,
-    packed::{say, unpack},
+    frames::{self, AuthMethod},
+    open::DeviceConnection,
+    packed::{msgpack_to_json, send_frame},
 };
-use crate::{address::Address, codes, fields::Object, gateway::Gateway, wire::parse_received};
+use crate::{
+    address::PublicUrls, codes, fields::JsonObject, gateway::Gateway, wire::parse_received,
+};
 
-enum Stage {
+enum ConnectionState {
     /// Nothing came yet.
-    Silent { until: Instant },
+    AwaitingAuth { deadline: Instant },
     /// The cluster looks at the key.
-    Asking(Box<Asking>),
+    Authenticating(Box<PendingAuth>),
     /// Authenticated.
-    Open(Box<Open>),
+    Authenticated(Box<DeviceConnection>),
     /// Refused; the connection closes.
-    Refused,
+    Rejected,
 }
 
 /// A key that is being looked at, and what its bearer wants.
-struct Asking {
-    question: BoxFuture<'static, Result<Principal, RelayError>>,
-    wishes: Wishes,
+struct PendingAuth {
+    future: BoxFuture<'static, Result<Principal, RelayError>>,
+    options: AuthOptions,
 }
 
 /// What else an `auth` frame says.
-struct Wishes {
-    acknowledgement: Acknowledgement,
+struct AuthOptions {
+    ack_mode: Acknowledgement,
     /// What the device got over an earlier connection.
     received: Vec<(Priority, u64)>,
 }
@@ -50,102 +52,131 @@ struct Wishes {
 /// What frames mean on a device's connection.
 pub(super) struct DeviceProtocol {
     gateway: Arc<Gateway>,
-    budget: Budget,
+    budget: MemoryBudget,
     /// Where the client reaches us.
-    address: Arc<Address>,
-    stage: Stage,
-    is_packed: bool,
+    urls: Arc<PublicUrls>,
+    state: ConnectionState,
+    is_msgpack: bool,
 }
 
 impl DeviceProtocol {
-    pub(super) fn new(gateway: &Arc<Gateway>, upgrade: Upgrade<'_>, is_packed: bool) -> Self {
-        let until = Instant::now() + gateway.config.socket.auth_timeout;
-        let address = gateway.address(&upgrade.origin);
+    pub(super) fn new(
+        gateway: &Arc<Gateway>,
+        upgrade: UpgradeRequest<'_>,
+        is_msgpack: bool,
+    ) -> Self {
+        let deadline = Instant::now() + gateway.config.socket.auth_timeout;
+        let urls = gateway.public_urls(&upgrade.origin);
         let (gateway, budget) = (Arc::clone(gateway), upgrade.budget);
-        Self { gateway, budget, address, stage: Stage::Silent { until }, is_packed }
+        Self {
+            gateway,
+            budget,
+            urls,
+            state: ConnectionState::AwaitingAuth { deadline },
+            is_msgpack,
+        }
     }
 
-    fn refuse(&mut self, problem: &Problem, code: CloseCode, out: &mut Outbox) {
-        say(out, self.is_packed, &frames::auth_error(problem));
+    fn reject(&mut self, problem: &Problem, code: CloseCode, out: &mut SendBuffer) {
+        send_frame(out, self.is_msgpack, &frames::auth_error(problem));
         out.close(code);
-        self.stage = Stage::Refused;
+        self.state = ConnectionState::Rejected;
     }
 
     /// The first frame.
-    fn authenticate(&mut self, object: &Object<'_>, out: &mut Outbox) {
-        let kind = object.text("type").ok().flatten();
+    fn authenticate(&mut self, object: &JsonObject<'_>, out: &mut SendBuffer) {
+        let kind = object.string("type").ok().flatten();
         if kind.as_deref() != Some("auth") {
-            self.refuse(&codes::AUTH_REQUIRED.into(), CloseCode::Unauthenticated, out);
+            self.reject(&codes::AUTH_REQUIRED.into(), CloseCode::Unauthenticated, out);
             return;
         }
-        let wishes = match self.wishes(object) {
-            Ok(wishes) => wishes,
+        let options = match self.parse_auth_options(object) {
+            Ok(options) => options,
             Err(problem) => {
-                self.refuse(&problem, CloseCode::Unauthenticated, out);
+                self.reject(&problem, CloseCode::Unauthenticated, out);
                 return;
             }
         };
         // A ticket that is no good is no harm where a key is there as well.
-        let ticket = object.text("ticket").ok().flatten();
-        let bearer =
-            ticket.map(|ticket| self.gateway.relay.resume(&ResumeTicket::from_text(&ticket)));
-        if let Some(Ok(principal)) = bearer {
-            self.open((principal, Entry::Ticket), &wishes, out);
+        let ticket = object.string("ticket").ok().flatten();
+        let resumed = ticket
+            .map(|ticket| self.gateway.relay.redeem_ticket(&ResumeTicket::from_text(&ticket)));
+        if let Some(Ok(principal)) = resumed {
+            self.on_authenticated((principal, AuthMethod::Ticket), &options, out);
             return;
         }
-        let token = match object.required_text("token") {
+        let token = match object.required_string("token") {
             Ok(token) => token,
             Err(error) => {
-                let problem = bearer.and_then(Result::err).map_or(vec![error].into(), Into::into);
-                self.refuse(&problem, CloseCode::Unauthenticated, out);
+                let problem = resumed.and_then(Result::err).map_or(vec![error].into(), Into::into);
+                self.reject(&problem, CloseCode::Unauthenticated, out);
                 return;
             }
         };
         let key = ApiKey::from_text(&token);
         let relay = Arc::clone(&self.gateway.relay);
         let deadline = self.gateway.deadline();
-        let question = Box::pin(async move { relay.authenticate(&key, deadline).await });
-        self.stage = Stage::Asking(Box::new(Asking { question, wishes }));
+        let future = Box::pin(async move { relay.authenticate(&key, deadline).await });
+        self.state = ConnectionState::Authenticating(Box::new(PendingAuth { future, options }));
     }
 
-    fn wishes(&self, object: &Object<'_>) -> Result<Wishes, Problem> {
-        let explicit = object.text("ack").ok().flatten().as_deref() == Some("explicit");
-        let acknowledgement = if explicit {
+    fn parse_auth_options(&self, object: &JsonObject<'_>) -> Result<AuthOptions, Problem> {
+        let explicit = object.string("ack").ok().flatten().as_deref() == Some("explicit");
+        let ack_mode = if explicit {
             Acknowledgement::Explicit
         } else {
-            self.gateway.relay.terms().acknowledgement
+            self.gateway.relay.client_policy().acknowledgement
         };
-        Ok(Wishes { acknowledgement, received: parse_received(object)? })
+        Ok(AuthOptions { ack_mode, received: parse_received(object)? })
     }
 
-    fn open(&mut self, who: (Principal, Entry), wishes: &Wishes, out: &mut Outbox) {
-        let ack = match wishes.acknowledgement {
+    fn on_authenticated(
+        &mut self,
+        identity: (Principal, AuthMethod),
+        options: &AuthOptions,
+        out: &mut SendBuffer,
+    ) {
+        let ack = match options.ack_mode {
             Acknowledgement::Pong => "pong",
             Acknowledgement::Explicit => "explicit",
         };
         let server_time = self.gateway.now_ms() / 1000;
-        say(out, self.is_packed, &frames::auth_success(&who.0.device, ack, server_time, who.1));
+        send_frame(
+            out,
+            self.is_msgpack,
+            &frames::auth_success(&identity.0.device, ack, server_time, identity.1),
+        );
         let gateway = Arc::clone(&self.gateway);
-        let Wishes { acknowledgement, received } = wishes;
-        let open =
-            Open::new(gateway, &self.budget, who, *acknowledgement, received, self.is_packed);
-        self.stage = Stage::Open(Box::new(open));
+        let AuthOptions { ack_mode, received } = options;
+        let connection = DeviceConnection::new(
+            gateway,
+            &self.budget,
+            identity,
+            *ack_mode,
+            received,
+            self.is_msgpack,
+        );
+        self.state = ConnectionState::Authenticated(Box::new(connection));
     }
 
-    fn poll_asking(&mut self, out: &mut Outbox, cx: &mut Context<'_>) {
-        let Stage::Asking(asking) = &mut self.stage else { return };
-        let Poll::Ready(answer) = asking.question.as_mut().poll(cx) else { return };
-        let Stage::Asking(asking) = std::mem::replace(&mut self.stage, Stage::Refused) else {
+    fn poll_auth(&mut self, out: &mut SendBuffer, cx: &mut Context<'_>) {
+        let ConnectionState::Authenticating(pending) = &mut self.state else { return };
+        let Poll::Ready(result) = pending.future.as_mut().poll(cx) else { return };
+        let ConnectionState::Authenticating(pending) =
+            std::mem::replace(&mut self.state, ConnectionState::Rejected)
+        else {
             return;
         };
-        match answer {
-            Ok(principal) => self.open((principal, Entry::Key), &asking.wishes, out),
+        match result {
+            Ok(principal) => {
+                self.on_authenticated((principal, AuthMethod::ApiKey), &pending.options, out)
+            }
             Err(error) => {
                 let code = match error {
                     RelayError::Unauthenticated => CloseCode::Unauthenticated,
                     _ => CloseCode::TryAgainLater,
                 };
-                self.refuse(&error.into(), code, out);
+                self.reject(&error.into(), code, out);
             }
         }
     }
@@ -153,111 +184,123 @@ impl DeviceProtocol {
 
 impl DeviceProtocol {
     /// A frame as JSON, whatever the client writes.
-    fn frame(&mut self, text: &str, out: &mut Outbox, cx: &mut Context<'_>) -> Flow {
-        let Ok(object) = Object::parse(text.as_bytes()) else {
-            out.close(CloseCode::Invalid);
+    fn on_frame(&mut self, text: &str, out: &mut SendBuffer, cx: &mut Context<'_>) -> Flow {
+        let Ok(object) = JsonObject::parse(text.as_bytes()) else {
+            out.close(CloseCode::InvalidPayload);
             return Flow::Pause;
         };
-        match &mut self.stage {
-            Stage::Silent { .. } => {
+        match &mut self.state {
+            ConnectionState::AwaitingAuth { .. } => {
                 self.authenticate(&object, out);
                 Flow::Pause
             }
-            Stage::Open(open) => open.frame(text, &object, out, cx),
-            Stage::Asking(_) | Stage::Refused => Flow::Pause,
+            ConnectionState::Authenticated(connection) => {
+                connection.on_frame(text, &object, out, cx)
+            }
+            ConnectionState::Authenticating(_) | ConnectionState::Rejected => Flow::Pause,
         }
     }
 }
 
 impl Protocol for DeviceProtocol {
-    fn text(&mut self, text: &str, out: &mut Outbox, cx: &mut Context<'_>) -> Flow {
-        if self.is_packed {
+    fn on_text(&mut self, text: &str, out: &mut SendBuffer, cx: &mut Context<'_>) -> Flow {
+        if self.is_msgpack {
             out.close(CloseCode::Unsupported);
             return Flow::Pause;
         }
-        self.frame(text, out, cx)
+        self.on_frame(text, out, cx)
     }
 
-    fn binary(&mut self, bytes: &[u8], out: &mut Outbox, cx: &mut Context<'_>) -> Flow {
-        let text = self.is_packed.then(|| unpack(bytes));
+    fn on_binary(&mut self, bytes: &[u8], out: &mut SendBuffer, cx: &mut Context<'_>) -> Flow {
+        let text = self.is_msgpack.then(|| msgpack_to_json(bytes));
         match text {
-            Some(Some(text)) => return self.frame(&text, out, cx),
-            Some(None) => out.close(CloseCode::Invalid),
+            Some(Some(text)) => return self.on_frame(&text, out, cx),
+            Some(None) => out.close(CloseCode::InvalidPayload),
             None => out.close(CloseCode::Unsupported),
         }
         Flow::Pause
     }
 
-    fn takes_input(&self) -> bool {
-        match &self.stage {
-            Stage::Silent { .. } => true,
-            Stage::Open(open) => open.takes_input(),
-            Stage::Asking(_) | Stage::Refused => false,
+    fn is_ready_for_input(&self) -> bool {
+        match &self.state {
+            ConnectionState::AwaitingAuth { .. } => true,
+            ConnectionState::Authenticated(connection) => connection.is_ready_for_input(),
+            ConnectionState::Authenticating(_) | ConnectionState::Rejected => false,
         }
     }
 
-    fn pong(&mut self, nonce: u64) {
-        if let Stage::Open(open) = &mut self.stage {
-            open.pong(nonce);
+    fn on_pong(&mut self, nonce: u64) {
+        if let ConnectionState::Authenticated(connection) = &mut self.state {
+            connection.on_pong(nonce);
         }
     }
 
-    fn poll(&mut self, out: &mut Outbox, cx: &mut Context<'_>) {
-        self.poll_asking(out, cx);
-        if let Stage::Open(open) = &mut self.stage {
-            open.poll(&self.address, out, cx);
+    fn poll(&mut self, out: &mut SendBuffer, cx: &mut Context<'_>) {
+        self.poll_auth(out, cx);
+        if let ConnectionState::Authenticated(connection) = &mut self.state {
+            connection.poll(&self.urls, out, cx);
         }
     }
 
-    fn may_read(&self) -> Result<usize, Instant> {
-        if let Stage::Open(open) = &self.stage { open.may(Way::In) } else { Ok(usize::MAX) }
-    }
-
-    fn has_read(&mut self, bytes: usize) {
-        if let Stage::Open(open) = &mut self.stage {
-            open.went(Way::In, bytes);
+    fn read_allowance(&self) -> Result<usize, Instant> {
+        if let ConnectionState::Authenticated(connection) = &self.state {
+            connection.available_bandwidth(TrafficDirection::Inbound)
+        } else {
+            Ok(usize::MAX)
         }
     }
 
-    fn may_write(&self) -> Result<usize, Instant> {
-        if let Stage::Open(open) = &self.stage { open.may(Way::Out) } else { Ok(usize::MAX) }
-    }
-
-    fn has_written(&mut self, bytes: usize) {
-        if let Stage::Open(open) = &mut self.stage {
-            open.went(Way::Out, bytes);
+    fn on_bytes_read(&mut self, bytes: usize) {
+        if let ConnectionState::Authenticated(connection) = &mut self.state {
+            connection.consume_bandwidth(TrafficDirection::Inbound, bytes);
         }
     }
 
-    fn flushed(&mut self) {
-        if let Stage::Open(open) = &mut self.stage {
-            open.flushed();
+    fn write_allowance(&self) -> Result<usize, Instant> {
+        if let ConnectionState::Authenticated(connection) = &self.state {
+            connection.available_bandwidth(TrafficDirection::Outbound)
+        } else {
+            Ok(usize::MAX)
+        }
+    }
+
+    fn on_bytes_written(&mut self, bytes: usize) {
+        if let ConnectionState::Authenticated(connection) = &mut self.state {
+            connection.consume_bandwidth(TrafficDirection::Outbound, bytes);
+        }
+    }
+
+    fn on_flushed(&mut self) {
+        if let ConnectionState::Authenticated(connection) = &mut self.state {
+            connection.on_flushed();
         }
     }
 
     fn deadline(&self) -> Option<Instant> {
-        match &self.stage {
-            Stage::Silent { until } => Some(*until),
-            Stage::Open(open) => open.deadline(),
+        match &self.state {
+            ConnectionState::AwaitingAuth { deadline } => Some(*deadline),
+            ConnectionState::Authenticated(connection) => connection.deadline(),
             _ => None,
         }
     }
 
-    fn expired(&mut self, out: &mut Outbox) {
-        match &mut self.stage {
-            Stage::Silent { .. } => {
-                self.refuse(&codes::AUTH_TIMEOUT.into(), CloseCode::Unauthenticated, out);
+    fn on_deadline(&mut self, out: &mut SendBuffer) {
+        match &mut self.state {
+            ConnectionState::AwaitingAuth { .. } => {
+                self.reject(&codes::AUTH_TIMEOUT.into(), CloseCode::Unauthenticated, out);
             }
-            Stage::Open(open) => open.expired(out),
-            Stage::Asking(_) | Stage::Refused => {}
+            ConnectionState::Authenticated(connection) => connection.on_deadline(out),
+            ConnectionState::Authenticating(_) | ConnectionState::Rejected => {}
         }
     }
 
-    fn leave(&mut self, out: &mut Outbox) {
-        match &mut self.stage {
-            Stage::Open(open) => open.leave(),
-            Stage::Silent { .. } | Stage::Asking(_) => out.close(CloseCode::Restart),
-            Stage::Refused => {}
+    fn on_drain(&mut self, out: &mut SendBuffer) {
+        match &mut self.state {
+            ConnectionState::Authenticated(connection) => connection.start_drain(),
+            ConnectionState::AwaitingAuth { .. } | ConnectionState::Authenticating(_) => {
+                out.close(CloseCode::Restart)
+            }
+            ConnectionState::Rejected => {}
         }
     }
 }

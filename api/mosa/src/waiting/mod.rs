@@ -4,4 +4,4 @@
 mod routes;
 mod rules;
 
-pub(crate) use rules::{Waiting, list};
+pub(crate) use rules::{TakeoverListHandler, list_entity};

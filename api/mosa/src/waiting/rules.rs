@@ -3,141 +3,169 @@
 use std::time::Duration;
 
 use heliograph_contracts::{
-    entities::{Domain, EntityId, EntityKind, Failure, Message, Row, Rows, Stop},
+    entities::{
+        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction,
+        TxnError,
+    },
     model::DeviceId,
 };
 use serde::{Deserialize, Serialize};
 
-use crate::lists::{listed, most_expendable};
+use crate::lists::{eviction_candidate, scan_list};
 
 /// All that wait; one entity.
-const WAITING: EntityKind = EntityKind(5);
+const TAKEOVER_LIST_KIND: EntityKind = EntityKind(5);
 /// How long one waits: by then somebody has asked the operator, or nobody will.
-const TIME: Duration = Duration::from_secs(24 * 60 * 60);
+const REQUEST_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 /// How many wait at most; then the oldest goes of those that want the id that most want.
-pub(super) const WAITING_MAX: usize = 1_000;
+pub(super) const MAX_REQUESTS: usize = 1_000;
 /// Behind all codes.
 const CODES_END: &str = ":";
 
 /// One that waits, under its code.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Phone {
+pub(super) struct TakeoverRequest {
     pub(super) device: DeviceId,
     /// The public key that it came with.
     #[serde(with = "serde_bytes")]
-    pub(super) key: [u8; 32],
+    pub(super) public_key: [u8; 32],
     /// Since when, in milliseconds since the Unix epoch.
-    pub(super) since_ms: u64,
+    pub(super) requested_ms: u64,
 }
-impl Row for Phone {}
+impl Row for TakeoverRequest {}
 
 /// The time of the phone with this code is over.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Over(String);
-impl Row for Over {}
+struct RequestExpired(String);
+impl Row for RequestExpired {}
 
 /// Where all are.
-pub(crate) fn list() -> EntityId {
-    EntityId::new(WAITING, "all").expect("a word is a key")
+pub(crate) fn list_entity() -> EntityId {
+    EntityId::new(TAKEOVER_LIST_KIND, "all").expect("a word is a key")
 }
 
 /// Has a phone wait, from now on.
-pub(super) fn wait(
-    rows: &mut Rows<'_>,
+pub(super) fn add_request(
+    txn: &mut Transaction<'_>,
     code: &str,
     device: &DeviceId,
-    key: &[u8; 32],
-) -> Result<(), Stop> {
-    let mut others = all(rows)?;
+    public_key: &[u8; 32],
+) -> Result<(), TxnError> {
+    let mut others = list_requests(txn)?;
     others.retain(|(other, _)| other != code);
-    if others.len() >= WAITING_MAX
-        && let Some(goes) = most_expendable(&others, |phone| (&phone.device, phone.since_ms))
+    if others.len() >= MAX_REQUESTS
+        && let Some(evicted) =
+            eviction_candidate(&others, |request| (&request.device, request.requested_ms))
     {
-        forget(rows, goes);
+        remove_request(txn, evicted);
     }
-    let since_ms = rows.now()?;
-    rows.put(code, &Phone { device: device.clone(), key: *key, since_ms });
-    rows.later(code, TIME, &Over(code.to_owned()));
+    let requested_ms = txn.now()?;
+    txn.put(
+        code,
+        &TakeoverRequest { device: device.clone(), public_key: *public_key, requested_ms },
+    );
+    txn.set_timer(code, REQUEST_TTL, &RequestExpired(code.to_owned()));
     Ok(())
 }
 
 /// All that wait, by code.
-pub(super) fn all(rows: &mut Rows<'_>) -> Result<Vec<(String, Phone)>, Stop> {
-    listed(rows, ["", CODES_END], usize::MAX)
+pub(super) fn list_requests(
+    txn: &mut Transaction<'_>,
+) -> Result<Vec<(String, TakeoverRequest)>, TxnError> {
+    scan_list(txn, ["", CODES_END], usize::MAX)
 }
 
 /// Nobody waits for this device's id any more: one got it.
-pub(super) fn settle(rows: &mut Rows<'_>, device: &DeviceId) -> Result<(), Stop> {
-    for (code, _) in all(rows)?.into_iter().filter(|(_, phone)| phone.device == *device) {
-        forget(rows, &code);
+pub(super) fn remove_for_device(
+    txn: &mut Transaction<'_>,
+    device: &DeviceId,
+) -> Result<(), TxnError> {
+    for (code, _) in
+        list_requests(txn)?.into_iter().filter(|(_, request)| request.device == *device)
+    {
+        remove_request(txn, &code);
     }
     Ok(())
 }
 
-fn forget(rows: &mut Rows<'_>, code: &str) {
-    rows.delete(code);
-    rows.never(code);
+fn remove_request(txn: &mut Transaction<'_>, code: &str) {
+    txn.delete(code);
+    txn.cancel_timer(code);
 }
 
 /// See the module.
-pub(crate) struct Waiting;
+pub(crate) struct TakeoverListHandler;
 
-impl Domain for Waiting {
+impl EntityHandler for TakeoverListHandler {
     fn kind(&self) -> EntityKind {
-        WAITING
+        TAKEOVER_LIST_KIND
     }
 
-    fn receive(&self, rows: &mut Rows<'_>, message: &Message) -> Result<(), Failure> {
-        let Over(code) = message.read()?;
-        rows.delete(code);
+    fn on_message(
+        &self,
+        txn: &mut Transaction<'_>,
+        message: &EntityMessage,
+    ) -> Result<(), HandlerError> {
+        let RequestExpired(code) = message.decode()?;
+        txn.delete(code);
         Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::{OnMap, encode};
+    use heliograph_contracts::entities::{TestEntity, encode};
 
     use super::*;
 
     #[test]
-    fn whoever_waits_longest_makes_room() {
-        let mut waiting = OnMap::new(list());
+    fn full_list_evicts_oldest_request_of_most_requested_id() {
+        let mut entity = TestEntity::new(list_entity());
         let alice = DeviceId::new("alice").unwrap();
-        let come = |waiting: &mut OnMap, number: usize| {
-            waiting.change(|rows| wait(rows, &format!("{number:08}"), &alice, &[1; 32])).unwrap();
-            waiting.change(all).unwrap().0
+        let add = |entity: &mut TestEntity, number: usize| {
+            entity
+                .transact(|txn| add_request(txn, &format!("{number:08}"), &alice, &[1; 32]))
+                .unwrap();
+            entity.transact(list_requests).unwrap().0
         };
-        for number in 0..WAITING_MAX {
-            let phone = Phone { device: alice.clone(), key: [1; 32], since_ms: number as u64 };
-            let put = |rows: &mut Rows<'_>| -> Result<(), Stop> {
-                rows.put(format!("{number:08}"), &phone);
+        for number in 0..MAX_REQUESTS {
+            let request = TakeoverRequest {
+                device: alice.clone(),
+                public_key: [1; 32],
+                requested_ms: number as u64,
+            };
+            let put = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+                txn.put(format!("{number:08}"), &request);
                 Ok(())
             };
-            waiting.change(put).unwrap();
+            entity.transact(put).unwrap();
         }
-        waiting.now_ms = WAITING_MAX as u64;
+        entity.now_ms = MAX_REQUESTS as u64;
         assert_eq!(
-            come(&mut waiting, 0).len(),
-            WAITING_MAX,
+            add(&mut entity, 0).len(),
+            MAX_REQUESTS,
             "it waited already, and does so from now on"
         );
-        let after = come(&mut waiting, WAITING_MAX);
+        let after = add(&mut entity, MAX_REQUESTS);
         let codes = after.iter().take(2).map(|(code, _)| code.as_str());
         assert_eq!(
             (after.len(), codes.collect::<Vec<_>>()),
-            (WAITING_MAX, vec!["00000000", "00000002"])
+            (MAX_REQUESTS, vec!["00000000", "00000002"])
         );
         // Another device's goes last, however old it is.
-        let bob = Phone { device: DeviceId::new("bob").unwrap(), key: [2; 32], since_ms: 0 };
-        let put = |rows: &mut Rows<'_>| -> Result<(), Stop> {
-            rows.put("00000002", &bob);
+        let bob = TakeoverRequest {
+            device: DeviceId::new("bob").unwrap(),
+            public_key: [2; 32],
+            requested_ms: 0,
+        };
+        let put = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+            txn.put("00000002", &bob);
             Ok(())
         };
-        waiting.change(put).unwrap();
-        assert_eq!(come(&mut waiting, WAITING_MAX + 1)[1], ("00000002".to_owned(), bob));
-        let over = Message::new(list(), encode(&Over("00000002".into())));
-        waiting.change(|rows| Waiting.receive(rows, &over)).unwrap();
-        assert_eq!(waiting.change(all).unwrap().0.len(), WAITING_MAX - 1);
+        entity.transact(put).unwrap();
+        assert_eq!(add(&mut entity, MAX_REQUESTS + 1)[1], ("00000002".to_owned(), bob));
+        let expiry = EntityMessage::new(list_entity(), encode(&RequestExpired("00000002".into())));
+        entity.transact(|txn| TakeoverListHandler.on_message(txn, &expiry)).unwrap();
+        assert_eq!(entity.transact(list_requests).unwrap().0.len(), MAX_REQUESTS - 1);
     }
 }

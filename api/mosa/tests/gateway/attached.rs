@@ -6,179 +6,185 @@ use tokio::time::Instant;
 
 use super::{
     socket::message,
-    support::{Rig, ws::Ws},
+    support::{TestServer, ws::WsClient},
 };
 
 /// An uplink of `gateway` that carries these devices.
-async fn uplink(rig: &Rig, devices: &[&str]) -> Ws {
-    let mut ws = Ws::open(rig.address, &rig.relay.device("gateway")).await;
+async fn open_uplink(server: &TestServer, devices: &[&str]) -> WsClient {
+    let mut ws = WsClient::open(server.address, &server.relay.device("gateway")).await;
     for device in devices {
-        attach(&mut ws, rig, device).await;
+        attach(&mut ws, server, device).await;
     }
     ws
 }
 
-async fn attach(ws: &mut Ws, rig: &Rig, device: &str) {
-    ws.send(&json!({"type": "attach", "token": rig.relay.device(device).expose()})).await;
-    assert_eq!(ws.json().await, json!({"type": "attached", "device_id": device}));
+async fn attach(ws: &mut WsClient, server: &TestServer, device: &str) {
+    ws.send(&json!({"type": "attach", "token": server.relay.device(device).expose()})).await;
+    assert_eq!(ws.next_json().await, json!({"type": "attached", "device_id": device}));
 }
 
-fn from(sender: &str, mut frame: Value) -> Value {
+fn with_sender(sender: &str, mut frame: Value) -> Value {
     frame["sender_id"] = json!(sender);
     frame
 }
 
 #[tokio::test]
-async fn a_village_talks_over_one_connection() {
-    let rig = Rig::start();
-    let mut village = uplink(&rig, &["anna", "ben"]).await;
-    let mut carla = Ws::open(rig.address, &rig.relay.device("carla")).await;
+async fn attached_devices_send_and_receive_over_one_connection() {
+    let server = TestServer::start();
+    let mut uplink = open_uplink(&server, &["anna", "ben"]).await;
+    let mut carla = WsClient::open(server.address, &server.relay.device("carla")).await;
     carla.send(&message("anna", "m1")).await;
-    let got = village.json().await;
-    assert_eq!((&got["recipient_id"], &got["sender_id"]), (&json!("anna"), &json!("carla")));
-    assert_eq!(rig.relay.pending("anna"), 1, "the device behind may not have it yet");
-    village.send(&from("anna", json!({"type": "ack", "message_ids": ["m1"]}))).await;
-    rig.relay.until(|relay| relay.pending("anna") == 0).await;
+    let frame = uplink.next_json().await;
+    assert_eq!((&frame["recipient_id"], &frame["sender_id"]), (&json!("anna"), &json!("carla")));
+    assert_eq!(server.relay.pending("anna"), 1, "the device behind may not have it yet");
+    uplink.send(&with_sender("anna", json!({"type": "ack", "message_ids": ["m1"]}))).await;
+    server.relay.wait_until(|relay| relay.pending("anna") == 0).await;
 
-    village.send(&from("ben", message("carla", "m2"))).await;
-    let accepted = village.json().await;
+    uplink.send(&with_sender("ben", message("carla", "m2"))).await;
+    let accepted = uplink.next_json().await;
     assert_eq!((&accepted["type"], &accepted["device_id"]), (&json!("accepted"), &json!("ben")));
-    assert_eq!(carla.json().await["type"], "accepted");
-    assert_eq!(carla.json().await["sender_id"], "ben");
+    assert_eq!(carla.next_json().await["type"], "accepted");
+    assert_eq!(carla.next_json().await["sender_id"], "ben");
     // For the gateway itself nobody needs to be named.
-    village.send(&message("carla", "m3")).await;
-    assert!(village.json().await.get("device_id").is_none());
-    assert_eq!(carla.json().await["sender_id"], "gateway");
+    uplink.send(&message("carla", "m3")).await;
+    assert!(uplink.next_json().await.get("device_id").is_none());
+    assert_eq!(carla.next_json().await["sender_id"], "gateway");
     // Calls, too.
-    village.send(&from("ben", json!({"type": "video_signal", "recipient_id": "carla"}))).await;
-    assert_eq!(carla.json().await["sender_id"], "ben");
+    uplink
+        .send(&with_sender("ben", json!({"type": "video_signal", "recipient_id": "carla"})))
+        .await;
+    assert_eq!(carla.next_json().await["sender_id"], "ben");
     carla.send(&json!({"type": "video_signal", "recipient_id": "ben"})).await;
-    assert_eq!(village.json().await["recipient_id"], "ben");
+    assert_eq!(uplink.next_json().await["recipient_id"], "ben");
 }
 
 #[tokio::test]
-async fn nobody_speaks_for_devices_that_are_not_attached() {
-    let rig = Rig::start();
-    let mut village = uplink(&rig, &["anna"]).await;
+async fn frame_from_unattached_device_is_rejected() {
+    let server = TestServer::start();
+    let mut uplink = open_uplink(&server, &["anna"]).await;
     for kind in ["message", "video_signal", "ack"] {
-        let mut frame = from("carla", message("anna", "m1"));
+        let mut frame = with_sender("carla", message("anna", "m1"));
         frame["type"] = json!(kind);
-        village.send(&frame).await;
-        let error = village.json().await;
+        uplink.send(&frame).await;
+        let error = uplink.next_json().await;
         assert_eq!(
             (&error["code"], &error["device_id"]),
             (&json!("not_attached"), &json!("carla"))
         );
     }
-    village.send(&json!({"type": "detach", "device_id": "anna"})).await;
-    assert_eq!(village.json().await, json!({"type": "detached", "device_id": "anna"}));
-    village.send(&from("anna", message("anna", "m2"))).await;
-    assert_eq!(village.json().await["code"], "not_attached");
-    assert_eq!(rig.relay.pending("anna"), 0);
+    uplink.send(&json!({"type": "detach", "device_id": "anna"})).await;
+    assert_eq!(uplink.next_json().await, json!({"type": "detached", "device_id": "anna"}));
+    uplink.send(&with_sender("anna", message("anna", "m2"))).await;
+    assert_eq!(uplink.next_json().await["code"], "not_attached");
+    assert_eq!(server.relay.pending("anna"), 0);
 }
 
 #[tokio::test]
-async fn a_key_that_is_no_good_attaches_nobody() {
-    let rig = Rig::start();
-    let mut village = uplink(&rig, &[]).await;
-    let (own, anna) = (rig.relay.device("gateway"), rig.relay.device("anna"));
+async fn attach_with_invalid_key_is_rejected() {
+    let server = TestServer::start();
+    let mut uplink = open_uplink(&server, &[]).await;
+    let (gateway_key, anna) = (server.relay.device("gateway"), server.relay.device("anna"));
     for (frame, code) in [
         (json!({"token": "hg1_none", "device_id": "anna"}), "token_invalid"),
         (json!({"device_id": "anna"}), "validation_failed"),
         (json!({"token": anna.expose(), "device_id": "ben"}), "forbidden"),
-        (json!({"token": own.expose()}), "already_authenticated"),
+        (json!({"token": gateway_key.expose()}), "already_authenticated"),
     ] {
         let mut frame = frame;
         frame["type"] = json!("attach");
-        village.send(&frame).await;
-        let error = village.json().await;
+        uplink.send(&frame).await;
+        let error = uplink.next_json().await;
         assert_eq!((&error["type"], &error["code"]), (&json!("error"), &json!(code)));
         // Where the client names none the key does.
-        let of_key = if code == "already_authenticated" { "gateway".into() } else { Value::Null };
-        assert_eq!(error["device_id"], *frame.get("device_id").unwrap_or(&of_key));
+        let key_owner =
+            if code == "already_authenticated" { "gateway".into() } else { Value::Null };
+        assert_eq!(error["device_id"], *frame.get("device_id").unwrap_or(&key_owner));
     }
     // Whoever fails to attach a device must not speak in its own name instead.
-    village.send(&from("anna", message("gateway", "m1"))).await;
-    assert_eq!(village.json().await["code"], "not_attached");
+    uplink.send(&with_sender("anna", message("gateway", "m1"))).await;
+    assert_eq!(uplink.next_json().await["code"], "not_attached");
 }
 
 #[tokio::test]
-async fn a_revoked_key_costs_the_others_nothing() {
-    let rig = Rig::start();
-    let mut village = uplink(&rig, &["anna", "ben"]).await;
-    let anna = rig.relay.device("anna");
-    let principal = rig.relay.authenticate(&anna, Instant::now()).await.unwrap();
-    rig.relay.revoke(&principal, RevokeScope::EveryKey, Instant::now()).await.unwrap();
-    let told = village.json().await;
-    assert_eq!((&told["type"], &told["device_id"]), (&json!("detached"), &json!("anna")));
-    assert_eq!(told["code"], "token_invalid");
-    village.send(&message("ben", "m1")).await;
-    let mut kinds = [village.json().await, village.json().await].map(|got| got["type"].clone());
+async fn revoked_key_detaches_only_its_device() {
+    let server = TestServer::start();
+    let mut uplink = open_uplink(&server, &["anna", "ben"]).await;
+    let anna = server.relay.device("anna");
+    let principal = server.relay.authenticate(&anna, Instant::now()).await.unwrap();
+    server.relay.revoke_keys(&principal, RevokeScope::AllKeys, Instant::now()).await.unwrap();
+    let notice = uplink.next_json().await;
+    assert_eq!((&notice["type"], &notice["device_id"]), (&json!("detached"), &json!("anna")));
+    assert_eq!(notice["code"], "token_invalid");
+    uplink.send(&message("ben", "m1")).await;
+    let mut kinds =
+        [uplink.next_json().await, uplink.next_json().await].map(|frame| frame["type"].clone());
     kinds.sort_by_key(Value::to_string);
     assert_eq!(kinds, ["accepted", "message"]);
 }
 
 /// More waits for all than the line has room for: the rest comes once it does.
 #[tokio::test]
-async fn a_full_line_holds_devices_up_and_drops_none() {
-    let rig = Rig::start();
-    let mut village = uplink(&rig, &["anna"]).await;
+async fn full_send_queue_applies_backpressure_without_loss() {
+    let server = TestServer::start();
+    let mut uplink = open_uplink(&server, &["anna"]).await;
     let large = |id: usize| {
         let mut frame = message("anna", &format!("m{id}"));
         frame["content"] = json!("A".repeat(64 * 1024));
         frame
     };
-    let mut carla = Ws::open(rig.address, &rig.relay.device("carla")).await;
+    let mut carla = WsClient::open(server.address, &server.relay.device("carla")).await;
     let mut sent = 0;
     // The village reads nothing until there is no room.
-    while rig.relay.sessions("anna")[0].refused.lock().is_empty() {
+    while server.relay.sessions("anna")[0].deferred.lock().is_empty() {
         carla.send(&large(sent)).await;
-        assert_eq!(carla.json().await["type"], "accepted");
+        assert_eq!(carla.next_json().await["type"], "accepted");
         sent += 1;
     }
     for id in 0..sent {
-        assert_eq!(village.json().await["message_id"], format!("m{id}"));
+        assert_eq!(uplink.next_json().await["message_id"], format!("m{id}"));
     }
 }
 
 /// What comes for one keeps the others waiting no longer than one message takes.
 #[tokio::test]
-async fn devices_take_turns() {
-    let rig = Rig::start();
-    let mut village = uplink(&rig, &["anna", "ben"]).await;
+async fn attached_devices_are_served_round_robin() {
+    let server = TestServer::start();
+    let mut uplink = open_uplink(&server, &["anna", "ben"]).await;
     let urgent = |id: usize| {
         let mut frame = message("anna", &format!("m{id}"));
         frame["priority"] = json!("urgent");
         frame["content"] = json!("A".repeat(64 * 1024));
         frame
     };
-    let mut carla = Ws::open(rig.address, &rig.relay.device("carla")).await;
+    let mut carla = WsClient::open(server.address, &server.relay.device("carla")).await;
     for id in 0..150 {
         carla.send(&urgent(id)).await;
-        carla.json().await;
+        carla.next_json().await;
     }
     carla.send(&message("ben", "to ben")).await;
-    carla.json().await;
-    let mut before = 0;
-    while village.json().await["recipient_id"] != "ben" {
-        before += 1;
+    carla.next_json().await;
+    let mut preceding = 0;
+    while uplink.next_json().await["recipient_id"] != "ben" {
+        preceding += 1;
     }
-    assert!(before < 145, "{before} came first");
+    assert!(preceding < 145, "{preceding} came first");
 }
 
 #[tokio::test]
-async fn a_connection_carries_a_thousand() {
-    let rig = Rig::start();
+async fn connection_accepts_at_most_1000_attached_devices() {
+    let server = TestServer::start();
     let names: Vec<String> = (0..1_000).map(|number| format!("phone-{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    let mut village = uplink(&rig, &names).await;
-    village.send(&json!({"type": "attach", "token": rig.relay.device("one more").expose()})).await;
-    assert_eq!(village.json().await["code"], "attached_max");
+    let mut uplink = open_uplink(&server, &names).await;
+    uplink
+        .send(&json!({"type": "attach", "token": server.relay.device("one more").expose()}))
+        .await;
+    assert_eq!(uplink.next_json().await["code"], "attached_max");
     // One that is attached already is no further one.
-    attach(&mut village, &rig, "phone-7").await;
-    let mut carla = Ws::open(rig.address, &rig.relay.device("carla")).await;
+    attach(&mut uplink, &server, "phone-7").await;
+    let mut carla = WsClient::open(server.address, &server.relay.device("carla")).await;
     for name in names.iter().step_by(100) {
         carla.send(&message(name, name)).await;
-        assert_eq!(village.json().await["recipient_id"], *name);
+        assert_eq!(uplink.next_json().await["recipient_id"], *name);
     }
 }

@@ -3,284 +3,308 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use heliograph_client::{
-    AckItem, Acknowledgement, ApiKey, Client, ClientConfig, ClientError, DeviceKey, Entry, Event,
-    Fetch, Letter, LiveKind, RevokeScope, send_until_accepted,
+    AckItem, AckMode, ApiKey, AuthMethod, Client, ClientConfig, ClientError, ClientEvent,
+    DeviceKey, EphemeralKind, OutgoingMessage, ReceiveOptions, RevokeScope, send_until_accepted,
 };
-use heliograph_contracts::Admission;
+use heliograph_contracts::RegistrationPolicy;
 use heliograph_contracts::{
     CloseReason, Push, RelayError,
     model::{DeviceId, Priority},
 };
-use heliograph_server::{Pem, Security, TlsConfig};
+use heliograph_server::{PemSource, Security, TlsConfig};
 use serde_json::{Map, json};
 use tokio::{net::TcpListener, time::Instant};
 
-use super::support::{PATIENCE, Rig, config, within};
+use super::support::{TEST_TIMEOUT, TestServer, test_config, with_timeout};
 
 fn device(name: &str) -> DeviceId {
     DeviceId::new(name).unwrap()
 }
 
-fn client(rig: &Rig) -> Client {
-    Client::new(&format!("http://{}", rig.address), &ClientConfig::default()).unwrap()
+fn client(server: &TestServer) -> Client {
+    Client::new(&format!("http://{}", server.address), &ClientConfig::default()).unwrap()
 }
 
-fn code(error: ClientError) -> String {
+fn error_code(error: ClientError) -> String {
     match error {
-        ClientError::Refused(refusal) => refusal.code,
+        ClientError::Rejected(rejection) => rejection.code,
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test]
 async fn device_registers_sends_and_receives() {
-    let rig = Rig::start();
-    rig.admit(Admission::Signed);
-    let client = client(&rig);
+    let server = TestServer::start();
+    server.set_registration_policy(RegistrationPolicy::Signed);
+    let client = client(&server);
     let status = client.status().await.unwrap();
     assert_eq!((status.status.as_str(), status.version.as_str()), ("online", "1.0"));
     assert_eq!(status.capabilities.registration, "signed");
 
     let alice = device("alice of/the?cliff & 100%");
-    let own = DeviceKey::generate();
-    let keyed = client.with_key(client.register(&alice, &own).await.unwrap());
-    let taken = client.register(&alice, &DeviceKey::generate()).await.unwrap_err();
-    assert_eq!(code(taken), "device_taken");
+    let device_key = DeviceKey::generate();
+    let authenticated = client.with_key(client.register(&alice, &device_key).await.unwrap());
+    let error = client.register(&alice, &DeviceKey::generate()).await.unwrap_err();
+    assert_eq!(error_code(error), "device_taken");
 
-    let mut letter = Letter::new(alice.clone(), vec![0, 1, 2, 255]);
-    letter.priority = Priority::Urgent;
-    letter.ttl = Some(Duration::from_secs(60));
-    assert!(!keyed.send(&letter).await.unwrap().duplicate);
-    assert!(keyed.send(&letter).await.unwrap().duplicate);
-    let received = keyed.receive(&alice, Fetch::default()).await.unwrap();
+    let mut outgoing = OutgoingMessage::new(alice.clone(), vec![0, 1, 2, 255]);
+    outgoing.priority = Priority::Urgent;
+    outgoing.ttl = Some(Duration::from_secs(60));
+    assert!(!authenticated.send(&outgoing).await.unwrap().duplicate);
+    assert!(authenticated.send(&outgoing).await.unwrap().duplicate);
+    let received = authenticated.receive(&alice, ReceiveOptions::default()).await.unwrap();
     assert_eq!(received.len(), 1);
-    assert_eq!(received[0].message_id, letter.message_id);
-    assert_eq!(received[0].content, letter.content);
+    assert_eq!(received[0].message_id, outgoing.message_id);
+    assert_eq!(received[0].content, outgoing.content);
     assert_eq!((received[0].priority, received[0].seq), (Priority::Urgent, 1));
     assert_eq!(received[0].sender, alice);
-    let after = Fetch { after: Some((Priority::Urgent, 1)), ..Fetch::default() };
-    assert!(keyed.receive(&alice, after).await.unwrap().is_empty());
-    assert_eq!(keyed.acknowledge(&[received[0].ack()]).await.unwrap(), 1);
-    assert_eq!(keyed.acknowledge(&[AckItem::Id(letter.message_id.clone())]).await.unwrap(), 0);
+    let after = ReceiveOptions { after: Some((Priority::Urgent, 1)), ..ReceiveOptions::default() };
+    assert!(authenticated.receive(&alice, after).await.unwrap().is_empty());
+    assert_eq!(authenticated.acknowledge(&[received[0].ack()]).await.unwrap(), 1);
+    assert_eq!(
+        authenticated.acknowledge(&[AckItem::Id(outgoing.message_id.clone())]).await.unwrap(),
+        0
+    );
 
-    keyed.revoke(RevokeScope::ThisKey).await.unwrap();
-    assert_eq!(code(keyed.send(&letter).await.unwrap_err()), "token_invalid");
-    assert!(matches!(client.send(&letter).await, Err(ClientError::NoKey)));
+    authenticated.revoke(RevokeScope::ThisKey).await.unwrap();
+    assert_eq!(error_code(authenticated.send(&outgoing).await.unwrap_err()), "token_invalid");
+    assert!(matches!(client.send(&outgoing).await, Err(ClientError::MissingApiKey)));
 }
 
 #[tokio::test]
-async fn long_poll_takes_longer_than_the_timeout() {
-    let rig = Rig::start();
+async fn long_poll_can_outlast_client_timeout() {
+    let server = TestServer::start();
     let config = ClientConfig { timeout: Duration::from_millis(300), ..ClientConfig::default() };
-    let client = Client::new(&format!("http://{}", rig.address), &config).unwrap();
-    let client = client.with_key(rig.relay.device("bob"));
-    let wait = Fetch { wait: Duration::from_secs(1), ..Fetch::default() };
+    let client = Client::new(&format!("http://{}", server.address), &config).unwrap();
+    let client = client.with_key(server.relay.device("bob"));
+    let wait = ReceiveOptions { wait: Duration::from_secs(1), ..ReceiveOptions::default() };
     assert!(client.receive(&device("bob"), wait).await.unwrap().is_empty());
 }
 
 #[tokio::test]
-async fn refusals_carry_what_the_gateway_said() {
-    let rig = Rig::start();
-    let alice = client(&rig).with_key(rig.relay.device("alice"));
-    rig.relay.fail_next([RelayError::MailboxFull]);
-    let letter = Letter::new(device("bob"), "x");
-    let error = alice.send(&letter).await.unwrap_err();
+async fn rejection_exposes_code_fields_and_retry_after() {
+    let server = TestServer::start();
+    let alice = client(&server).with_key(server.relay.device("alice"));
+    server.relay.fail_next([RelayError::MailboxFull]);
+    let outgoing = OutgoingMessage::new(device("bob"), "x");
+    let error = alice.send(&outgoing).await.unwrap_err();
     assert!(error.is_retryable());
     assert!(error.retry_after().unwrap() > Duration::ZERO);
-    assert_eq!(code(error), "mailbox_full");
-    let empty = Letter::new(device("bob"), "");
-    let ClientError::Refused(refusal) = alice.send(&empty).await.unwrap_err() else { panic!() };
-    assert_eq!((refusal.status, refusal.fields[0].0.as_str()), (400, "content"));
-    assert!(!refusal.is_retryable());
+    assert_eq!(error_code(error), "mailbox_full");
+    let empty = OutgoingMessage::new(device("bob"), "");
+    let ClientError::Rejected(rejection) = alice.send(&empty).await.unwrap_err() else { panic!() };
+    assert_eq!((rejection.status, rejection.fields[0].0.as_str()), (400, "content"));
+    assert!(!rejection.is_retryable());
 }
 
 #[tokio::test]
-async fn unreachable_and_silent_gateways_are_told_apart() {
-    let free = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = free.local_addr().unwrap();
+async fn connect_failure_and_timeout_are_distinct_errors() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
     let config = ClientConfig { timeout: Duration::from_millis(200), ..ClientConfig::default() };
     let silent = Client::new(&format!("http://{address}"), &config).unwrap();
-    assert!(matches!(silent.status().await, Err(ClientError::Deadline)));
-    drop(free);
+    assert!(matches!(silent.status().await, Err(ClientError::Timeout)));
+    drop(listener);
     assert!(matches!(silent.status().await, Err(ClientError::Connect(_))));
 }
 
 #[tokio::test]
-async fn sending_until_accepted_moves_on_and_repeats() {
-    let rig = Rig::start();
-    let key = rig.relay.device("alice");
-    let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    let dead = Client::new(&format!("http://{free}"), &ClientConfig::default()).unwrap();
-    let clients = [dead.with_key(key.clone()), client(&rig).with_key(key)];
-    let letter = Letter::new(device("bob"), "x");
-    let deadline = || Instant::now() + PATIENCE;
-    send_until_accepted(&clients, &letter, deadline()).await.unwrap();
+async fn send_until_accepted_fails_over_and_retries() {
+    let server = TestServer::start();
+    let key = server.relay.device("alice");
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let dead = Client::new(&format!("http://{listener}"), &ClientConfig::default()).unwrap();
+    let clients = [dead.with_key(key.clone()), client(&server).with_key(key)];
+    let outgoing = OutgoingMessage::new(device("bob"), "x");
+    let deadline = || Instant::now() + TEST_TIMEOUT;
+    send_until_accepted(&clients, &outgoing, deadline()).await.unwrap();
     // A lost answer: the second attempt finds the message accepted.
-    rig.relay.fail_next([RelayError::Unavailable]);
-    let again = send_until_accepted(&clients[1..], &letter, deadline()).await.unwrap();
-    assert!(again.duplicate);
-    assert_eq!(rig.relay.pending("bob"), 1);
-    rig.relay.fail_next([RelayError::MessageConflict]);
-    let refused = send_until_accepted(&clients, &letter, deadline()).await.unwrap_err();
-    assert_eq!(code(refused), "message_conflict");
-    let soon = Instant::now() + Duration::from_millis(200);
-    let error = send_until_accepted(&clients[..1], &letter, soon).await.unwrap_err();
+    server.relay.fail_next([RelayError::Unavailable]);
+    let retry = send_until_accepted(&clients[1..], &outgoing, deadline()).await.unwrap();
+    assert!(retry.duplicate);
+    assert_eq!(server.relay.pending("bob"), 1);
+    server.relay.fail_next([RelayError::MessageConflict]);
+    let rejected = send_until_accepted(&clients, &outgoing, deadline()).await.unwrap_err();
+    assert_eq!(error_code(rejected), "message_conflict");
+    let short_deadline = Instant::now() + Duration::from_millis(200);
+    let error = send_until_accepted(&clients[..1], &outgoing, short_deadline).await.unwrap_err();
     assert!(matches!(error, ClientError::Connect(_)));
 }
 
 #[tokio::test]
-async fn sockets_talk() {
-    let rig = Rig::start();
-    let alice = client(&rig).with_key(rig.relay.device("alice"));
-    let bob = client(&rig).with_key(rig.relay.device("bob"));
-    let (alice, mut to_alice) = within(alice.connect(Acknowledgement::Pong)).await.unwrap();
-    let (bob, mut to_bob) = within(bob.connect(Acknowledgement::Explicit)).await.unwrap();
+async fn websocket_clients_exchange_messages_and_ephemeral_frames() {
+    let server = TestServer::start();
+    let alice = client(&server).with_key(server.relay.device("alice"));
+    let bob = client(&server).with_key(server.relay.device("bob"));
+    let (alice, mut alice_events) = with_timeout(alice.connect(AckMode::Pong)).await.unwrap();
+    let (bob, mut bob_events) = with_timeout(bob.connect(AckMode::Explicit)).await.unwrap();
 
-    let letters: Vec<_> = (0..50).map(|n| Letter::new(device("bob"), vec![n; 2_000])).collect();
-    let sends = letters.iter().map(|letter| alice.send(letter));
-    for receipt in within(futures_util::future::join_all(sends)).await {
+    let messages: Vec<_> =
+        (0..50).map(|n| OutgoingMessage::new(device("bob"), vec![n; 2_000])).collect();
+    let sends = messages.iter().map(|outgoing| alice.send(outgoing));
+    for receipt in with_timeout(futures_util::future::join_all(sends)).await {
         assert!(!receipt.unwrap().duplicate);
     }
-    for letter in &letters {
-        let Some(Event::Message(got)) = within(to_bob.next()).await else { panic!() };
-        assert_eq!((&got.message_id, &got.content), (&letter.message_id, &letter.content));
-        bob.acknowledge(&[got.ack()]).await.unwrap();
+    for outgoing in &messages {
+        let Some(ClientEvent::Message(message)) = with_timeout(bob_events.next()).await else {
+            panic!()
+        };
+        assert_eq!(
+            (&message.message_id, &message.content),
+            (&outgoing.message_id, &outgoing.content)
+        );
+        bob.acknowledge(&[message.ack()]).await.unwrap();
     }
-    rig.relay.until(|relay| relay.pending("bob") == 0).await;
+    server.relay.wait_until(|relay| relay.pending("bob") == 0).await;
 
-    bob.send(&Letter::new(device("alice"), "x")).await.unwrap();
-    assert!(matches!(within(to_alice.next()).await, Some(Event::Message(_))));
+    bob.send(&OutgoingMessage::new(device("alice"), "x")).await.unwrap();
+    assert!(matches!(with_timeout(alice_events.next()).await, Some(ClientEvent::Message(_))));
     // Its stack answers the Ping; nothing else is needed.
-    rig.relay.until(|relay| relay.pending("alice") == 0).await;
+    server.relay.wait_until(|relay| relay.pending("alice") == 0).await;
 
     let fields = Map::from_iter([("chunk".to_owned(), json!("AAAA"))]);
-    alice.live(LiveKind::Audio, &device("bob"), fields).await.unwrap();
-    let Some(Event::Live(frame)) = within(to_bob.next()).await else { panic!() };
+    alice.send_ephemeral(EphemeralKind::Audio, &device("bob"), fields).await.unwrap();
+    let Some(ClientEvent::Ephemeral(frame)) = with_timeout(bob_events.next()).await else {
+        panic!()
+    };
     let expected = json!({"type": "audio_stream", "recipient_id": "bob", "sender_id": "alice",
         "chunk": "AAAA"});
     assert_eq!(frame, expected);
-    rig.approve("nobody", "alice").await;
-    alice.live(LiveKind::Video, &device("nobody"), Map::new()).await.unwrap();
-    assert_eq!(within(to_alice.next()).await, Some(Event::Unavailable(device("nobody"))));
+    server.approve("nobody", "alice").await;
+    alice.send_ephemeral(EphemeralKind::Video, &device("nobody"), Map::new()).await.unwrap();
+    assert_eq!(
+        with_timeout(alice_events.next()).await,
+        Some(ClientEvent::Unavailable(device("nobody")))
+    );
 
     for (reason, expected) in
         [(RelayError::Overloaded, "overloaded"), (RelayError::NoSpace, "no_space")]
     {
-        rig.relay.fail_next([reason]);
-        let error = alice.send(&Letter::new(device("bob"), "x")).await.unwrap_err();
+        server.relay.fail_next([reason]);
+        let error = alice.send(&OutgoingMessage::new(device("bob"), "x")).await.unwrap_err();
         assert!(error.is_retryable());
-        assert_eq!(code(error), expected);
+        assert_eq!(error_code(error), expected);
     }
-    rig.relay.push("bob", &Push::Close(CloseReason::TryAgainLater));
-    assert_eq!(within(to_bob.next()).await, Some(Event::Closed(Some(1013))));
-    assert_eq!(within(to_bob.next()).await, None);
+    server.relay.push("bob", &Push::Close(CloseReason::TryAgainLater));
+    assert_eq!(with_timeout(bob_events.next()).await, Some(ClientEvent::Closed(Some(1013))));
+    assert_eq!(with_timeout(bob_events.next()).await, None);
 }
 
 #[tokio::test]
-async fn a_socket_goes_on_at_the_next_node_as_if_nothing_had_happened() {
-    let rig = Rig::start();
-    let next = rig.beside();
-    rig.relay.set_next_home(&format!("ws://{}/ws", next.address));
-    let alice = client(&rig).with_key(rig.relay.device("alice"));
-    let bob = client(&rig).with_key(rig.relay.device("bob"));
-    let (bob, mut to_bob) = within(bob.connect(Acknowledgement::Explicit)).await.unwrap();
-    let letters: Vec<_> = (0..3).map(|n| Letter::new(device("bob"), vec![n])).collect();
-    let mut got = Vec::new();
-    for letter in &letters[..2] {
-        alice.send(letter).await.unwrap();
-        let Some(Event::Message(message)) = within(to_bob.next()).await else { panic!() };
-        got.push(message.ack());
+async fn websocket_resumes_on_next_node_without_loss_or_duplicates() {
+    let server = TestServer::start();
+    let next = server.start_peer();
+    server.relay.set_resume_url(&format!("ws://{}/ws", next.address));
+    let alice = client(&server).with_key(server.relay.device("alice"));
+    let bob = client(&server).with_key(server.relay.device("bob"));
+    let (bob, mut bob_events) = with_timeout(bob.connect(AckMode::Explicit)).await.unwrap();
+    let messages: Vec<_> = (0..3).map(|n| OutgoingMessage::new(device("bob"), vec![n])).collect();
+    let mut acks = Vec::new();
+    for outgoing in &messages[..2] {
+        alice.send(outgoing).await.unwrap();
+        let Some(ClientEvent::Message(message)) = with_timeout(bob_events.next()).await else {
+            panic!()
+        };
+        acks.push(message.ack());
     }
     // One letter's answer is not there when the node goes, and one message not acknowledged.
-    let held = rig.relay.hold.clone().write_owned().await;
-    let late = Letter::new(device("alice"), "late");
+    let guard = server.relay.send_gate.clone().write_owned().await;
+    let late = OutgoingMessage::new(device("alice"), "late");
     let sending = bob.send(&late);
-    let going = async {
-        rig.relay.until(|relay| relay.sends_begun.load(Ordering::SeqCst) == 3).await;
-        rig.server().send_off(Duration::ZERO).await;
-        drop(held);
+    let drain = async {
+        server.relay.wait_until(|relay| relay.sends_started.load(Ordering::SeqCst) == 3).await;
+        server.inner().close_connections(Duration::ZERO).await;
+        drop(guard);
     };
-    let (receipt, ()) = within(async { tokio::join!(sending, going) }).await;
+    let (receipt, ()) = with_timeout(async { tokio::join!(sending, drain) }).await;
     receipt.unwrap();
-    assert_eq!(within(to_bob.next()).await, Some(Event::Resumed(Entry::Ticket)));
-    alice.send(&letters[2]).await.unwrap();
-    let Some(Event::Message(message)) = within(to_bob.next()).await else { panic!("repeated") };
-    assert_eq!(message.message_id, letters[2].message_id);
-    got.push(message.ack());
-    bob.acknowledge(&got).await.unwrap();
-    rig.relay.until(|relay| relay.pending("bob") == 0).await;
-    assert_eq!(rig.relay.pending("alice"), 1, "the letter was accepted once");
+    assert_eq!(
+        with_timeout(bob_events.next()).await,
+        Some(ClientEvent::Resumed(AuthMethod::Ticket))
+    );
+    alice.send(&messages[2]).await.unwrap();
+    let Some(ClientEvent::Message(message)) = with_timeout(bob_events.next()).await else {
+        panic!("repeated")
+    };
+    assert_eq!(message.message_id, messages[2].message_id);
+    acks.push(message.ack());
+    bob.acknowledge(&acks).await.unwrap();
+    server.relay.wait_until(|relay| relay.pending("bob") == 0).await;
+    assert_eq!(server.relay.pending("alice"), 1, "the letter was accepted once");
     // Where the next node is gone as well it goes back to where it began, by its key.
-    rig.server().stay();
-    let gone = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    rig.relay.set_next_home(&format!("ws://{gone}/ws"));
-    next.server().send_off(Duration::ZERO).await;
-    assert_eq!(within(to_bob.next()).await, Some(Event::Resumed(Entry::Key)));
+    server.inner().cancel_drain();
+    let dead_address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    server.relay.set_resume_url(&format!("ws://{dead_address}/ws"));
+    next.inner().close_connections(Duration::ZERO).await;
+    assert_eq!(
+        with_timeout(bob_events.next()).await,
+        Some(ClientEvent::Resumed(AuthMethod::ApiKey))
+    );
     drop(alice);
 }
 
 #[tokio::test]
-async fn socket_needs_a_valid_key() {
-    let rig = Rig::start();
-    let stranger = client(&rig).with_key(ApiKey::from_text("nobody"));
-    let refused = within(stranger.connect(Acknowledgement::Pong)).await.unwrap_err();
-    assert_eq!(code(refused), "token_invalid");
-    let nobody = within(client(&rig).connect(Acknowledgement::Pong)).await;
-    assert!(matches!(nobody, Err(ClientError::NoKey)));
+async fn websocket_requires_valid_api_key() {
+    let server = TestServer::start();
+    let invalid_client = client(&server).with_key(ApiKey::from_text("nobody"));
+    let rejected = with_timeout(invalid_client.connect(AckMode::Pong)).await.unwrap_err();
+    assert_eq!(error_code(rejected), "token_invalid");
+    let keyless = with_timeout(client(&server).connect(AckMode::Pong)).await;
+    assert!(matches!(keyless, Err(ClientError::MissingApiKey)));
 }
 
 #[tokio::test]
-async fn letters_on_their_way_learn_of_the_end() {
-    let rig = Rig::start();
-    let key = rig.relay.device("alice");
+async fn in_flight_send_fails_when_connection_closes() {
+    let server = TestServer::start();
+    let key = server.relay.device("alice");
     let (alice, _events) =
-        within(client(&rig).with_key(key).connect(Acknowledgement::Pong)).await.unwrap();
-    let _held = rig.relay.hold.clone().write_owned().await;
-    let letter = Letter::new(device("bob"), "x");
-    let sent = alice.send(&letter);
-    let cut = async {
-        rig.relay.until(|relay| relay.sends_begun.load(Ordering::SeqCst) == 1).await;
-        rig.relay.push("alice", &Push::Close(CloseReason::TryAgainLater));
+        with_timeout(client(&server).with_key(key).connect(AckMode::Pong)).await.unwrap();
+    let _guard = server.relay.send_gate.clone().write_owned().await;
+    let outgoing = OutgoingMessage::new(device("bob"), "x");
+    let sent = alice.send(&outgoing);
+    let disconnect = async {
+        server.relay.wait_until(|relay| relay.sends_started.load(Ordering::SeqCst) == 1).await;
+        server.relay.push("alice", &Push::Close(CloseReason::TryAgainLater));
     };
-    let (sent, ()) = within(async { tokio::join!(sent, cut) }).await;
-    assert!(matches!(sent, Err(ClientError::Lost)));
+    let (sent, ()) = with_timeout(async { tokio::join!(sent, disconnect) }).await;
+    assert!(matches!(sent, Err(ClientError::ConnectionLost)));
 }
 
 #[tokio::test]
-async fn dropping_the_sender_says_goodbye() {
-    let rig = Rig::start();
-    let bob = client(&rig).with_key(rig.relay.device("bob"));
-    let (sender, mut events) = within(bob.connect(Acknowledgement::Pong)).await.unwrap();
-    rig.relay.until(|relay| relay.sessions("bob").len() == 1).await;
+async fn dropping_sender_closes_connection_normally() {
+    let server = TestServer::start();
+    let bob = client(&server).with_key(server.relay.device("bob"));
+    let (sender, mut events) = with_timeout(bob.connect(AckMode::Pong)).await.unwrap();
+    server.relay.wait_until(|relay| relay.sessions("bob").len() == 1).await;
     drop(sender);
-    assert_eq!(within(events.next()).await, Some(Event::Closed(Some(1000))));
-    rig.relay.until(|relay| relay.sessions("bob").is_empty()).await;
+    assert_eq!(with_timeout(events.next()).await, Some(ClientEvent::Closed(Some(1000))));
+    server.relay.wait_until(|relay| relay.sessions("bob").is_empty()).await;
 }
 
 #[tokio::test]
-async fn all_of_it_works_over_tls() {
-    let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
-    let mut config = config();
+async fn rest_and_websocket_work_over_tls() {
+    let certified = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
+    let mut config = test_config();
     config.port.security = Security::Tls(TlsConfig {
-        certificate: Pem::Bytes(made.cert.pem().into_bytes()),
-        key: Pem::Bytes(made.signing_key.serialize_pem().into_bytes()),
+        certificate: PemSource::Bytes(certified.cert.pem().into_bytes()),
+        key: PemSource::Bytes(certified.signing_key.serialize_pem().into_bytes()),
     });
-    let rig = Rig::with(config);
-    let url = format!("https://localhost:{}", rig.address.port());
+    let server = TestServer::start_with(config);
+    let url = format!("https://localhost:{}", server.address.port());
     let trusting =
-        ClientConfig { roots_pem: made.cert.pem().into_bytes(), ..ClientConfig::default() };
+        ClientConfig { roots_pem: certified.cert.pem().into_bytes(), ..ClientConfig::default() };
     let client = Client::new(&url, &trusting).unwrap();
     let status = client.status().await.unwrap();
     assert!(status.capabilities.websocket_url.starts_with("wss://"));
-    let bob = client.with_key(rig.relay.device("bob"));
-    let (sender, mut events) = within(bob.connect(Acknowledgement::Pong)).await.unwrap();
+    let bob = client.with_key(server.relay.device("bob"));
+    let (sender, mut events) = with_timeout(bob.connect(AckMode::Pong)).await.unwrap();
     // Larger than a TLS record, both ways.
-    let letter = Letter::new(device("bob"), vec![7; 60 * 1024]);
-    sender.send(&letter).await.unwrap();
-    let Some(Event::Message(got)) = within(events.next()).await else { panic!() };
-    assert_eq!(got.content, letter.content);
-    rig.relay.until(|relay| relay.pending("bob") == 0).await;
+    let outgoing = OutgoingMessage::new(device("bob"), vec![7; 60 * 1024]);
+    sender.send(&outgoing).await.unwrap();
+    let Some(ClientEvent::Message(message)) = with_timeout(events.next()).await else { panic!() };
+    assert_eq!(message.content, outgoing.content);
+    server.relay.wait_until(|relay| relay.pending("bob") == 0).await;
     let distrusting = Client::new(&url, &ClientConfig::default()).unwrap();
     assert!(matches!(distrusting.status().await, Err(ClientError::Connect(_))));
-    rig.stop().await;
+    server.stop().await;
 }

@@ -3,17 +3,17 @@
 use serde_json::json;
 
 use super::support::{
-    Rig,
+    TestServer,
     http::{get, post},
-    ws::Ws,
+    ws::WsClient,
 };
 
 #[tokio::test]
 async fn base64_with_stray_characters_is_rejected_on_every_route() {
-    let rig = Rig::start();
-    let alice = rig.relay.device("alice");
-    rig.relay.device("bob");
-    let mut socket = Ws::open(rig.address, &alice).await;
+    let server = TestServer::start();
+    let alice = server.relay.device("alice");
+    server.relay.device("bob");
+    let mut socket = WsClient::open(server.address, &alice).await;
     for text in ["hello bob", "aGVs\tbG8=", "aGVsbG8= "] {
         let routes = [
             ("messages/send", "content"),
@@ -25,25 +25,29 @@ async fn base64_with_stray_characters_is_rejected_on_every_route() {
                 "recipient_id": "bob", "message_id": "m", "chunk_index": 0, "total_chunks": 1,
                 field: text,
             });
-            let request = post(&format!("/api/v1/{route}"), &body).key(&alice);
-            let response = request.send(rig.address).await;
-            assert_eq!((response.status, response.fields()), (400, vec![field.into()]), "{text}");
+            let request = post(&format!("/api/v1/{route}"), &body).bearer(&alice);
+            let response = request.send(server.address).await;
+            assert_eq!(
+                (response.status, response.error_fields()),
+                (400, vec![field.into()]),
+                "{text}"
+            );
         }
         socket.send(&json!({"type": "message", "recipient_id": "bob", "content": text})).await;
-        assert_eq!(socket.json().await["errors"][0]["field"], "content", "{text}");
+        assert_eq!(socket.next_json().await["errors"][0]["field"], "content", "{text}");
     }
-    assert_eq!(rig.relay.pending("bob"), 0);
+    assert_eq!(server.relay.pending("bob"), 0);
 }
 
 #[tokio::test]
 async fn line_breaks_are_ignored_and_do_not_count_as_content() {
-    let rig = Rig::start();
-    let bob = rig.relay.device("bob");
+    let server = TestServer::start();
+    let bob = server.relay.device("bob");
     for (content, status) in [("\r\n", 400), ("aGVs\r\nbG8=\n", 202)] {
         let body = json!({"recipient_id": "bob", "message_id": "m", "content": content});
-        let response = post("/api/v1/messages/send", &body).key(&bob).send(rig.address).await;
+        let response = post("/api/v1/messages/send", &body).bearer(&bob).send(server.address).await;
         assert_eq!(response.status, status, "{content:?}");
     }
-    let received = get("/api/v1/messages/receive/bob").key(&bob).send(rig.address).await;
+    let received = get("/api/v1/messages/receive/bob").bearer(&bob).send(server.address).await;
     assert_eq!(received.json()[0]["content"], "aGVsbG8=");
 }

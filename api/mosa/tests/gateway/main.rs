@@ -32,7 +32,7 @@ mod support;
 
 /// Every code a client can meet is explained.
 #[test]
-fn reference_names_every_code() {
+fn reference_documents_every_error_code() {
     let reference = include_str!("../../../../docs/reference/mosa-http.md");
     for code in heliograph_server::codes::ALL.iter().chain(heliograph_mosa::codes::ALL) {
         assert!(reference.contains(&format!("`{}`", code.as_str())), "{}", code.as_str());

@@ -3,19 +3,19 @@
 use serde_json::{Value, json};
 
 use super::support::{
-    Rig,
+    TestServer,
     http::{Response, get, post, request},
 };
 
 /// What in `value` is not as `schema` says, in words; of JSON Schema what the document uses.
-fn wrong(document: &Value, schema: &Value, value: &Value, place: &str) -> Vec<String> {
+fn schema_violations(spec: &Value, schema: &Value, value: &Value, location: &str) -> Vec<String> {
     if let Some(name) = schema["$ref"].as_str() {
-        return wrong(document, document.pointer(&name[1..]).unwrap(), value, place);
+        return schema_violations(spec, spec.pointer(&name[1..]).unwrap(), value, location);
     }
-    if let Some(kinds) = schema["oneOf"].as_array() {
-        let found = kinds.iter().map(|kind| wrong(document, kind, value, place));
+    if let Some(variants) = schema["oneOf"].as_array() {
+        let violations = variants.iter().map(|kind| schema_violations(spec, kind, value, location));
         // What is nearest is what was meant.
-        return found.min_by_key(Vec::len).unwrap();
+        return violations.min_by_key(Vec::len).unwrap();
     }
     let fits = match schema["type"].as_str().unwrap() {
         "object" => value.is_object(),
@@ -25,145 +25,155 @@ fn wrong(document: &Value, schema: &Value, value: &Value, place: &str) -> Vec<St
         "boolean" => value.is_boolean(),
         other => panic!("{other}"),
     };
-    let mut found = Vec::new();
-    let is_other = schema.get("const").is_some_and(|only| only != value);
-    if !fits || is_other || schema["enum"].as_array().is_some_and(|all| !all.contains(value)) {
-        found.push(format!("{place} is {value}"));
+    let mut violations = Vec::new();
+    let violates_const = schema.get("const").is_some_and(|expected| expected != value);
+    if !fits
+        || violates_const
+        || schema["enum"].as_array().is_some_and(|allowed| !allowed.contains(value))
+    {
+        violations.push(format!("{location} is {value}"));
     }
     for name in schema["required"].as_array().into_iter().flatten() {
         if value.get(name.as_str().unwrap()).is_none() {
-            found.push(format!("{place} lacks {name}"));
+            violations.push(format!("{location} lacks {name}"));
         }
     }
     for (name, value) in value.as_object().into_iter().flatten() {
-        let place = format!("{place}/{name}");
+        let location = format!("{location}/{name}");
         match (&schema["properties"][name], &schema["additionalProperties"]) {
             (Value::Null, Value::Bool(true)) => {}
-            (Value::Null, Value::Null) => found.push(format!("{place} is not described")),
+            (Value::Null, Value::Null) => violations.push(format!("{location} is not described")),
             (Value::Null, schema) | (schema, _) => {
-                found.extend(wrong(document, schema, value, &place));
+                violations.extend(schema_violations(spec, schema, value, &location));
             }
         }
     }
     for item in value.as_array().into_iter().flatten() {
-        found.extend(wrong(document, &schema["items"], item, place));
+        violations.extend(schema_violations(spec, &schema["items"], item, location));
     }
-    found
+    violations
 }
 
 #[tokio::test]
-async fn answers_are_as_the_document_says() {
-    let rig = Rig::start();
-    let document = get("/openapi.json").send(rig.address).await.json();
-    assert_eq!(document["openapi"], "3.1.0");
+async fn responses_match_openapi_schemas() {
+    let server = TestServer::start();
+    let spec = get("/openapi.json").send(server.address).await.json();
+    assert_eq!(spec["openapi"], "3.1.0");
     let check = |method: &str, path: &str, response: &Response| {
-        let answers = &document["paths"][path][method]["responses"];
-        assert!(answers.is_object(), "{method} {path} is not described");
-        let (described, kind) = match answers.get(response.status.to_string()) {
+        let responses = &spec["paths"][path][method]["responses"];
+        assert!(responses.is_object(), "{method} {path} is not described");
+        let (described, kind) = match responses.get(response.status.to_string()) {
             Some(described) => (described, "application/json"),
-            None => (&document["components"]["responses"]["Problem"], "application/problem+json"),
+            None => (&spec["components"]["responses"]["Problem"], "application/problem+json"),
         };
         let schema = &described["content"][kind]["schema"];
-        let found = wrong(&document, schema, &response.json(), path);
-        assert_eq!(found, Vec::<String>::new(), "{method} {path} {}", response.status);
+        let violations = schema_violations(&spec, schema, &response.json(), path);
+        assert_eq!(violations, Vec::<String>::new(), "{method} {path} {}", response.status);
     };
     let (status, register) = ("/api/v1/gateway/status", "/api/v1/auth/register");
-    check("get", status, &get(status).send(rig.address).await);
+    check("get", status, &get(status).send(server.address).await);
     let challenge = "/api/v1/auth/challenge";
-    let asked = get(&format!("{challenge}?device_id=carol")).send(rig.address).await;
-    check("get", challenge, &asked);
+    let challenge_response =
+        get(&format!("{challenge}?device_id=carol")).send(server.address).await;
+    check("get", challenge, &challenge_response);
     let device = json!({ "device_id": "carol", "public_key": "ab".repeat(32) });
-    check("post", register, &post(register, &device).send(rig.address).await);
-    check("post", register, &post(register, &json!({ "device_id": 7 })).send(rig.address).await);
+    check("post", register, &post(register, &device).send(server.address).await);
+    check("post", register, &post(register, &json!({ "device_id": 7 })).send(server.address).await);
 
-    let bob = rig.relay.device("bob");
+    let bob = server.relay.device("bob");
     let send = "/api/v1/messages/send";
     let message = json!({ "recipient_id": "bob", "content": "aGk=", "message_id": "m" });
     for _ in 0..2 {
-        check("post", send, &post(send, &message).key(&bob).send(rig.address).await);
+        check("post", send, &post(send, &message).bearer(&bob).send(server.address).await);
     }
-    let received = get("/api/v1/messages/receive/bob").key(&bob).send(rig.address).await;
+    let received = get("/api/v1/messages/receive/bob").bearer(&bob).send(server.address).await;
     assert_eq!(received.json().as_array().unwrap().len(), 1);
     check("get", "/api/v1/messages/receive/{userId}", &received);
     let acknowledge = "/api/v1/messages/acknowledge";
     let ids = json!({ "message_ids": ["m"] });
-    check("post", acknowledge, &post(acknowledge, &ids).key(&bob).send(rig.address).await);
+    check("post", acknowledge, &post(acknowledge, &ids).bearer(&bob).send(server.address).await);
     let (send, chunk) = ("/api/v1/files/send", "/api/v1/files/chunk");
     let file = json!({ "recipient_id": "bob", "file_data": "aGk=", "message_id": "f" });
-    check("post", send, &post(send, &file).key(&bob).send(rig.address).await);
+    check("post", send, &post(send, &file).bearer(&bob).send(server.address).await);
     for index in [1, 0] {
         let part = json!({
             "recipient_id": "bob", "message_id": "c", "chunk_data": "aGk=",
             "chunk_index": index, "total_chunks": 2, "is_last": index == 1,
         });
-        check("post", chunk, &post(chunk, &part).key(&bob).send(rig.address).await);
+        check("post", chunk, &post(chunk, &part).bearer(&bob).send(server.address).await);
     }
-    let received = get("/api/v1/messages/receive/bob").key(&bob).send(rig.address).await;
+    let received = get("/api/v1/messages/receive/bob").bearer(&bob).send(server.address).await;
     assert_eq!(received.json().as_array().unwrap().len(), 2);
     check("get", "/api/v1/messages/receive/{userId}", &received);
-    let (of_one, of_all) = ("/api/v1/contacts/{device_id}", "/api/v1/contacts/policy");
+    let (contact_path, policy_path) = ("/api/v1/contacts/{device_id}", "/api/v1/contacts/policy");
     for (described, path, body) in [
-        (of_all, of_all, json!({ "accept": "known" })),
-        (of_one, "/api/v1/contacts/ben", json!({ "state": "approved" })),
+        (policy_path, policy_path, json!({ "accept": "known" })),
+        (contact_path, "/api/v1/contacts/ben", json!({ "state": "approved" })),
     ] {
         let put = request("PUT", path).header("content-type", "application/json");
-        check("put", described, &put.body(body.to_string()).key(&bob).send(rig.address).await);
-        let forget = request("DELETE", path).key(&bob);
-        check("delete", described, &forget.send(rig.address).await);
+        check(
+            "put",
+            described,
+            &put.body(body.to_string()).bearer(&bob).send(server.address).await,
+        );
+        let delete = request("DELETE", path).bearer(&bob);
+        check("delete", described, &delete.send(server.address).await);
     }
-    let status = get("/api/v1/messages/m/status?recipient_id=bob").key(&bob);
-    check("get", "/api/v1/messages/{message_id}/status", &status.send(rig.address).await);
-    let back = request("DELETE", "/api/v1/messages/m?recipient_id=bob").key(&bob);
-    check("delete", "/api/v1/messages/{message_id}", &back.send(rig.address).await);
+    let status = get("/api/v1/messages/m/status?recipient_id=bob").bearer(&bob);
+    check("get", "/api/v1/messages/{message_id}/status", &status.send(server.address).await);
+    let cancel = request("DELETE", "/api/v1/messages/m?recipient_id=bob").bearer(&bob);
+    check("delete", "/api/v1/messages/{message_id}", &cancel.send(server.address).await);
     let revoke = "/api/v1/auth/revoke";
     check(
         "post",
         revoke,
-        &post(revoke, &json!({ "scope": "key" })).key(&bob).send(rig.address).await,
+        &post(revoke, &json!({ "scope": "key" })).bearer(&bob).send(server.address).await,
     );
 }
 
 #[tokio::test]
-async fn the_document_has_all_calls_of_the_reference() {
-    let rig = Rig::start();
-    let document = get("/openapi.json").send(rig.address).await.json();
+async fn openapi_and_reference_list_same_endpoints() {
+    let server = TestServer::start();
+    let spec = get("/openapi.json").send(server.address).await.json();
     let reference = include_str!("../../../../docs/reference/mosa-http.md");
-    let rows = reference.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
-    let calls =
-        rows.filter_map(|call| call.split_once(' ')).filter(|(_, path)| path.starts_with("/api"));
-    let referred: Vec<(String, &str)> =
-        calls.map(|(method, path)| (method.to_lowercase(), path)).collect();
+    let table_rows =
+        reference.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
+    let endpoints = table_rows
+        .filter_map(|endpoint| endpoint.split_once(' '))
+        .filter(|(_, path)| path.starts_with("/api"));
+    let documented: Vec<(String, &str)> =
+        endpoints.map(|(method, path)| (method.to_lowercase(), path)).collect();
     let mut described = 0;
-    for (path, methods) in document["paths"].as_object().unwrap() {
+    for (path, methods) in spec["paths"].as_object().unwrap() {
         for method in methods.as_object().unwrap().keys() {
             described += 1;
-            assert!(referred.contains(&(method.clone(), path)), "{method} {path}");
+            assert!(documented.contains(&(method.clone(), path)), "{method} {path}");
             let parameters = ["{userId}", "{file_id}", "{message_id}", "{device_id}"];
             let path = parameters.iter().fold(path.clone(), |path, name| path.replace(name, "x"));
-            let answer = request("OPTIONS", &path).send(rig.address).await;
-            let allow = answer.header("allow").unwrap_or_default().to_lowercase();
+            let response = request("OPTIONS", &path).send(server.address).await;
+            let allow = response.header("allow").unwrap_or_default().to_lowercase();
             assert!(allow.contains(method.as_str()), "{method} {path}: {allow}");
         }
     }
-    assert_eq!(described, referred.len(), "{referred:?}");
+    assert_eq!(described, documented.len(), "{documented:?}");
 }
 
 #[test]
-fn each_frame_and_close_code_says_whether_to_reconnect() {
+fn reference_documents_every_frame_and_close_code() {
     let reference = include_str!("../../../../docs/reference/mosa-http.md");
-    let says = |what: &str| {
-        let mut rows =
-            reference.lines().filter(|line| line.starts_with("| ") && line.contains(what));
-        assert!(rows.any(|row| row.split(" | ").count() == 3), "{what}");
+    let assert_documented = |needle: &str| {
+        let mut table_rows =
+            reference.lines().filter(|line| line.starts_with("| ") && line.contains(needle));
+        assert!(table_rows.any(|row| row.split(" | ").count() == 3), "{needle}");
     };
     let frames = include_str!("../../src/socket/frames.rs").split("\"type\": \"").skip(1);
     let frames = frames.map(|rest| rest.split('"').next().unwrap());
     let frames: Vec<&str> = frames.chain(["accepted", "auth_error", "error", "message"]).collect();
     assert!(frames.len() > 9, "{frames:?}");
-    frames.iter().for_each(|frame| says(&format!("{{\"type\":\"{frame}\"")));
+    frames.iter().for_each(|frame| assert_documented(&format!("{{\"type\":\"{frame}\"")));
     let codes = include_str!("../../../websocket/src/codec/close.rs").split(" => ");
     let codes = codes.filter_map(|rest| rest.split_once(',')?.0.parse().ok());
     let codes: Vec<u16> = codes.collect();
     assert!(codes.len() > 9, "{codes:?}");
-    codes.iter().for_each(|code| says(&format!("| {code} |")));
+    codes.iter().for_each(|code| assert_documented(&format!("| {code} |")));
 }

@@ -8,10 +8,10 @@ use tokio::{
 };
 
 use super::support::{
-    Rig, config,
+    TestServer,
     http::{Request, Response, get, post, request},
-    within,
-    ws::Ws,
+    test_config, with_timeout,
+    ws::WsClient,
 };
 
 /// A P-256 public key and a secret, as a browser gives them: those of RFC 8291, appendix A.
@@ -20,13 +20,13 @@ const KEY: &str =
 const SECRET: &str = "BTBZMqHH6r4Tts7J_aSIgg";
 
 /// A push service in a network that the operator allows.
-struct PushService(TcpListener);
+struct FakePushService(TcpListener);
 
-impl PushService {
-    async fn start() -> (Self, Rig) {
-        let mut config = config();
+impl FakePushService {
+    async fn start() -> (Self, TestServer) {
+        let mut config = test_config();
         config.mosa.push.networks = vec!["127.0.0.0/8".parse::<Subnet>().unwrap()];
-        (Self(TcpListener::bind("127.0.0.1:0").await.unwrap()), Rig::with(config))
+        (Self(TcpListener::bind("127.0.0.1:0").await.unwrap()), TestServer::start_with(config))
     }
 
     fn endpoint(&self) -> String {
@@ -34,58 +34,58 @@ impl PushService {
     }
 
     /// Takes the next call and answers it; answers its head and its body.
-    async fn called(&self, answer: &str) -> (String, Vec<u8>) {
-        within(async {
+    async fn serve_one(&self, status_line: &str) -> (String, Vec<u8>) {
+        with_timeout(async {
             let (mut stream, _) = self.0.accept().await.unwrap();
-            let mut got = Vec::new();
+            let mut received = Vec::new();
             let head = loop {
-                got.push(stream.read_u8().await.unwrap());
-                if got.ends_with(b"\r\n\r\n") {
-                    break String::from_utf8(got).unwrap().to_lowercase();
+                received.push(stream.read_u8().await.unwrap());
+                if received.ends_with(b"\r\n\r\n") {
+                    break String::from_utf8(received).unwrap().to_lowercase();
                 }
             };
             let (_, length) = head.split_once("content-length: ").unwrap();
             let length = length.lines().next().unwrap().parse().unwrap();
             let mut body = vec![0; length];
             stream.read_exact(&mut body).await.unwrap();
-            let answer =
-                format!("HTTP/1.1 {answer}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
-            stream.write_all(answer.as_bytes()).await.unwrap();
+            let status_line =
+                format!("HTTP/1.1 {status_line}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+            stream.write_all(status_line.as_bytes()).await.unwrap();
             (head, body)
         })
         .await
     }
 }
 
-async fn ask(rig: &Rig, device: &str, request: Request) -> Response {
-    request.key(&rig.relay.device(device)).send(rig.address).await
+async fn send_as(server: &TestServer, device: &str, request: Request) -> Response {
+    request.bearer(&server.relay.device(device)).send(server.address).await
 }
 
-async fn put(rig: &Rig, body: &Value) -> Response {
+async fn put_subscription(server: &TestServer, body: &Value) -> Response {
     let request = request("PUT", "/api/v1/push").header("content-type", "application/json");
-    ask(rig, "bob", request.body(body.to_string())).await
+    send_as(server, "bob", request.body(body.to_string())).await
 }
 
-async fn send(rig: &Rig, id: &str) {
+async fn send(server: &TestServer, id: &str) {
     let body = json!({"recipient_id": "bob", "message_id": id, "content": "aGVsbG8="});
-    assert_eq!(ask(rig, "alice", post("/api/v1/messages/send", &body)).await.status, 202);
+    assert_eq!(send_as(server, "alice", post("/api/v1/messages/send", &body)).await.status, 202);
 }
 
 #[tokio::test]
-async fn a_phone_that_sleeps_is_woken_until_it_wants_no_more() {
-    let (service, rig) = PushService::start().await;
-    let told = ask(&rig, "bob", get("/api/v1/push")).await.json();
-    let key = told["push_key"].as_str().unwrap().to_owned();
+async fn offline_device_gets_pushes_until_unsubscribed() {
+    let (service, server) = FakePushService::start().await;
+    let stored = send_as(&server, "bob", get("/api/v1/push")).await.json();
+    let key = stored["push_key"].as_str().unwrap().to_owned();
     let subscription =
         json!({"endpoint": service.endpoint(), "keys": {"p256dh": KEY, "auth": SECRET}});
-    assert_eq!(told["endpoint"], json!(null));
-    assert_eq!(put(&rig, &subscription).await.json(), json!({"success": true}));
-    let told = ask(&rig, "bob", get("/api/v1/push")).await.json();
-    assert_eq!(told["endpoint"], service.endpoint());
-    send(&rig, "m1").await;
+    assert_eq!(stored["endpoint"], json!(null));
+    assert_eq!(put_subscription(&server, &subscription).await.json(), json!({"success": true}));
+    let stored = send_as(&server, "bob", get("/api/v1/push")).await.json();
+    assert_eq!(stored["endpoint"], service.endpoint());
+    send(&server, "m1").await;
     // Busy at first: it is called again.
-    service.called("429 Too Many Requests").await;
-    let (head, body) = service.called("201 Created").await;
+    service.serve_one("429 Too Many Requests").await;
+    let (head, body) = service.serve_one("201 Created").await;
     assert!(head.starts_with("post /wake/me http/1.1\r\n"), "{head}");
     for expected in ["ttl: 86400", "urgency: high", "content-encoding: aes128gcm", "k="] {
         assert!(head.contains(expected), "{head}");
@@ -93,79 +93,86 @@ async fn a_phone_that_sleeps_is_woken_until_it_wants_no_more() {
     assert!(head.contains(&format!("k={}", key.to_lowercase())), "who subscribed with this key");
     // Salt, size of records, key, and one sealed byte with its end and its tag: nobody learns more.
     assert_eq!(body.len(), 16 + 4 + 1 + 65 + 1 + 1 + 16);
-    let mut plain = head.lines().filter(|line| !line.starts_with("authorization: "));
-    assert!(plain.all(|line| !line.contains("alice") && !line.contains("bob")), "{head}");
+    let mut header_lines = head.lines().filter(|line| !line.starts_with("authorization: "));
+    assert!(header_lines.all(|line| !line.contains("alice") && !line.contains("bob")), "{head}");
     // It wants to be called there no more.
-    send(&rig, "m2").await;
-    service.called("410 Gone").await;
-    rig.relay.until(|relay| !relay.wakes("bob")).await;
+    send(&server, "m2").await;
+    service.serve_one("410 Gone").await;
+    server.relay.wait_until(|relay| !relay.is_push_enabled("bob")).await;
     // Another one, until it says otherwise.
-    assert_eq!(put(&rig, &subscription).await.status, 200);
-    assert!(rig.relay.wakes("bob"));
-    assert_eq!(ask(&rig, "bob", request("DELETE", "/api/v1/push")).await.status, 200);
-    assert!(!rig.relay.wakes("bob"));
+    assert_eq!(put_subscription(&server, &subscription).await.status, 200);
+    assert!(server.relay.is_push_enabled("bob"));
+    assert_eq!(send_as(&server, "bob", request("DELETE", "/api/v1/push")).await.status, 200);
+    assert!(!server.relay.is_push_enabled("bob"));
 }
 
 /// A thief may have left the address.
 #[tokio::test]
-async fn nobody_is_woken_once_all_api_keys_are_revoked() {
-    let (service, rig) = PushService::start().await;
-    put(&rig, &json!({"endpoint": service.endpoint(), "p256dh": KEY, "auth": SECRET})).await;
-    for (scope, is_woken) in [("key", true), ("all", false)] {
+async fn revoking_all_keys_disables_push() {
+    let (service, server) = FakePushService::start().await;
+    put_subscription(
+        &server,
+        &json!({"endpoint": service.endpoint(), "p256dh": KEY, "auth": SECRET}),
+    )
+    .await;
+    for (scope, is_push_enabled) in [("key", true), ("all", false)] {
         let revoke = post("/api/v1/auth/revoke", &json!({"scope": scope}));
         assert_eq!(
-            (ask(&rig, "bob", revoke).await.status, rig.relay.wakes("bob")),
-            (200, is_woken)
+            (send_as(&server, "bob", revoke).await.status, server.relay.is_push_enabled("bob")),
+            (200, is_push_enabled)
         );
     }
 }
 
 #[tokio::test]
-async fn a_phone_that_is_awake_is_not_called() {
-    let (service, rig) = PushService::start().await;
+async fn connected_device_gets_no_push() {
+    let (service, server) = FakePushService::start().await;
     let subscription = json!({"endpoint": service.endpoint(), "p256dh": KEY, "auth": SECRET});
-    put(&rig, &subscription).await;
-    let mut bob = Ws::open(rig.address, &rig.relay.device("bob")).await;
-    send(&rig, "m1").await;
-    assert_eq!(bob.json().await["message_id"], "m1");
+    put_subscription(&server, &subscription).await;
+    let mut bob = WsClient::open(server.address, &server.relay.device("bob")).await;
+    send(&server, "m1").await;
+    assert_eq!(bob.next_json().await["message_id"], "m1");
     drop(bob);
-    rig.relay.until(|relay| relay.sessions("bob").is_empty()).await;
-    send(&rig, "m2").await;
-    service.called("201 Created").await;
-    let none = std::time::Duration::from_millis(100);
+    server.relay.wait_until(|relay| relay.sessions("bob").is_empty()).await;
+    send(&server, "m2").await;
+    service.serve_one("201 Created").await;
+    let quiet_period = std::time::Duration::from_millis(100);
     assert!(
-        tokio::time::timeout(none, service.0.accept()).await.is_err(),
+        tokio::time::timeout(quiet_period, service.0.accept()).await.is_err(),
         "one call for one message"
     );
 }
 
 /// Whoever registers must not have nodes call what only they reach.
 #[tokio::test]
-async fn only_push_services_of_the_internet_are_called() {
-    let rig = Rig::start();
-    let inside =
+async fn private_endpoint_or_invalid_keys_are_rejected() {
+    let server = TestServer::start();
+    let internal =
         ["http://127.0.0.1/", "https://127.0.0.1/", "https://169.254.169.254/", "http://a.b/"];
-    for endpoint in inside.into_iter().chain(["", "ftp://push.example"]) {
-        let refused =
-            put(&rig, &json!({"endpoint": endpoint, "p256dh": KEY, "auth": SECRET})).await;
+    for endpoint in internal.into_iter().chain(["", "ftp://push.example"]) {
+        let rejected = put_subscription(
+            &server,
+            &json!({"endpoint": endpoint, "p256dh": KEY, "auth": SECRET}),
+        )
+        .await;
         assert_eq!(
-            (refused.status, refused.fields()),
+            (rejected.status, rejected.error_fields()),
             (400, vec!["endpoint".to_owned()]),
             "{endpoint}"
         );
     }
     for (key, secret, field) in [("AAAA", SECRET, "p256dh"), (KEY, "AAAA", "auth")] {
         let body = json!({"endpoint": "https://push.example", "p256dh": key, "auth": secret});
-        assert_eq!(put(&rig, &body).await.fields(), [field]);
+        assert_eq!(put_subscription(&server, &body).await.error_fields(), [field]);
     }
-    assert!(!rig.relay.wakes("bob"));
+    assert!(!server.relay.is_push_enabled("bob"));
 }
 
 #[tokio::test]
-async fn operators_may_want_none() {
-    let rig = Rig::start();
-    rig.relay.set_terms(|terms| terms.push = false);
-    assert_eq!(ask(&rig, "bob", get("/api/v1/push")).await.problem(), "switched_off");
-    let status = get("/api/v1/gateway/status").send(rig.address).await.json();
+async fn disabled_push_is_rejected_and_shown_in_status() {
+    let server = TestServer::start();
+    server.relay.update_client_policy(|policy| policy.push_enabled = false);
+    assert_eq!(send_as(&server, "bob", get("/api/v1/push")).await.problem_code(), "switched_off");
+    let status = get("/api/v1/gateway/status").send(server.address).await.json();
     assert_eq!(status["capabilities"]["push_enabled"], false);
 }

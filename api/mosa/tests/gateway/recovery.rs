@@ -1,169 +1,189 @@
 //! A new phone takes an id over by a recovery code, and nobody else does.
 
 use heliograph_client::{
-    ApiKey, Client, ClientConfig, ClientError, DeviceKey, Fetch, Letter, RecoveryCode, RevokeScope,
+    ApiKey, Client, ClientConfig, ClientError, DeviceKey, OutgoingMessage, ReceiveOptions,
+    RecoveryCode, RevokeScope,
 };
-use heliograph_contracts::{Admission, Surroundings, model::DeviceId};
+use heliograph_contracts::{Env, RegistrationPolicy, model::DeviceId};
 use serde_json::json;
 
 use super::support::{
-    Rig,
+    TestServer,
     http::{post, request},
-    ws::Ws,
+    ws::WsClient,
 };
 
 const ALICE: &str = "alice";
 
-fn client(rig: &Rig) -> Client {
-    Client::new(&format!("http://{}", rig.address), &ClientConfig::default()).unwrap()
+fn client(server: &TestServer) -> Client {
+    Client::new(&format!("http://{}", server.address), &ClientConfig::default()).unwrap()
 }
 
-fn draw() -> RecoveryCode {
-    RecoveryCode::draw(&Surroundings::system())
+fn generate_code() -> RecoveryCode {
+    RecoveryCode::generate(&Env::system())
 }
 
 /// The code of the refusal.
-fn refused<T: std::fmt::Debug>(answer: Result<T, ClientError>) -> String {
-    match answer {
-        Err(ClientError::Refused(refusal)) => refusal.code,
+fn error_code<T: std::fmt::Debug>(result: Result<T, ClientError>) -> String {
+    match result {
+        Err(ClientError::Rejected(rejection)) => rejection.code,
         other => panic!("{other:?}"),
     }
 }
 
 /// Alice with her phone's key and an API key, and a code on paper.
-async fn alice(rig: &Rig) -> (DeviceId, DeviceKey, ApiKey, RecoveryCode) {
-    let (alice, key, paper) = (DeviceId::new(ALICE).unwrap(), DeviceKey::generate(), draw());
-    let api_key = client(rig).register(&alice, &key).await.unwrap();
-    let own = client(rig).with_key(api_key.clone());
-    own.set_recovery_code((&alice, &key), &paper, None).await.unwrap();
-    (alice, key, api_key, paper)
+async fn register_alice(server: &TestServer) -> (DeviceId, DeviceKey, ApiKey, RecoveryCode) {
+    let (alice, key, owner_code) =
+        (DeviceId::new(ALICE).unwrap(), DeviceKey::generate(), generate_code());
+    let api_key = client(server).register(&alice, &key).await.unwrap();
+    let owner = client(server).with_key(api_key.clone());
+    owner.set_recovery_code((&alice, &key), &owner_code, None).await.unwrap();
+    (alice, key, api_key, owner_code)
 }
 
 #[tokio::test]
-async fn a_new_phone_has_the_id_and_its_messages_and_the_old_one_is_out() {
-    let rig = Rig::start();
-    let (alice, old, old_key, paper) = alice(&rig).await;
-    let mut socket = Ws::open(rig.address, &old_key).await;
-    let own = client(&rig).with_key(old_key.clone());
-    own.send(&Letter::new(alice.clone(), "waits")).await.unwrap();
+async fn recovery_transfers_id_and_messages_and_revokes_old_keys() {
+    let server = TestServer::start();
+    let (alice, old, old_key, owner_code) = register_alice(&server).await;
+    let mut socket = WsClient::open(server.address, &old_key).await;
+    let owner = client(&server).with_key(old_key.clone());
+    owner.send(&OutgoingMessage::new(alice.clone(), "waits")).await.unwrap();
 
-    let (new, gateway) = (DeviceKey::generate(), client(&rig));
-    assert_eq!(refused(gateway.recover(&alice, &new, &draw()).await), "recovery_invalid");
+    let (new, gateway) = (DeviceKey::generate(), client(&server));
+    assert_eq!(
+        error_code(gateway.recover(&alice, &new, &generate_code()).await),
+        "recovery_invalid"
+    );
     let bob = DeviceId::new("bob").unwrap();
-    assert_eq!(refused(gateway.recover(&bob, &new, &paper).await), "recovery_invalid");
-    let typed = RecoveryCode::from_text(&paper.expose().to_uppercase()).unwrap();
-    let lost = gateway.recover(&alice, &new, &typed).await.unwrap();
-    assert_eq!(socket.closed().await, 4401);
-    let came = gateway.recover(&alice, &new, &typed).await.unwrap();
-    assert_ne!(lost, came);
-    let phone = client(&rig).with_key(came);
-    assert_eq!(phone.receive(&alice, Fetch::default()).await.unwrap().len(), 1);
-    assert_eq!(refused(own.receive(&alice, Fetch::default()).await), "token_invalid");
-    assert_eq!(refused(gateway.register(&alice, &old).await), "device_taken");
+    assert_eq!(error_code(gateway.recover(&bob, &new, &owner_code).await), "recovery_invalid");
+    let typed = RecoveryCode::from_text(&owner_code.expose().to_uppercase()).unwrap();
+    let first_key = gateway.recover(&alice, &new, &typed).await.unwrap();
+    assert_eq!(socket.wait_for_close().await, 4401);
+    let second_key = gateway.recover(&alice, &new, &typed).await.unwrap();
+    assert_ne!(first_key, second_key);
+    let phone = client(&server).with_key(second_key);
+    assert_eq!(phone.receive(&alice, ReceiveOptions::default()).await.unwrap().len(), 1);
+    assert_eq!(error_code(owner.receive(&alice, ReceiveOptions::default()).await), "token_invalid");
+    assert_eq!(error_code(gateway.register(&alice, &old).await), "device_taken");
     let another = DeviceKey::generate();
-    assert_eq!(refused(gateway.recover(&alice, &another, &paper).await), "recovery_invalid");
+    assert_eq!(
+        error_code(gateway.recover(&alice, &another, &owner_code).await),
+        "recovery_invalid"
+    );
 }
 
 #[tokio::test]
-async fn who_has_an_api_key_for_a_moment_gets_no_code() {
-    let rig = Rig::start();
-    let (alice, _, api_key, paper) = alice(&rig).await;
-    let (mallory, his) = (DeviceKey::generate(), draw());
-    let borrowed = client(&rig).with_key(api_key.clone());
-    let by_his_key = borrowed.set_recovery_code((&alice, &mallory), &his, None).await;
-    assert_eq!(refused(by_his_key), "signature_invalid");
-    let by_a_guess = borrowed.set_recovery_code((&alice, &mallory), &his, Some(&draw())).await;
-    assert_eq!(refused(by_a_guess), "recovery_invalid");
+async fn api_key_alone_cannot_set_recovery_code() {
+    let server = TestServer::start();
+    let (alice, _, api_key, owner_code) = register_alice(&server).await;
+    let (mallory, attacker_code) = (DeviceKey::generate(), generate_code());
+    let attacker = client(&server).with_key(api_key.clone());
+    let with_attacker_key =
+        attacker.set_recovery_code((&alice, &mallory), &attacker_code, None).await;
+    assert_eq!(error_code(with_attacker_key), "signature_invalid");
+    let with_guessed_code = attacker
+        .set_recovery_code((&alice, &mallory), &attacker_code, Some(&generate_code()))
+        .await;
+    assert_eq!(error_code(with_guessed_code), "recovery_invalid");
     let put = |body: serde_json::Value| {
         let put =
             request("PUT", "/api/v1/auth/recovery").header("content-type", "application/json");
-        put.key(&api_key).body(body.to_string())
+        put.bearer(&api_key).body(body.to_string())
     };
-    let bare = put(json!({ "new_code": his.expose() })).send(rig.address).await;
-    assert_eq!((bare.status, bare.fields()), (400, vec!["public_key".to_owned()]));
-    let unsigned = json!({ "new_code": his.expose(), "public_key": "ab".repeat(32) });
-    let unsigned = put(unsigned).send(rig.address).await;
-    assert_eq!(unsigned.fields(), ["signature", "challenge"]);
-    let made_up = put(json!({ "new_code": "0".repeat(32) })).send(rig.address).await;
-    assert_eq!(made_up.fields(), ["new_code"]);
-    borrowed.revoke(RevokeScope::EveryKey).await.unwrap();
-    assert_eq!(refused(client(&rig).recover(&alice, &mallory, &his).await), "recovery_invalid");
-    client(&rig).recover(&alice, &DeviceKey::generate(), &paper).await.unwrap();
+    let no_key = put(json!({ "new_code": attacker_code.expose() })).send(server.address).await;
+    assert_eq!((no_key.status, no_key.error_fields()), (400, vec!["public_key".to_owned()]));
+    let unsigned = json!({ "new_code": attacker_code.expose(), "public_key": "ab".repeat(32) });
+    let unsigned = put(unsigned).send(server.address).await;
+    assert_eq!(unsigned.error_fields(), ["signature", "challenge"]);
+    let low_entropy = put(json!({ "new_code": "0".repeat(32) })).send(server.address).await;
+    assert_eq!(low_entropy.error_fields(), ["new_code"]);
+    attacker.revoke(RevokeScope::AllKeys).await.unwrap();
+    assert_eq!(
+        error_code(client(&server).recover(&alice, &mallory, &attacker_code).await),
+        "recovery_invalid"
+    );
+    client(&server).recover(&alice, &DeviceKey::generate(), &owner_code).await.unwrap();
 }
 
 #[tokio::test]
-async fn operators_end_a_code_with_the_device() {
+async fn release_or_ban_invalidates_recovery_code() {
     for (path, body) in
         [("release", json!({})), ("ban", json!({ "device": ALICE, "banned": true }))]
     {
-        let rig = Rig::start();
-        let (alice, .., paper) = alice(&rig).await;
-        let (gateway, reset) = (client(&rig), DeviceKey::generate());
+        let server = TestServer::start();
+        let (alice, .., owner_code) = register_alice(&server).await;
+        let (gateway, reset) = (client(&server), DeviceKey::generate());
         let mut body = body;
         if path == "release" {
-            let Err(ClientError::Refused(refusal)) = gateway.register(&alice, &reset).await else {
+            let Err(ClientError::Rejected(rejection)) = gateway.register(&alice, &reset).await
+            else {
                 panic!("it is another key")
             };
-            let code =
-                refusal.detail.split([' ', ',']).find(|word| word.len() == 9 && word.contains('-'));
+            let code = rejection
+                .detail
+                .split([' ', ','])
+                .find(|word| word.len() == 9 && word.contains('-'));
             body = json!({ "code": code.unwrap(), "device": ALICE });
         }
-        let done = post(&format!("/admin/v1/devices/{path}"), &body).send(rig.operators()).await;
-        assert_eq!(done.status, 200, "{done:?}");
+        let response =
+            post(&format!("/admin/v1/devices/{path}"), &body).send(server.admin_addr()).await;
+        assert_eq!(response.status, 200, "{response:?}");
         if path == "ban" {
             let unban = json!({ "device": ALICE, "banned": false });
-            post("/admin/v1/devices/ban", &unban).send(rig.operators()).await;
+            post("/admin/v1/devices/ban", &unban).send(server.admin_addr()).await;
         }
-        let late = gateway.recover(&alice, &DeviceKey::generate(), &paper).await;
-        assert_eq!(refused(late), "recovery_invalid", "{path}");
+        let late = gateway.recover(&alice, &DeviceKey::generate(), &owner_code).await;
+        assert_eq!(error_code(late), "recovery_invalid", "{path}");
     }
 }
 
 #[tokio::test]
-async fn a_thief_voids_no_paper() {
-    let rig = Rig::start();
-    let (alice, key, api_key, paper) = alice(&rig).await;
-    let (his, phone) = (draw(), client(&rig).with_key(api_key));
-    phone.set_recovery_code((&alice, &key), &his, None).await.unwrap();
-    phone.set_recovery_code((&alice, &key), &his, None).await.unwrap();
-    let gateway = client(&rig);
-    gateway.recover(&alice, &DeviceKey::generate(), &his).await.unwrap();
-    let own = DeviceKey::generate();
-    gateway.recover(&alice, &own, &paper).await.unwrap();
-    assert_eq!(refused(gateway.recover(&alice, &key, &his).await), "recovery_invalid");
+async fn stolen_device_key_cannot_invalidate_owner_code() {
+    let server = TestServer::start();
+    let (alice, key, api_key, owner_code) = register_alice(&server).await;
+    let (attacker_code, phone) = (generate_code(), client(&server).with_key(api_key));
+    phone.set_recovery_code((&alice, &key), &attacker_code, None).await.unwrap();
+    phone.set_recovery_code((&alice, &key), &attacker_code, None).await.unwrap();
+    let gateway = client(&server);
+    gateway.recover(&alice, &DeviceKey::generate(), &attacker_code).await.unwrap();
+    let owner = DeviceKey::generate();
+    gateway.recover(&alice, &owner, &owner_code).await.unwrap();
+    assert_eq!(error_code(gateway.recover(&alice, &key, &attacker_code).await), "recovery_invalid");
 }
 
 #[tokio::test]
-async fn nobody_guesses_for_long_nor_keeps_others_from_their_id() {
-    let rig = Rig::start();
-    let guess = async |device: &str, from: &str| {
-        let code = draw().expose();
+async fn recovery_attempts_are_rate_limited_per_device_and_address() {
+    let server = TestServer::start();
+    let guess = async |device: &str, client_ip: &str| {
+        let code = generate_code().expose();
         let body =
             json!({ "device_id": device, "public_key": "ab".repeat(32), "recovery_code": code });
-        let guess = post("/api/v1/auth/register", &body).header("x-forwarded-for", from);
-        guess.send(rig.address).await.problem()
+        let guess = post("/api/v1/auth/register", &body).header("x-forwarded-for", client_ip);
+        guess.send(server.address).await.problem_code()
     };
-    let mut answers = Vec::new();
+    let mut problems = Vec::new();
     for _ in 0..30 {
-        answers.push(guess(ALICE, "192.0.2.7").await);
+        problems.push(guess(ALICE, "192.0.2.7").await);
     }
-    assert!(answers.contains(&"rate_limited".to_owned()), "{answers:?}");
+    assert!(problems.contains(&"rate_limited".to_owned()), "{problems:?}");
     assert_eq!(guess(ALICE, "192.0.2.8").await, "recovery_invalid");
     assert_eq!(guess("bob", "192.0.2.7").await, "recovery_invalid");
 }
 
 #[tokio::test]
-async fn who_was_let_in_comes_back_where_nobody_new_gets_in() {
-    let open = Rig::start();
-    let (alice, .., paper) = alice(&open).await;
-    for registration in [Admission::Closed, Admission::Invite, Admission::Signed] {
-        let rig = Rig::start();
-        rig.admit(registration);
-        let answer = client(&rig).recover(&alice, &DeviceKey::generate(), &paper).await;
-        assert_eq!(refused(answer), "recovery_invalid", "it is looked at");
+async fn recovery_code_is_checked_under_restricted_registration() {
+    let open_server = TestServer::start();
+    let (alice, .., owner_code) = register_alice(&open_server).await;
+    for registration in
+        [RegistrationPolicy::Closed, RegistrationPolicy::Invite, RegistrationPolicy::Signed]
+    {
+        let server = TestServer::start();
+        server.set_registration_policy(registration);
+        let result = client(&server).recover(&alice, &DeviceKey::generate(), &owner_code).await;
+        assert_eq!(error_code(result), "recovery_invalid", "it is looked at");
         let body =
             json!({ "device_id": ALICE, "public_key": "ab".repeat(32), "recovery_code": null });
-        let without = post("/api/v1/auth/register", &body).send(rig.address).await;
-        assert!(without.status >= 400, "{registration:?}");
+        let without_code = post("/api/v1/auth/register", &body).send(server.address).await;
+        assert!(without_code.status >= 400, "{registration:?}");
     }
 }

@@ -2,14 +2,17 @@
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use ed25519_dalek::{Signer as _, SigningKey};
-use heliograph_client::{Client, ClientConfig, DeviceKey, SealingKey};
-use heliograph_contracts::{Admission, ApiKey, Proof, Registration, Relay as _, model::DeviceId};
+use heliograph_client::{Client, ClientConfig, DeviceEncryptionKey, DeviceKey};
+use heliograph_contracts::{
+    ApiKey, Registration, RegistrationPolicy, RegistrationProof, Relay as _, model::DeviceId,
+};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::support::{
-    Rig, config,
+    TestServer,
     http::{get, post},
+    test_config,
 };
 
 const REGISTER: &str = "/api/v1/auth/register";
@@ -23,90 +26,90 @@ fn unsigned(device: &str, key: &SigningKey) -> Value {
 }
 
 /// The same with a signature over what the gateway asks for.
-async fn signed(rig: &Rig, device: &str, key: &SigningKey) -> Value {
+async fn signed(server: &TestServer, device: &str, key: &SigningKey) -> Value {
     let path = format!("/api/v1/auth/challenge?device_id={device}");
-    let asked = get(&path).send(rig.address).await.json();
-    let text = asked["text"].as_str().unwrap();
+    let issued = get(&path).send(server.address).await.json();
+    let text = issued["text"].as_str().unwrap();
     assert_eq!(text.lines().nth(1), Some(device));
     let mut body = unsigned(device, key);
     body["signature"] = STANDARD.encode(key.sign(text.as_bytes()).to_bytes()).into();
-    body["challenge"] = asked["challenge"].clone();
+    body["challenge"] = issued["challenge"].clone();
     body
 }
 
 /// What a registration comes to: an API key, or the code of the problem.
-async fn register(rig: &Rig, body: &Value) -> Result<ApiKey, String> {
-    let answer = post(REGISTER, body).send(rig.address).await;
-    match answer.status {
-        200 => Ok(ApiKey::from_text(answer.json()["api_key"].as_str().unwrap())),
-        _ => Err(answer.problem()),
+async fn register(server: &TestServer, body: &Value) -> Result<ApiKey, String> {
+    let response = post(REGISTER, body).send(server.address).await;
+    match response.status {
+        200 => Ok(ApiKey::from_text(response.json()["api_key"].as_str().unwrap())),
+        _ => Err(response.problem_code()),
     }
 }
 
-async fn status_of(rig: &Rig, device: &str, key: &ApiKey) -> u16 {
-    get(&format!("/api/v1/messages/receive/{device}")).key(key).send(rig.address).await.status
+async fn receive_status(server: &TestServer, device: &str, key: &ApiKey) -> u16 {
+    get(&format!("/api/v1/messages/receive/{device}")).bearer(key).send(server.address).await.status
 }
 
-fn refused(code: &str) -> Result<ApiKey, String> {
+fn rejected(code: &str) -> Result<ApiKey, String> {
     Err(code.to_owned())
 }
 
 #[tokio::test]
-async fn signed_registration_needs_the_private_key() {
-    let rig = Rig::start();
-    rig.admit(Admission::Signed);
-    let good = signed(&rig, "alice", &key(7)).await;
-    let first = register(&rig, &good).await.unwrap();
-    assert_eq!(status_of(&rig, "alice", &first).await, 200);
-    assert_eq!(register(&rig, &good).await, refused("signature_invalid"), "it works once");
-    let second = register(&rig, &signed(&rig, "alice", &key(7)).await).await.unwrap();
+async fn signed_registration_requires_private_key() {
+    let server = TestServer::start();
+    server.set_registration_policy(RegistrationPolicy::Signed);
+    let valid = signed(&server, "alice", &key(7)).await;
+    let first = register(&server, &valid).await.unwrap();
+    assert_eq!(receive_status(&server, "alice", &first).await, 200);
+    assert_eq!(register(&server, &valid).await, rejected("signature_invalid"), "it works once");
+    let second = register(&server, &signed(&server, "alice", &key(7)).await).await.unwrap();
     assert_ne!(first, second);
 
-    let answer = post(REGISTER, &unsigned("alice", &key(7))).send(rig.address).await;
-    assert_eq!((answer.status, answer.fields()), (400, vec!["signature".to_owned()]));
-    let with_its_key = post(REGISTER, &unsigned("alice", &key(7))).key(&first);
-    assert_eq!(with_its_key.send(rig.address).await.status, 200);
-    let of_another = signed(&rig, "alice", &key(8)).await;
-    assert_eq!(register(&rig, &of_another).await, refused("device_taken"));
-    let mut forged = signed(&rig, "alice", &key(8)).await;
-    forged["public_key"] = good["public_key"].clone();
-    let mut for_another = signed(&rig, "bob", &key(7)).await;
-    for_another["device_id"] = "alice".into();
-    let mut made_up = signed(&rig, "alice", &key(7)).await;
-    made_up["challenge"] = "ab".repeat(32).into();
+    let response = post(REGISTER, &unsigned("alice", &key(7))).send(server.address).await;
+    assert_eq!((response.status, response.error_fields()), (400, vec!["signature".to_owned()]));
+    let with_api_key = post(REGISTER, &unsigned("alice", &key(7))).bearer(&first);
+    assert_eq!(with_api_key.send(server.address).await.status, 200);
+    let other_key = signed(&server, "alice", &key(8)).await;
+    assert_eq!(register(&server, &other_key).await, rejected("device_taken"));
+    let mut forged = signed(&server, "alice", &key(8)).await;
+    forged["public_key"] = valid["public_key"].clone();
+    let mut other_device = signed(&server, "bob", &key(7)).await;
+    other_device["device_id"] = "alice".into();
+    let mut fake_challenge = signed(&server, "alice", &key(7)).await;
+    fake_challenge["challenge"] = "ab".repeat(32).into();
     // Sixteen bytes in there is half a character.
-    let mut half = signed(&rig, "alice", &key(7)).await;
-    half["challenge"] = format!("{}é{}", "a".repeat(15), "a".repeat(15)).into();
-    for wrong in [forged, for_another, made_up, half] {
-        assert_eq!(register(&rig, &wrong).await, refused("signature_invalid"));
+    let mut split_char = signed(&server, "alice", &key(7)).await;
+    split_char["challenge"] = format!("{}é{}", "a".repeat(15), "a".repeat(15)).into();
+    for invalid in [forged, other_device, fake_challenge, split_char] {
+        assert_eq!(register(&server, &invalid).await, rejected("signature_invalid"));
     }
 }
 
 /// A registration that somebody hears is worth nothing at another gateway, nor at this one.
 #[tokio::test]
-async fn what_is_signed_names_the_gateway() {
-    let mut config = config();
+async fn challenge_text_names_public_host() {
+    let mut config = test_config();
     config.mosa.public_url = Some("https://relay.example.org:8443/".into());
-    let rig = Rig::with(config);
-    let asked = get("/api/v1/auth/challenge?device_id=alice").send(rig.address).await.json();
-    let challenge = asked["challenge"].as_str().unwrap();
-    assert_eq!(asked["text"], format!("relay.example.org\nalice\n{challenge}"));
-    let missing = get("/api/v1/auth/challenge").send(rig.address).await;
-    assert_eq!(missing.fields(), ["device_id"]);
+    let server = TestServer::start_with(config);
+    let issued = get("/api/v1/auth/challenge?device_id=alice").send(server.address).await.json();
+    let challenge = issued["challenge"].as_str().unwrap();
+    assert_eq!(issued["text"], format!("relay.example.org\nalice\n{challenge}"));
+    let missing = get("/api/v1/auth/challenge").send(server.address).await;
+    assert_eq!(missing.error_fields(), ["device_id"]);
 }
 
 #[tokio::test]
-async fn without_a_public_address_it_names_a_host_of_its_own_and_no_other() {
-    let mut config = config();
+async fn challenge_without_public_url_names_only_configured_host() {
+    let mut config = test_config();
     config.mosa.hosts = vec!["gateway.test".into()];
-    let rig = Rig::with(config);
-    let ask = async |host| {
-        let asked = get("/api/v1/auth/challenge?device_id=alice").header("x-forwarded-host", host);
-        let asked = asked.send(rig.address).await.json();
-        ["text", "challenge"].map(|name| asked[name].as_str().unwrap().to_owned())
+    let server = TestServer::start_with(config);
+    let get_challenge = async |host| {
+        let issued = get("/api/v1/auth/challenge?device_id=alice").header("x-forwarded-host", host);
+        let issued = issued.send(server.address).await.json();
+        ["text", "challenge"].map(|name| issued[name].as_str().unwrap().to_owned())
     };
-    assert!(ask("hostile.test").await[0].starts_with("heliograph-"));
-    let [text, challenge] = ask("gateway.test:8443").await;
+    assert!(get_challenge("hostile.test").await[0].starts_with("heliograph-"));
+    let [text, challenge] = get_challenge("gateway.test:8443").await;
     assert_eq!(text.lines().next(), Some("gateway.test"));
     // Another gateway passes it on under the only name that its clients sign.
     let renamed = challenge.replace(&hex::encode("gateway"), &hex::encode("hostile"));
@@ -115,82 +118,86 @@ async fn without_a_public_address_it_names_a_host_of_its_own_and_no_other() {
         let mut body = unsigned("alice", &key(7));
         body["signature"] = STANDARD.encode(signature.to_bytes()).into();
         body["challenge"] = challenge.into();
-        assert_eq!(register(&rig, &body).await, refused("signature_invalid"));
+        assert_eq!(register(&server, &body).await, rejected("signature_invalid"));
     }
-    let good = signed(&rig, "alice", &key(7)).await;
-    assert!(register(&rig, &good).await.is_ok());
-    assert_eq!(register(&rig, &good).await, refused("signature_invalid"), "once");
+    let valid = signed(&server, "alice", &key(7)).await;
+    assert!(register(&server, &valid).await.is_ok());
+    assert_eq!(register(&server, &valid).await, rejected("signature_invalid"), "once");
 }
 
 #[tokio::test]
-async fn whoever_uses_a_key_first_has_the_id() {
-    let rig = Rig::start();
+async fn first_api_key_use_binds_id_until_signed_registration() {
+    let server = TestServer::start();
     let alice = unsigned("alice", &key(7));
-    let lost = register(&rig, &alice).await.unwrap();
-    let came = register(&rig, &alice).await.unwrap();
-    assert_eq!(status_of(&rig, "alice", &came).await, 200);
-    assert_eq!(status_of(&rig, "alice", &lost).await, 401, "somebody else may have got it");
-    assert_eq!(register(&rig, &alice).await, refused("device_taken"));
+    let first_key = register(&server, &alice).await.unwrap();
+    let second_key = register(&server, &alice).await.unwrap();
+    assert_eq!(receive_status(&server, "alice", &second_key).await, 200);
+    assert_eq!(
+        receive_status(&server, "alice", &first_key).await,
+        401,
+        "somebody else may have got it"
+    );
+    assert_eq!(register(&server, &alice).await, rejected("device_taken"));
     // Public keys are public: the one who used it first may be somebody else.
-    assert!(register(&rig, &signed(&rig, "alice", &key(7)).await).await.is_ok());
-    assert_eq!(status_of(&rig, "alice", &came).await, 401);
+    assert!(register(&server, &signed(&server, "alice", &key(7)).await).await.is_ok());
+    assert_eq!(receive_status(&server, "alice", &second_key).await, 401);
 
     // A signature over a text that nobody published counts as none, and as one where the operator knows the text.
-    let strange = |device: &str| {
+    let custom_signed = |device: &str| {
         let mut body = unsigned(device, &key(9));
         let text = format!("MOSA {device} {}", body["public_key"].as_str().unwrap());
         body["signature"] = STANDARD.encode(key(9).sign(text.as_bytes()).to_bytes()).into();
         body
     };
-    let carol = register(&rig, &strange("carol")).await.unwrap();
-    assert_eq!(status_of(&rig, "carol", &carol).await, 200);
-    assert_eq!(register(&rig, &strange("carol")).await, refused("device_taken"));
-    let mut config = config();
+    let carol = register(&server, &custom_signed("carol")).await.unwrap();
+    assert_eq!(receive_status(&server, "carol", &carol).await, 200);
+    assert_eq!(register(&server, &custom_signed("carol")).await, rejected("device_taken"));
+    let mut config = test_config();
     config.mosa.signature_texts = vec!["MOSA {device_id} {public_key}".into()];
-    let rig = Rig::with(config);
-    rig.admit(Admission::Signed);
+    let server = TestServer::start_with(config);
+    server.set_registration_policy(RegistrationPolicy::Signed);
     for _ in 0..2 {
-        let dave = register(&rig, &strange("dave")).await.unwrap();
-        assert_eq!(status_of(&rig, "dave", &dave).await, 200);
+        let dave = register(&server, &custom_signed("dave")).await.unwrap();
+        assert_eq!(receive_status(&server, "dave", &dave).await, 200);
     }
 }
 
 #[tokio::test]
-async fn an_operator_lets_a_phone_in_that_was_reset() {
-    let rig = Rig::start();
-    let old = register(&rig, &signed(&rig, "alice", &key(7)).await).await.unwrap();
+async fn operator_releases_taken_id_to_new_key() {
+    let server = TestServer::start();
+    let old = register(&server, &signed(&server, "alice", &key(7)).await).await.unwrap();
     let reset = unsigned("alice", &key(8));
-    let answer = post(REGISTER, &reset).send(rig.address).await;
-    assert_eq!((answer.status, answer.problem().as_str()), (409, "device_taken"));
-    let code = answer.json()["release_code"].as_str().unwrap().to_owned();
-    assert!(answer.json()["detail"].as_str().unwrap().contains(&code));
-    let operators = rig.operators();
-    let waiting = get("/admin/v1/devices/waiting").send(operators).await.json();
+    let response = post(REGISTER, &reset).send(server.address).await;
+    assert_eq!((response.status, response.problem_code().as_str()), (409, "device_taken"));
+    let code = response.json()["release_code"].as_str().unwrap().to_owned();
+    assert!(response.json()["detail"].as_str().unwrap().contains(&code));
+    let admin_addr = server.admin_addr();
+    let waiting = get("/admin/v1/devices/waiting").send(admin_addr).await.json();
     assert_eq!(waiting["waiting"][0]["code"], code.as_str());
 
     assert_eq!(waiting["waiting"][0]["device"], "alice");
 
     let release = async |code: &str, device: &str| {
         let body = json!({ "code": code, "device": device });
-        post("/admin/v1/devices/release", &body).send(operators).await.status
+        post("/admin/v1/devices/release", &body).send(admin_addr).await.status
     };
     assert_eq!(release("0000-0000", "alice").await, 404);
     assert_eq!(release(&code, "bob").await, 409, "whoever asked for it said another name");
     assert_eq!(release(&format!(" {} ", code.replace('-', " ")), "alice").await, 200);
     assert_eq!(release(&code, "alice").await, 404, "once");
-    assert_eq!(status_of(&rig, "alice", &old).await, 401);
-    let new = register(&rig, &reset).await.unwrap();
-    assert_eq!(status_of(&rig, "alice", &new).await, 200);
+    assert_eq!(receive_status(&server, "alice", &old).await, 401);
+    let new = register(&server, &reset).await.unwrap();
+    assert_eq!(receive_status(&server, "alice", &new).await, 200);
 }
 
 #[tokio::test]
-async fn registration_judges_each_field() {
-    let rig = Rig::start();
-    let good = unsigned("alice", &key(7));
-    assert!(register(&rig, &good).await.is_ok());
+async fn registration_validates_each_field() {
+    let server = TestServer::start();
+    let valid = unsigned("alice", &key(7));
+    assert!(register(&server, &valid).await.is_ok());
     // Not a point of the curve: an unsigned registration takes it, as it takes any 32 bytes.
     let no_point = json!({"device_id": "bob", "public_key": "02".to_owned() + &"00".repeat(31)});
-    assert!(register(&rig, &no_point).await.is_ok());
+    assert!(register(&server, &no_point).await.is_ok());
     let weak = "01".to_owned() + &"00".repeat(31);
     for (name, value) in [
         ("device_id", json!("x".repeat(10_000))),
@@ -205,11 +212,11 @@ async fn registration_judges_each_field() {
         ("signature", json!("no signature")),
         ("challenge", json!(17)),
     ] {
-        let mut body = good.clone();
+        let mut body = valid.clone();
         body[name] = value;
-        let response = post(REGISTER, &body).send(rig.address).await;
+        let response = post(REGISTER, &body).send(server.address).await;
         assert_eq!(
-            (response.status, response.fields()),
+            (response.status, response.error_fields()),
             (400, vec![name.to_owned()]),
             "{body:.60}"
         );
@@ -217,34 +224,34 @@ async fn registration_judges_each_field() {
 }
 
 #[tokio::test]
-async fn closed_registration_is_for_those_whom_the_operator_adds() {
-    let rig = Rig::start();
-    rig.admit(Admission::Closed);
+async fn closed_registration_admits_only_imported_devices() {
+    let server = TestServer::start();
+    server.set_registration_policy(RegistrationPolicy::Closed);
     let (alice, reset) = (unsigned("alice", &key(7)), unsigned("alice", &key(8)));
-    let response = post(REGISTER, &alice).send(rig.address).await;
-    assert_eq!((response.status, response.problem().as_str()), (403, "registration_closed"));
+    let response = post(REGISTER, &alice).send(server.address).await;
+    assert_eq!((response.status, response.problem_code().as_str()), (403, "registration_closed"));
     let added = json!({"devices": [{"device": "alice", "public_key": alice["public_key"]}]});
-    post("/admin/v1/devices/import", &added).send(rig.operators()).await;
-    assert_eq!(register(&rig, &reset).await, refused("device_taken"));
-    let first = register(&rig, &alice).await.unwrap();
-    assert_eq!(status_of(&rig, "alice", &first).await, 200);
-    let bob = signed(&rig, "bob", &key(7)).await;
-    assert_eq!(register(&rig, &bob).await, refused("registration_closed"));
+    post("/admin/v1/devices/import", &added).send(server.admin_addr()).await;
+    assert_eq!(register(&server, &reset).await, rejected("device_taken"));
+    let first = register(&server, &alice).await.unwrap();
+    assert_eq!(receive_status(&server, "alice", &first).await, 200);
+    let bob = signed(&server, "bob", &key(7)).await;
+    assert_eq!(register(&server, &bob).await, rejected("registration_closed"));
 
-    let taken = post(REGISTER, &reset).send(rig.address).await.json();
-    let release = json!({"code": taken["release_code"], "device": "alice"});
-    post("/admin/v1/devices/release", &release).send(rig.operators()).await;
-    assert!(register(&rig, &reset).await.is_ok());
+    let rejection = post(REGISTER, &reset).send(server.address).await.json();
+    let release = json!({"code": rejection["release_code"], "device": "alice"});
+    post("/admin/v1/devices/release", &release).send(server.admin_addr()).await;
+    assert!(register(&server, &reset).await.is_ok());
 }
 
 #[tokio::test]
-async fn nobody_passes_for_another_device_by_letters_that_look_alike() {
-    let rig = Rig::start();
+async fn confusable_or_invisible_ids_are_rejected() {
+    let server = TestServer::start();
     for real in ["alice", "Маша", "Ivan"] {
-        assert!(register(&rig, &unsigned(real, &key(1))).await.is_ok());
+        assert!(register(&server, &unsigned(real, &key(1))).await.is_ok());
     }
     // A Cyrillic а; a wide one; Greek; a capital and a digit.
-    for alike in [
+    for confusable in [
         "\u{430}lice",
         "\u{ff41}lice",
         "\u{3b1}lice",
@@ -257,94 +264,101 @@ async fn nobody_passes_for_another_device_by_letters_that_look_alike() {
         "lvan",
         "ivan",
     ] {
-        let answer = post(REGISTER, &unsigned(alike, &key(2))).send(rig.address).await;
+        let response = post(REGISTER, &unsigned(confusable, &key(2))).send(server.address).await;
         assert_eq!(
-            (answer.status, answer.fields()),
+            (response.status, response.error_fields()),
             (400, vec!["device_id".to_owned()]),
-            "{alike}"
+            "{confusable}"
         );
     }
-    for hidden in
+    for invisible in
         ["al\u{200d}ice", "alice\u{e0100}", "alice\u{3164}", "alice\u{2800}", "Zoe\u{308}"]
     {
-        let answer = post(REGISTER, &unsigned(hidden, &key(2))).send(rig.address).await;
+        let response = post(REGISTER, &unsigned(invisible, &key(2))).send(server.address).await;
         assert_eq!(
-            (answer.status, answer.fields()),
+            (response.status, response.error_fields()),
             (400, vec!["device_id".to_owned()]),
-            "{hidden:?}"
+            "{invisible:?}"
         );
     }
     // What looks like nobody is anybody's, in any script, and so is what was there before.
     for other in ["роса", "Алиса-iPhone", "Zoë", "Маша", "愛"] {
-        assert!(register(&rig, &unsigned(other, &key(1))).await.is_ok(), "{other}");
+        assert!(register(&server, &unsigned(other, &key(1))).await.is_ok(), "{other}");
     }
 }
 
 #[tokio::test]
-async fn a_key_counts_until_the_one_that_takes_its_place_is_used() {
-    let rig = Rig::start();
-    let first = register(&rig, &unsigned("alice", &key(7))).await.unwrap();
-    assert_eq!(status_of(&rig, "alice", &first).await, 200);
-    let rotated = post("/api/v1/auth/rotate", &json!({})).key(&first).send(rig.address).await;
+async fn rotated_key_is_valid_until_replacement_is_used() {
+    let server = TestServer::start();
+    let first = register(&server, &unsigned("alice", &key(7))).await.unwrap();
+    assert_eq!(receive_status(&server, "alice", &first).await, 200);
+    let rotated = post("/api/v1/auth/rotate", &json!({})).bearer(&first).send(server.address).await;
     let second = ApiKey::from_text(rotated.json()["api_key"].as_str().unwrap());
-    assert_eq!(status_of(&rig, "alice", &first).await, 200);
-    assert_eq!(status_of(&rig, "alice", &second).await, 200);
-    assert_eq!(status_of(&rig, "alice", &first).await, 401);
-    let refused = post("/api/v1/auth/rotate", &json!({})).key(&first).send(rig.address).await;
-    assert_eq!(refused.problem(), "token_invalid");
+    assert_eq!(receive_status(&server, "alice", &first).await, 200);
+    assert_eq!(receive_status(&server, "alice", &second).await, 200);
+    assert_eq!(receive_status(&server, "alice", &first).await, 401);
+    let response =
+        post("/api/v1/auth/rotate", &json!({})).bearer(&first).send(server.address).await;
+    assert_eq!(response.problem_code(), "token_invalid");
 }
 
 #[tokio::test]
-async fn a_key_that_signs_nothing_opens_what_is_sealed_for_it() {
-    let rig = Rig::start();
-    rig.admit(Admission::Signed);
+async fn x25519_key_registers_by_decrypting_challenge() {
+    let server = TestServer::start();
+    server.set_registration_policy(RegistrationPolicy::Signed);
     let device = DeviceId::new("bob").unwrap();
-    let key = SealingKey::new(device.clone(), &DeviceKey::from_secret(&[7; 32]));
-    let client = Client::new(&format!("http://{}", rig.address), &ClientConfig::default()).unwrap();
-    client.register_sealing(&key).await.unwrap();
-    let again = client.register_sealing(&key).await.unwrap();
-    assert_eq!(status_of(&rig, "bob", &again).await, 200, "it comes as often as it likes");
+    let key = DeviceEncryptionKey::new(device.clone(), &DeviceKey::from_secret(&[7; 32]));
+    let client =
+        Client::new(&format!("http://{}", server.address), &ClientConfig::default()).unwrap();
+    client.register_with_encryption_key(&key).await.unwrap();
+    let again = client.register_with_encryption_key(&key).await.unwrap();
+    assert_eq!(receive_status(&server, "bob", &again).await, 200, "it comes as often as it likes");
 
     let public = key.contact().key;
     let path = format!("/api/v1/auth/challenge?device_id=bob&public_key={}", hex::encode(public));
-    let asked = get(&path).send(rig.address).await.json();
-    let sealed = STANDARD.decode(asked["sealed"].as_str().unwrap()).unwrap();
-    let opened = key.open_challenge(&sealed).unwrap();
-    assert!(opened.starts_with(asked["text"].as_str().unwrap()));
-    let other = SealingKey::new(device, &DeviceKey::from_secret(&[8; 32]));
-    assert!(other.open_challenge(&sealed).is_err());
-    let body = |key: [u8; 32], opened: &str| json!({ "device_id": "bob", "public_key": hex::encode(key), "opened": opened });
-    let text = asked["text"].as_str().unwrap();
-    for wrong in ["", "opened", text, &format!("{text}\n{}", "0".repeat(32))] {
+    let issued = get(&path).send(server.address).await.json();
+    let ciphertext = STANDARD.decode(issued["sealed"].as_str().unwrap()).unwrap();
+    let plaintext = key.decrypt_challenge(&ciphertext).unwrap();
+    assert!(plaintext.starts_with(issued["text"].as_str().unwrap()));
+    let other = DeviceEncryptionKey::new(device, &DeviceKey::from_secret(&[8; 32]));
+    assert!(other.decrypt_challenge(&ciphertext).is_err());
+    let body = |key: [u8; 32], plaintext: &str| json!({ "device_id": "bob", "public_key": hex::encode(key), "opened": plaintext });
+    let text = issued["text"].as_str().unwrap();
+    for invalid in ["", "opened", text, &format!("{text}\n{}", "0".repeat(32))] {
         assert_eq!(
-            register(&rig, &body(public, wrong)).await,
-            refused("signature_invalid"),
-            "{wrong}"
+            register(&server, &body(public, invalid)).await,
+            rejected("signature_invalid"),
+            "{invalid}"
         );
     }
     assert_eq!(
-        register(&rig, &body(other.contact().key, &opened)).await,
-        refused("signature_invalid")
+        register(&server, &body(other.contact().key, &plaintext)).await,
+        rejected("signature_invalid")
     );
-    assert!(register(&rig, &body(public, &opened)).await.is_ok());
-    assert_eq!(register(&rig, &body(public, &opened)).await, refused("signature_invalid"), "once");
-    let none = get("/api/v1/auth/challenge?device_id=bob&public_key=").send(rig.address).await;
-    assert_eq!(none.fields(), ["public_key"]);
+    assert!(register(&server, &body(public, &plaintext)).await.is_ok());
+    assert_eq!(
+        register(&server, &body(public, &plaintext)).await,
+        rejected("signature_invalid"),
+        "once"
+    );
+    let empty_key =
+        get("/api/v1/auth/challenge?device_id=bob&public_key=").send(server.address).await;
+    assert_eq!(empty_key.error_fields(), ["public_key"]);
 }
 
 #[tokio::test]
-async fn look_alike_id_that_is_already_registered_keeps_working() {
-    let rig = Rig::start();
-    assert!(register(&rig, &unsigned("alice", &key(1))).await.is_ok());
+async fn already_registered_confusable_id_keeps_working() {
+    let server = TestServer::start();
+    assert!(register(&server, &unsigned("alice", &key(1))).await.is_ok());
     // The relay is called directly, because release 0.2 accepted this id.
     let registration = Registration {
         device: DeviceId::new("\u{1d00}lice").unwrap(),
         public_key: key(2).verifying_key().to_bytes(),
-        proof: Proof::None,
+        proof: RegistrationProof::None,
     };
-    let api_key = rig.relay.register(registration, Instant::now()).await.unwrap();
-    let receive = get("/api/v1/messages/receive/%E1%B4%80lice").key(&api_key);
-    assert_eq!(receive.send(rig.address).await.status, 200);
-    let again = post(REGISTER, &unsigned("\u{1d00}lice", &key(2))).key(&api_key);
-    assert_eq!(again.send(rig.address).await.status, 200);
+    let api_key = server.relay.register(registration, Instant::now()).await.unwrap();
+    let receive = get("/api/v1/messages/receive/%E1%B4%80lice").bearer(&api_key);
+    assert_eq!(receive.send(server.address).await.status, 200);
+    let again = post(REGISTER, &unsigned("\u{1d00}lice", &key(2))).bearer(&api_key);
+    assert_eq!(again.send(server.address).await.status, 200);
 }

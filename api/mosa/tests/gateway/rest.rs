@@ -5,9 +5,9 @@ use std::{sync::atomic::Ordering, time::Duration};
 use heliograph_contracts::RelayError;
 
 use super::support::{
-    Config, Rig, config,
+    TestConfig, TestServer,
     http::{Request, get, post, request},
-    unix_seconds, within,
+    test_config, unix_seconds, with_timeout,
 };
 use serde_json::{Value, json};
 
@@ -21,9 +21,10 @@ fn message(id: &str) -> Value {
 }
 
 #[tokio::test]
-async fn status_tells_what_the_gateway_offers() {
-    let rig = Rig::start();
-    let response = get("/api/v1/gateway/status").header("x-mosa-timestamp", "").send(rig.address);
+async fn status_reports_capabilities_and_health() {
+    let server = TestServer::start();
+    let response =
+        get("/api/v1/gateway/status").header("x-mosa-timestamp", "").send(server.address);
     let response = response.await;
     assert_eq!(response.status, 200);
     let json = response.json();
@@ -34,25 +35,31 @@ async fn status_tells_what_the_gateway_offers() {
     assert_eq!(capabilities["dedup_window_seconds"], 3600);
     assert_eq!(capabilities["limits"]["content_bytes_max"], 737_280);
     assert_eq!(response.header("access-control-allow-origin"), Some("*"));
-    assert_eq!(get("//api/v1//gateway/status").send(rig.address).await.json()["status"], "online");
-    rig.relay.set_not_ready(Some("shard 3 has no leader"));
-    assert_eq!(get("/api/v1/gateway/status").send(rig.address).await.json()["status"], "degraded");
+    assert_eq!(
+        get("//api/v1//gateway/status").send(server.address).await.json()["status"],
+        "online"
+    );
+    server.relay.set_not_ready(Some("shard 3 has no leader"));
+    assert_eq!(
+        get("/api/v1/gateway/status").send(server.address).await.json()["status"],
+        "degraded"
+    );
 }
 
 #[tokio::test]
-async fn status_names_an_address_that_the_client_can_use() {
-    async fn url(change: impl FnOnce(&mut Config)) -> String {
-        let mut config = config();
+async fn status_reports_reachable_websocket_url() {
+    async fn url(change: impl FnOnce(&mut TestConfig)) -> String {
+        let mut config = test_config();
         change(&mut config);
-        let rig = Rig::with(config);
+        let server = TestServer::start_with(config);
         let status = get("/api/v1/gateway/status").header("x-forwarded-proto", "https");
-        let status = status.header("x-forwarded-host", "relay.example.org").send(rig.address);
+        let status = status.header("x-forwarded-host", "relay.example.org").send(server.address);
         status.await.json()["capabilities"]["websocket_url"].as_str().unwrap().to_owned()
     }
     assert_eq!(url(|_| {}).await, "wss://relay.example.org/ws");
-    let nobody = |config: &mut Config| config.port.trusted_proxies.clear();
-    assert_eq!(url(nobody).await, "ws://gateway.test/ws");
-    let public = |config: &mut Config| {
+    let no_proxies = |config: &mut TestConfig| config.port.trusted_proxies.clear();
+    assert_eq!(url(no_proxies).await, "ws://gateway.test/ws");
+    let public = |config: &mut TestConfig| {
         config.mosa.public_url = Some("https://a.example.org/relay/".into());
         config.mosa.websocket_url = Some("wss://node-1.example.org/ws".into());
     };
@@ -60,10 +67,10 @@ async fn status_names_an_address_that_the_client_can_use() {
 }
 
 #[tokio::test]
-async fn message_goes_from_send_to_acknowledge() {
-    let rig = Rig::start();
-    let (alice, bob) = (rig.relay.device("alice"), rig.relay.device("bob"));
-    let sent = post(SEND, &message("m1")).key(&alice).send(rig.address).await;
+async fn sent_message_is_received_until_acknowledged() {
+    let server = TestServer::start();
+    let (alice, bob) = (server.relay.device("alice"), server.relay.device("bob"));
+    let sent = post(SEND, &message("m1")).bearer(&alice).send(server.address).await;
     assert_eq!(sent.status, 202);
     let json = sent.json();
     assert_eq!((&json["success"], &json["status"]), (&json!(true), &json!("queued")));
@@ -72,90 +79,98 @@ async fn message_goes_from_send_to_acknowledge() {
     assert!(sent.header("ratelimit").unwrap().starts_with("\"device\";r="));
     assert!(sent.header("ratelimit-policy").is_some());
 
-    let receive = || get("/api/v1/messages/receive/bob").key(&bob).send(rig.address);
+    let receive = || get("/api/v1/messages/receive/bob").bearer(&bob).send(server.address);
     for _ in 0..2 {
         let messages = receive().await.json();
         assert_eq!(messages.as_array().unwrap().len(), 1);
-        let got = &messages[0];
-        assert_eq!((&got["type"], &got["message_id"]), (&json!("message"), &json!("m1")));
-        assert_eq!((&got["sender_id"], &got["recipient_id"]), (&json!("alice"), &json!("bob")));
-        assert_eq!((&got["content"], &got["priority"]), (&json!("aGVsbG8="), &json!("high")));
-        assert_eq!(got["seq"], 1);
-        assert!(got["timestamp"].as_u64().unwrap().abs_diff(unix_seconds()) < 60);
+        let received = &messages[0];
+        assert_eq!((&received["type"], &received["message_id"]), (&json!("message"), &json!("m1")));
+        assert_eq!(
+            (&received["sender_id"], &received["recipient_id"]),
+            (&json!("alice"), &json!("bob"))
+        );
+        assert_eq!(
+            (&received["content"], &received["priority"]),
+            (&json!("aGVsbG8="), &json!("high"))
+        );
+        assert_eq!(received["seq"], 1);
+        assert!(received["timestamp"].as_u64().unwrap().abs_diff(unix_seconds()) < 60);
     }
     let body = json!({"message_ids": ["m1", "unknown"]});
-    let acknowledged = post(ACK, &body).key(&bob).send(rig.address).await;
+    let acknowledged = post(ACK, &body).bearer(&bob).send(server.address).await;
     assert_eq!(acknowledged.json(), json!({"success": true, "acknowledged": 1}));
-    let again = post(ACK, &body).key(&bob).send(rig.address).await;
+    let again = post(ACK, &body).bearer(&bob).send(server.address).await;
     assert_eq!(again.json()["acknowledged"], 0);
     assert_eq!(receive().await.json(), json!([]));
 }
 
 #[tokio::test]
-async fn repeated_send_is_a_duplicate_and_other_content_a_conflict() {
-    let rig = Rig::start();
-    let alice = rig.relay.device("alice");
-    post(SEND, &message("m1")).key(&alice).send(rig.address).await;
-    let again = post(SEND, &message("m1")).key(&alice).send(rig.address).await;
+async fn repeated_send_is_duplicate_and_changed_content_conflicts() {
+    let server = TestServer::start();
+    let alice = server.relay.device("alice");
+    post(SEND, &message("m1")).bearer(&alice).send(server.address).await;
+    let again = post(SEND, &message("m1")).bearer(&alice).send(server.address).await;
     assert_eq!((again.status, &again.json()["duplicate"]), (202, &json!(true)));
     let mut other = message("m1");
     other["content"] = json!("b3RoZXI=");
-    let conflict = post(SEND, &other).key(&alice).send(rig.address).await;
-    assert_eq!((conflict.status, conflict.problem().as_str()), (409, "message_conflict"));
-    assert_eq!(rig.relay.pending("bob"), 1);
+    let conflict = post(SEND, &other).bearer(&alice).send(server.address).await;
+    assert_eq!((conflict.status, conflict.problem_code().as_str()), (409, "message_conflict"));
+    assert_eq!(server.relay.pending("bob"), 1);
 }
 
 #[tokio::test]
-async fn priorities_come_as_words_and_numbers() {
-    let rig = Rig::start();
-    let (alice, bob) = (rig.relay.device("alice"), rig.relay.device("bob"));
+async fn priority_accepts_names_and_numbers() {
+    let server = TestServer::start();
+    let (alice, bob) = (server.relay.device("alice"), server.relay.device("bob"));
     let forms = [json!("low"), json!(3), json!("2"), json!("MEDIUM"), Value::Null];
     for (index, priority) in forms.iter().enumerate() {
         let mut body = message(&format!("m{index}"));
         body["priority"] = priority.clone();
-        assert_eq!(post(SEND, &body).key(&alice).send(rig.address).await.status, 202);
+        assert_eq!(post(SEND, &body).bearer(&alice).send(server.address).await.status, 202);
     }
-    let messages = get("/api/v1/messages/receive/bob").key(&bob).send(rig.address).await.json();
-    let got: Vec<_> = messages.as_array().unwrap().iter().map(|m| &m["priority"]).collect();
-    assert_eq!(got, ["urgent", "high", "normal", "normal", "low"]);
+    let messages =
+        get("/api/v1/messages/receive/bob").bearer(&bob).send(server.address).await.json();
+    let received: Vec<_> = messages.as_array().unwrap().iter().map(|m| &m["priority"]).collect();
+    assert_eq!(received, ["urgent", "high", "normal", "normal", "low"]);
     let after = "/api/v1/messages/receive/bob?limit=2&after=high:1";
-    let messages = get(after).key(&bob).send(rig.address).await.json();
-    let got: Vec<_> = messages.as_array().unwrap().iter().map(|m| &m["message_id"]).collect();
-    assert_eq!(got, ["m3", "m4"]);
+    let messages = get(after).bearer(&bob).send(server.address).await.json();
+    let received: Vec<_> = messages.as_array().unwrap().iter().map(|m| &m["message_id"]).collect();
+    assert_eq!(received, ["m3", "m4"]);
     let body = json!({"seqs": [{"priority": "urgent", "seq": 1}, {"priority": 0, "seq": 1}]});
-    let acknowledged = post(ACK, &body).key(&bob).send(rig.address).await;
+    let acknowledged = post(ACK, &body).bearer(&bob).send(server.address).await;
     assert_eq!(acknowledged.json()["acknowledged"], 2);
 }
 
 #[tokio::test]
-async fn long_poll_answers_when_a_message_comes() {
-    let rig = Rig::start();
-    let (alice, bob) = (rig.relay.device("alice"), rig.relay.device("bob"));
-    let poll = get("/api/v1/messages/receive/bob?wait=60").key(&bob).send(rig.address);
-    let send = post(SEND, &message("m1")).key(&alice).send(rig.address);
+async fn long_poll_returns_when_message_arrives() {
+    let server = TestServer::start();
+    let (alice, bob) = (server.relay.device("alice"), server.relay.device("bob"));
+    let poll = get("/api/v1/messages/receive/bob?wait=60").bearer(&bob).send(server.address);
+    let send = post(SEND, &message("m1")).bearer(&alice).send(server.address);
     let (polled, _) = tokio::join!(poll, send);
     assert_eq!(polled.json()[0]["message_id"], "m1");
 }
 
 #[tokio::test]
-async fn long_poll_ends_when_the_server_stops() {
-    let rig = Rig::start();
-    let bob = rig.relay.device("bob");
+async fn long_poll_returns_on_shutdown() {
+    let server = TestServer::start();
+    let bob = server.relay.device("bob");
     let path = "/api/v1/messages/receive/bob?wait=60";
-    let poll = tokio::spawn(get(path).key(&bob).send(rig.address));
-    rig.relay.until(|relay| relay.polls_begun.load(Ordering::SeqCst) == 1).await;
-    rig.stop().await;
-    assert_eq!(within(poll).await.unwrap().json(), json!([]));
+    let poll = tokio::spawn(get(path).bearer(&bob).send(server.address));
+    server.relay.wait_until(|relay| relay.polls_started.load(Ordering::SeqCst) == 1).await;
+    server.stop().await;
+    assert_eq!(with_timeout(poll).await.unwrap().json(), json!([]));
 }
 
 #[tokio::test]
-async fn receive_is_for_the_owner_alone() {
-    let rig = Rig::start();
-    let alice = rig.relay.device("alice");
-    let response = get("/api/v1/messages/receive/bob").key(&alice).send(rig.address).await;
-    assert_eq!((response.status, response.problem().as_str()), (403, "forbidden"));
-    let own = get("/api/v1/messages/receive/%61lice").key(&alice).send(rig.address).await;
-    assert_eq!(own.status, 200);
+async fn receive_requires_mailbox_owner_and_valid_parameters() {
+    let server = TestServer::start();
+    let alice = server.relay.device("alice");
+    let response = get("/api/v1/messages/receive/bob").bearer(&alice).send(server.address).await;
+    assert_eq!((response.status, response.problem_code().as_str()), (403, "forbidden"));
+    let receive_own =
+        get("/api/v1/messages/receive/%61lice").bearer(&alice).send(server.address).await;
+    assert_eq!(receive_own.status, 200);
     for (path, status) in [
         ("/api/v1/messages/receive/%ff", 400),
         ("/api/v1/messages/receive/a%0ab", 400),
@@ -165,26 +180,26 @@ async fn receive_is_for_the_owner_alone() {
         ("/api/v1/messages/receive/alice?wait=61", 400),
         ("/api/v1/messages/receive/alice?after=9:9", 400),
     ] {
-        let response = get(path).key(&alice).send(rig.address).await;
+        let response = get(path).bearer(&alice).send(server.address).await;
         assert_eq!(response.status, status, "{path}");
-        response.problem();
+        response.problem_code();
     }
     let long = format!("/api/v1/messages/receive/{}", "x".repeat(10_000));
-    let response = get(&long).key(&alice).send(rig.address).await;
-    assert_eq!((response.status, response.fields()), (400, vec!["userId".to_owned()]));
+    let response = get(&long).bearer(&alice).send(server.address).await;
+    assert_eq!((response.status, response.error_fields()), (400, vec!["userId".to_owned()]));
 }
 
 #[tokio::test]
-async fn header_rules_hold_on_every_call() {
-    let rig = Rig::start();
-    let alice = rig.relay.device("alice");
-    let calls: [fn() -> Request; 4] = [
+async fn header_checks_apply_to_post_routes() {
+    let server = TestServer::start();
+    let alice = server.relay.device("alice");
+    let requests: [fn() -> Request; 4] = [
         || post(SEND, &message("m1")),
         || post(ACK, &json!({"message_ids": ["m1"]})),
         || post(REGISTER, &json!({"device_id": "a", "public_key": "00"})),
         || post(REVOKE, &json!({})),
     ];
-    for call in calls {
+    for build_request in requests {
         let cases = [
             ("content-type", "text/plain", 415, "unsupported_media_type"),
             ("content-type", "", 415, "unsupported_media_type"),
@@ -194,8 +209,9 @@ async fn header_rules_hold_on_every_call() {
             ("x-mosa-timestamp", "1000", 401, "timestamp_skewed"),
         ];
         for (name, value, status, code) in cases {
-            let response = call().key(&alice).header(name, value).send(rig.address).await;
-            assert_eq!((response.status, response.problem().as_str()), (status, code));
+            let response =
+                build_request().bearer(&alice).header(name, value).send(server.address).await;
+            assert_eq!((response.status, response.problem_code().as_str()), (status, code));
             if status == 401 {
                 let time = response.json()["server_time"].as_u64().unwrap();
                 assert!(time.abs_diff(unix_seconds()) < 60);
@@ -203,96 +219,103 @@ async fn header_rules_hold_on_every_call() {
             }
         }
     }
-    assert_eq!(rig.relay.pending("bob"), 0);
+    assert_eq!(server.relay.pending("bob"), 0);
 }
 
 #[tokio::test]
-async fn calls_need_a_valid_key() {
-    let rig = Rig::start();
-    let alice = rig.relay.device("alice");
-    let calls: [fn() -> Request; 4] = [
+async fn routes_require_valid_api_key() {
+    let server = TestServer::start();
+    let alice = server.relay.device("alice");
+    let requests: [fn() -> Request; 4] = [
         || post(SEND, &message("m1")),
         || post(ACK, &json!({"message_ids": ["m1"]})),
         || get("/api/v1/messages/receive/alice"),
         || request("POST", REVOKE),
     ];
-    for call in calls {
+    for build_request in requests {
         for (value, code) in [
             ("", "token_missing"),
             ("Basic abc", "token_missing"),
             ("Bearer nobody", "token_invalid"),
             (&format!("Bearer {}", "x".repeat(10_000)), "token_invalid"),
         ] {
-            let response = call().header("authorization", value).send(rig.address).await;
-            assert_eq!((response.status, response.problem().as_str()), (401, code), "{value:.20}");
+            let response =
+                build_request().header("authorization", value).send(server.address).await;
+            assert_eq!(
+                (response.status, response.problem_code().as_str()),
+                (401, code),
+                "{value:.20}"
+            );
             assert!(response.header("www-authenticate").unwrap().starts_with("Bearer"));
         }
     }
-    let revoked = request("POST", REVOKE).key(&alice).send(rig.address).await;
+    let revoked = request("POST", REVOKE).bearer(&alice).send(server.address).await;
     assert_eq!(revoked.json(), json!({"success": true, "revoked": "all"}));
-    let response = post(SEND, &message("m1")).key(&alice).send(rig.address).await;
-    assert_eq!((response.status, response.problem().as_str()), (401, "token_invalid"));
+    let response = post(SEND, &message("m1")).bearer(&alice).send(server.address).await;
+    assert_eq!((response.status, response.problem_code().as_str()), (401, "token_invalid"));
 }
 
 #[tokio::test]
-async fn revoke_can_take_one_key() {
-    let rig = Rig::start();
-    let (first, second) = (rig.relay.device("alice"), rig.relay.device("alice"));
-    let revoked = post(REVOKE, &json!({"scope": "key"})).key(&first).send(rig.address).await;
+async fn revoke_with_key_scope_keeps_other_keys() {
+    let server = TestServer::start();
+    let (first, second) = (server.relay.device("alice"), server.relay.device("alice"));
+    let revoked = post(REVOKE, &json!({"scope": "key"})).bearer(&first).send(server.address).await;
     assert_eq!(revoked.json()["revoked"], "key");
-    let own = |key| get("/api/v1/messages/receive/alice").key(key).send(rig.address);
-    assert_eq!(own(&first).await.status, 401);
-    assert_eq!(own(&second).await.status, 200);
-    let wrong = post(REVOKE, &json!({"scope": "both"})).key(&second).send(rig.address).await;
-    assert_eq!((wrong.status, wrong.fields()), (400, vec!["scope".to_owned()]));
+    let receive_own = |key| get("/api/v1/messages/receive/alice").bearer(key).send(server.address);
+    assert_eq!(receive_own(&first).await.status, 401);
+    assert_eq!(receive_own(&second).await.status, 200);
+    let invalid =
+        post(REVOKE, &json!({"scope": "both"})).bearer(&second).send(server.address).await;
+    assert_eq!((invalid.status, invalid.error_fields()), (400, vec!["scope".to_owned()]));
 }
 
 #[tokio::test]
-async fn each_bad_field_is_named() {
-    let rig = Rig::start();
-    let alice = rig.relay.device("alice");
+async fn each_invalid_field_is_reported() {
+    let server = TestServer::start();
+    let alice = server.relay.device("alice");
     let long = "x".repeat(10_000);
-    let with = |name: &str, value: Value| {
+    let with_field = |name: &str, value: Value| {
         let mut body = message("m1");
         body[name] = value;
         body
     };
     let cases = [
         (json!({}), vec!["recipient_id", "content"]),
-        (with("recipient_id", json!(5)), vec!["recipient_id"]),
-        (with("recipient_id", json!("")), vec!["recipient_id"]),
-        (with("recipient_id", json!(long)), vec!["recipient_id"]),
-        (with("recipient_id", json!("a\u{0}b")), vec!["recipient_id"]),
-        (with("message_id", Value::Null), vec!["message_id"]),
-        (with("message_id", json!(["m"])), vec!["message_id"]),
-        (with("message_id", json!(long)), vec!["message_id"]),
-        (with("content", json!("not base64!")), vec!["content"]),
-        (with("content", json!("")), vec!["content"]),
-        (with("content", json!({"a": 1})), vec!["content"]),
-        (with("priority", json!([1])), vec!["priority"]),
-        (with("ttl_seconds", json!(0)), vec!["ttl_seconds"]),
-        (with("ttl_seconds", json!(1e12)), vec!["ttl_seconds"]),
-        (with("ttl_seconds", json!("1")), vec!["ttl_seconds"]),
+        (with_field("recipient_id", json!(5)), vec!["recipient_id"]),
+        (with_field("recipient_id", json!("")), vec!["recipient_id"]),
+        (with_field("recipient_id", json!(long)), vec!["recipient_id"]),
+        (with_field("recipient_id", json!("a\u{0}b")), vec!["recipient_id"]),
+        (with_field("message_id", Value::Null), vec!["message_id"]),
+        (with_field("message_id", json!(["m"])), vec!["message_id"]),
+        (with_field("message_id", json!(long)), vec!["message_id"]),
+        (with_field("content", json!("not base64!")), vec!["content"]),
+        (with_field("content", json!("")), vec!["content"]),
+        (with_field("content", json!({"a": 1})), vec!["content"]),
+        (with_field("priority", json!([1])), vec!["priority"]),
+        (with_field("ttl_seconds", json!(0)), vec!["ttl_seconds"]),
+        (with_field("ttl_seconds", json!(1e12)), vec!["ttl_seconds"]),
+        (with_field("ttl_seconds", json!("1")), vec!["ttl_seconds"]),
     ];
     for (body, fields) in cases {
-        let response = post(SEND, &body).key(&alice).send(rig.address).await;
+        let response = post(SEND, &body).bearer(&alice).send(server.address).await;
         assert_eq!(response.status, 400, "{body:.60}");
-        assert_eq!(response.problem(), "validation_failed");
-        assert_eq!(response.fields(), fields);
+        assert_eq!(response.problem_code(), "validation_failed");
+        assert_eq!(response.error_fields(), fields);
     }
     for body in [json!({}), json!({"message_ids": "m1"}), json!({"seqs": [{"priority": "low"}]})] {
-        let response = post(ACK, &body).key(&alice).send(rig.address).await;
-        assert_eq!((response.status, response.fields().len()), (400, 1), "{body}");
+        let response = post(ACK, &body).bearer(&alice).send(server.address).await;
+        assert_eq!((response.status, response.error_fields().len()), (400, 1), "{body}");
     }
     let many: Vec<_> = (0..1_001).map(|n| n.to_string()).collect();
-    let response = post(ACK, &json!({"message_ids": many})).key(&alice).send(rig.address).await;
+    let response =
+        post(ACK, &json!({"message_ids": many})).bearer(&alice).send(server.address).await;
     assert_eq!(response.status, 400);
 }
 
 #[tokio::test]
-async fn bodies_that_are_not_json_objects_are_refused() {
-    let rig = Rig::start();
-    let alice = rig.relay.device("alice");
+async fn non_object_body_is_rejected() {
+    let server = TestServer::start();
+    let alice = server.relay.device("alice");
     let bodies: [&[u8]; 7] = [
         b"{",
         b"[]",
@@ -306,47 +329,52 @@ async fn bodies_that_are_not_json_objects_are_refused() {
         let response = request("POST", SEND)
             .header("content-type", "application/json")
             .body(body)
-            .key(&alice)
-            .send(rig.address)
+            .bearer(&alice)
+            .send(server.address)
             .await;
-        assert_eq!((response.status, response.problem().as_str()), (400, "bad_json"), "{body:?}");
+        assert_eq!(
+            (response.status, response.problem_code().as_str()),
+            (400, "bad_json"),
+            "{body:?}"
+        );
     }
-    let none = request("POST", SEND).key(&alice).send(rig.address).await;
-    assert_eq!((none.status, none.problem().as_str()), (411, "length_required"));
+    let no_body = request("POST", SEND).bearer(&alice).send(server.address).await;
+    assert_eq!((no_body.status, no_body.problem_code().as_str()), (411, "length_required"));
 }
 
 #[tokio::test]
-async fn base64_of_all_common_kinds_is_taken() {
-    let rig = Rig::start();
-    let (alice, bob) = (rig.relay.device("alice"), rig.relay.device("bob"));
+async fn standard_and_url_safe_base64_are_accepted() {
+    let server = TestServer::start();
+    let (alice, bob) = (server.relay.device("alice"), server.relay.device("bob"));
     for (index, content) in ["+/8=", "+/8", "-_8=", "-_8"].into_iter().enumerate() {
         let mut body = message(&format!("m{index}"));
         body["content"] = json!(content);
-        assert_eq!(post(SEND, &body).key(&alice).send(rig.address).await.status, 202);
+        assert_eq!(post(SEND, &body).bearer(&alice).send(server.address).await.status, 202);
     }
-    let messages = get("/api/v1/messages/receive/bob").key(&bob).send(rig.address).await.json();
+    let messages =
+        get("/api/v1/messages/receive/bob").bearer(&bob).send(server.address).await.json();
     assert!(messages.as_array().unwrap().iter().all(|message| message["content"] == "+/8="));
 }
 
 #[tokio::test]
-async fn content_has_a_limit() {
-    let rig = Rig::start();
-    let alice = rig.relay.device("alice");
+async fn oversized_content_is_rejected() {
+    let server = TestServer::start();
+    let alice = server.relay.device("alice");
     let mut body = message("m1");
     body["content"] = json!("A".repeat(737_280 / 3 * 4));
-    assert_eq!(post(SEND, &body).key(&alice).send(rig.address).await.status, 202);
+    assert_eq!(post(SEND, &body).bearer(&alice).send(server.address).await.status, 202);
     body["content"] = json!("A".repeat(737_280 / 3 * 4 + 4));
-    let response = post(SEND, &body).key(&alice).send(rig.address).await;
-    assert_eq!((response.status, response.problem().as_str()), (413, "content_too_large"));
+    let response = post(SEND, &body).bearer(&alice).send(server.address).await;
+    assert_eq!((response.status, response.problem_code().as_str()), (413, "content_too_large"));
 }
 
 #[tokio::test]
-async fn relay_errors_have_their_statuses() {
-    let rig = Rig::start();
-    let alice = rig.relay.device("alice");
+async fn relay_errors_map_to_http_statuses() {
+    let server = TestServer::start();
+    let alice = server.relay.device("alice");
     let cases = [
         (RelayError::MailboxFull, 429, "mailbox_full", true),
-        (RelayError::SenderFull, 429, "sender_full", true),
+        (RelayError::SenderQuotaExceeded, 429, "sender_full", true),
         (RelayError::Overloaded, 503, "overloaded", true),
         (RelayError::Unavailable, 503, "unavailable", true),
         (RelayError::NoSpace, 507, "no_space", false),
@@ -354,9 +382,9 @@ async fn relay_errors_have_their_statuses() {
         (RelayError::MessageConflict, 409, "message_conflict", false),
     ];
     for (error, status, code, retries) in cases {
-        rig.relay.fail_next([error]);
-        let response = post(SEND, &message("m1")).key(&alice).send(rig.address).await;
-        assert_eq!((response.status, response.problem().as_str()), (status, code));
+        server.relay.fail_next([error]);
+        let response = post(SEND, &message("m1")).bearer(&alice).send(server.address).await;
+        assert_eq!((response.status, response.problem_code().as_str()), (status, code));
         assert_eq!(response.header("retry-after").is_some(), retries, "{code}");
         let limit = match code {
             "mailbox_full" => "\"mailbox\";r=0;t=30",
@@ -368,72 +396,82 @@ async fn relay_errors_have_their_statuses() {
 }
 
 #[tokio::test]
-async fn device_over_its_rate_is_told_when_to_return() {
-    let rig = Rig::start();
-    rig.relay.set_terms(|terms| (terms.requests_per_second, terms.requests_burst) = (1, 2));
-    let (alice, bob) = (rig.relay.device("alice"), rig.relay.device("bob"));
-    let ask =
-        |key, name| get(&format!("/api/v1/messages/receive/{name}")).key(key).send(rig.address);
-    assert_eq!(ask(&alice, "alice").await.status, 200);
-    assert_eq!(ask(&alice, "alice").await.status, 200);
-    let refused = ask(&alice, "alice").await;
-    assert_eq!((refused.status, refused.problem().as_str()), (429, "rate_limited"));
-    assert_eq!(refused.header("retry-after"), Some("1"));
-    assert!(refused.header("ratelimit").unwrap().starts_with("\"device\";r=0"));
-    assert_eq!(ask(&bob, "bob").await.status, 200);
+async fn rate_limited_device_gets_retry_after() {
+    let server = TestServer::start();
+    server.relay.update_client_policy(|policy| {
+        (policy.requests_per_second, policy.requests_burst) = (1, 2)
+    });
+    let (alice, bob) = (server.relay.device("alice"), server.relay.device("bob"));
+    let receive = |key, name| {
+        get(&format!("/api/v1/messages/receive/{name}")).bearer(key).send(server.address)
+    };
+    assert_eq!(receive(&alice, "alice").await.status, 200);
+    assert_eq!(receive(&alice, "alice").await.status, 200);
+    let rejected = receive(&alice, "alice").await;
+    assert_eq!((rejected.status, rejected.problem_code().as_str()), (429, "rate_limited"));
+    assert_eq!(rejected.header("retry-after"), Some("1"));
+    assert!(rejected.header("ratelimit").unwrap().starts_with("\"device\";r=0"));
+    assert_eq!(receive(&bob, "bob").await.status, 200);
 }
 
 #[tokio::test]
-async fn what_operators_set_is_told_and_in_force_at_once() {
-    let rig = Rig::start();
-    let alice = rig.relay.device("alice");
-    rig.relay.device("bob");
+async fn policy_change_is_reported_and_enforced_immediately() {
+    let server = TestServer::start();
+    let alice = server.relay.device("alice");
+    server.relay.device("bob");
     let send = |id: &str, bytes: usize, ttl: u64| {
         let content = "AAAA".repeat(bytes / 3);
         let body = json!({"recipient_id": "bob", "content": content, "message_id": id,
             "ttl_seconds": ttl});
-        post(SEND, &body).key(&alice).send(rig.address)
+        post(SEND, &body).bearer(&alice).send(server.address)
     };
     assert_eq!(send("m1", 3000, 7200).await.status, 202);
-    rig.relay.set_terms(|terms| {
-        terms.content_bytes_max = 1200;
-        terms.ttl_max = Duration::from_secs(3600);
+    server.relay.update_client_policy(|policy| {
+        policy.max_content_bytes = 1200;
+        policy.max_ttl = Duration::from_secs(3600);
     });
-    let status = get("/api/v1/gateway/status").send(rig.address).await.json();
+    let status = get("/api/v1/gateway/status").send(server.address).await.json();
     let capabilities = &status["capabilities"];
     assert_eq!(capabilities["limits"]["content_bytes_max"], 1200);
     assert_eq!(capabilities["ttl_max_seconds"], 3600);
-    assert_eq!(send("m2", 3000, 60).await.problem(), "content_too_large");
-    assert_eq!(send("m3", 1200, 7200).await.fields(), ["ttl_seconds"]);
+    assert_eq!(send("m2", 3000, 60).await.problem_code(), "content_too_large");
+    assert_eq!(send("m3", 1200, 7200).await.error_fields(), ["ttl_seconds"]);
     assert_eq!(send("m4", 1200, 3600).await.status, 202);
 }
 
 #[tokio::test]
-async fn unknown_paths_and_methods_say_so() {
-    let rig = Rig::start();
+async fn unknown_path_gets_404_and_wrong_method_405() {
+    let server = TestServer::start();
     for path in ["/", "/api/v1/nothing", "/api/v1/messages/send/", "/ws/x"] {
-        let response = get(path).send(rig.address).await;
-        assert_eq!((response.status, response.problem().as_str()), (404, "not_found"), "{path}");
+        let response = get(path).send(server.address).await;
+        assert_eq!(
+            (response.status, response.problem_code().as_str()),
+            (404, "not_found"),
+            "{path}"
+        );
     }
     for (method, path, allow) in [
         ("GET", SEND, "POST, OPTIONS"),
         ("DELETE", "/api/v1/gateway/status", "GET, HEAD, OPTIONS"),
         ("POST", "/ws", "GET"),
     ] {
-        let response = request(method, path).send(rig.address).await;
-        assert_eq!((response.status, response.problem().as_str()), (405, "method_not_allowed"));
+        let response = request(method, path).send(server.address).await;
+        assert_eq!(
+            (response.status, response.problem_code().as_str()),
+            (405, "method_not_allowed")
+        );
         assert_eq!(response.header("allow"), Some(allow));
     }
 }
 
 #[tokio::test]
-async fn browsers_may_ask_from_anywhere() {
-    let rig = Rig::start();
+async fn cors_allows_any_origin() {
+    let server = TestServer::start();
     let response = request("OPTIONS", SEND)
         .header("origin", "https://web.test")
         .header("access-control-request-method", "POST")
         .header("access-control-request-headers", "Authorization, Content-Type, X-MOSA-Timestamp")
-        .send(rig.address)
+        .send(server.address)
         .await;
     assert_eq!(response.status, 204);
     assert_eq!(response.header("access-control-allow-origin"), Some("*"));
@@ -442,57 +480,58 @@ async fn browsers_may_ask_from_anywhere() {
     for name in ["Authorization", "Content-Type", "X-MOSA-Timestamp"] {
         assert!(headers.contains(name));
     }
-    let error = post(SEND, &json!({})).send(rig.address).await;
+    let error = post(SEND, &json!({})).send(server.address).await;
     assert_eq!(error.header("access-control-allow-origin"), Some("*"));
 }
 
 #[tokio::test]
-async fn browsers_that_came_by_tls_stay_with_it() {
-    let rig = Rig::start();
+async fn hsts_header_is_sent_only_over_https() {
+    let server = TestServer::start();
     for (scheme, expected) in [("https", Some("max-age=31536000")), ("http", None)] {
         let status = get("/api/v1/gateway/status").header("x-forwarded-proto", scheme);
-        let response = status.send(rig.address).await;
+        let response = status.send(server.address).await;
         assert_eq!(response.header("strict-transport-security"), expected, "{scheme}");
     }
 }
 
 #[tokio::test]
 async fn health_and_metrics_are_served() {
-    let rig = Rig::start();
-    let plain = |path| get(path).header("x-mosa-timestamp", "").send(rig.address);
+    let server = TestServer::start();
+    let plain = |path| get(path).header("x-mosa-timestamp", "").send(server.address);
     assert_eq!(plain("/livez").await.status, 200);
     assert_eq!(plain("/readyz").await.status, 200);
     assert_eq!(plain("/metrics").await.status, 200);
-    rig.relay.set_not_ready(Some("the meta group has no leader"));
+    server.relay.set_not_ready(Some("the meta group has no leader"));
     let response = plain("/readyz").await;
-    assert_eq!((response.status, response.problem().as_str()), (503, "not_ready"));
+    assert_eq!((response.status, response.problem_code().as_str()), (503, "not_ready"));
     assert_eq!(response.json()["detail"], "the meta group has no leader");
     assert_eq!(plain("/livez").await.status, 200);
 }
 
 #[tokio::test]
-async fn request_that_waits_on_the_cluster_is_answered_while_the_server_stops() {
-    let rig = Rig::start();
-    let alice = rig.relay.device("alice");
-    let held = rig.relay.hold.clone().write_owned().await;
-    let sent = tokio::spawn(post(SEND, &message("m1")).key(&alice).send(rig.address));
-    rig.relay.until(|relay| relay.sends_begun.load(Ordering::SeqCst) == 1).await;
-    rig.shutdown.cancel();
-    drop(held);
-    assert_eq!(within(sent).await.unwrap().status, 202);
-    tokio::time::timeout(Duration::from_secs(5), rig.stop()).await.expect("stops soon");
+async fn in_flight_request_completes_during_shutdown() {
+    let server = TestServer::start();
+    let alice = server.relay.device("alice");
+    let guard = server.relay.send_gate.clone().write_owned().await;
+    let sent = tokio::spawn(post(SEND, &message("m1")).bearer(&alice).send(server.address));
+    server.relay.wait_until(|relay| relay.sends_started.load(Ordering::SeqCst) == 1).await;
+    server.shutdown.cancel();
+    drop(guard);
+    assert_eq!(with_timeout(sent).await.unwrap().status, 202);
+    tokio::time::timeout(Duration::from_secs(5), server.stop()).await.expect("stops soon");
 }
 
 #[tokio::test]
-async fn a_poll_that_waited_gives_nothing_to_a_key_that_ended_meanwhile() {
-    let rig = Rig::start();
-    let (alice, bob) = (rig.relay.device("alice"), rig.relay.device("bob"));
-    let (poll, address) = (get("/api/v1/messages/receive/bob?wait=20").key(&bob), rig.address);
+async fn long_poll_fails_if_key_is_revoked_while_waiting() {
+    let server = TestServer::start();
+    let (alice, bob) = (server.relay.device("alice"), server.relay.device("bob"));
+    let (poll, address) =
+        (get("/api/v1/messages/receive/bob?wait=20").bearer(&bob), server.address);
     let poll = tokio::spawn(async move { poll.send(address).await });
-    rig.relay.until(|relay| relay.polls_begun.load(Ordering::Relaxed) > 0).await;
-    let revoked = post("/api/v1/auth/revoke", &json!({})).key(&bob).send(address).await;
+    server.relay.wait_until(|relay| relay.polls_started.load(Ordering::Relaxed) > 0).await;
+    let revoked = post("/api/v1/auth/revoke", &json!({})).bearer(&bob).send(address).await;
     assert_eq!(revoked.status, 200);
-    assert_eq!(post(SEND, &message("m1")).key(&alice).send(address).await.status, 202);
-    assert_eq!(poll.await.unwrap().problem(), "token_invalid");
-    assert_eq!(rig.relay.pending("bob"), 1);
+    assert_eq!(post(SEND, &message("m1")).bearer(&alice).send(address).await.status, 202);
+    assert_eq!(poll.await.unwrap().problem_code(), "token_invalid");
+    assert_eq!(server.relay.pending("bob"), 1);
 }

@@ -14,27 +14,27 @@ use tokio::{
 use super::{
     socket::message,
     support::{
-        Rig,
+        TestServer,
         http::{get, post, read_response, request},
-        within,
-        ws::{Bare, Got},
+        with_timeout,
+        ws::{RawWsClient, WsEvent},
     },
 };
 
-async fn revoke(rig: &Rig, key: &ApiKey) {
-    let request = post("/api/v1/auth/revoke", &json!({"scope": "key"})).key(key);
-    assert_eq!(request.send(rig.address).await.status, 200);
+async fn revoke(server: &TestServer, key: &ApiKey) {
+    let request = post("/api/v1/auth/revoke", &json!({"scope": "key"})).bearer(key);
+    assert_eq!(request.send(server.address).await.status, 200);
 }
 
-async fn send_to_alice(rig: &Rig) {
+async fn send_to_alice(server: &TestServer) {
     let request = post("/api/v1/messages/send", &message("alice", "m"));
-    assert_eq!(request.key(&rig.relay.device("bob")).send(rig.address).await.status, 202);
+    assert_eq!(request.bearer(&server.relay.device("bob")).send(server.address).await.status, 202);
 }
 
 #[tokio::test]
 async fn key_revoked_while_the_body_is_in_flight_is_rejected_on_every_route() {
-    let rig = Rig::start();
-    send_to_alice(&rig).await;
+    let server = TestServer::start();
+    send_to_alice(&server).await;
     let body = json!({
         "recipient_id": "bob", "message_id": "m", "content": "aGk=", "file_data": "aGk=",
         "chunk_data": "aGk=", "chunk_index": 0, "total_chunks": 1, "state": "blocked",
@@ -51,60 +51,60 @@ async fn key_revoked_while_the_body_is_in_flight_is_rejected_on_every_route() {
         ("PUT", "push"),
     ];
     for (method, route) in routes {
-        let key = rig.relay.device("alice");
+        let key = server.relay.device("alice");
         let bytes = request(method, &format!("/api/v1/{route}"))
             .header("content-type", "application/json")
             .header("expect", "100-continue")
-            .key(&key)
+            .bearer(&key)
             .body(body.to_string())
-            .bytes();
+            .to_bytes();
         let (head, rest) = bytes.split_at(bytes.len() - body.to_string().len());
-        let mut stream = TcpStream::connect(rig.address).await.unwrap();
+        let mut stream = TcpStream::connect(server.address).await.unwrap();
         stream.write_all(head).await.unwrap();
         // The server asks for the body only after it has accepted the key.
-        assert_eq!(within(read_response(&mut stream)).await.unwrap().status, 100, "{route}");
-        revoke(&rig, &key).await;
+        assert_eq!(with_timeout(read_response(&mut stream)).await.unwrap().status, 100, "{route}");
+        revoke(&server, &key).await;
         stream.write_all(rest).await.unwrap();
-        let response = within(read_response(&mut stream)).await.unwrap();
+        let response = with_timeout(read_response(&mut stream)).await.unwrap();
         assert_eq!(response.status, 401, "{route}");
-        assert_eq!(response.problem(), "token_invalid", "{route}");
+        assert_eq!(response.problem_code(), "token_invalid", "{route}");
     }
-    assert_eq!((rig.relay.pending("alice"), rig.relay.pending("bob")), (1, 0));
+    assert_eq!((server.relay.pending("alice"), server.relay.pending("bob")), (1, 0));
 }
 
 #[tokio::test]
 async fn websocket_frame_completed_after_revocation_is_ignored() {
-    let rig = Rig::start();
-    let key = rig.relay.device("alice");
-    let mut socket = Bare::open(rig.address, &key).await;
+    let server = TestServer::start();
+    let key = server.relay.device("alice");
+    let mut socket = RawWsClient::open(server.address, &key).await;
     let frame = message("bob", "m").to_string();
-    socket.begin(Opcode::Text, &frame.as_bytes()[..1]).await;
-    revoke(&rig, &key).await;
+    socket.send_first_fragment(Opcode::Text, &frame.as_bytes()[..1]).await;
+    revoke(&server, &key).await;
     socket.try_send(Opcode::Continuation, &frame.as_bytes()[1..]).await;
-    assert!(matches!(socket.next().await, Got::Close(Some(4401))));
-    assert_eq!(rig.relay.sends_begun.load(Ordering::SeqCst), 0);
+    assert!(matches!(socket.next().await, WsEvent::Close(Some(4401))));
+    assert_eq!(server.relay.sends_started.load(Ordering::SeqCst), 0);
 }
 
 #[tokio::test]
-async fn event_stream_ends_when_its_key_is_revoked() {
-    let rig = Rig::start();
-    let key = rig.relay.device("alice");
+async fn event_stream_ends_when_key_is_revoked() {
+    let server = TestServer::start();
+    let key = server.relay.device("alice");
     let (events, ()) =
-        tokio::join!(get("/api/v1/messages/stream").key(&key).text(rig.address), async {
-            rig.relay.until(|relay| relay.sessions("alice").len() == 1).await;
-            revoke(&rig, &key).await;
-            send_to_alice(&rig).await;
+        tokio::join!(get("/api/v1/messages/stream").bearer(&key).send_raw(server.address), async {
+            server.relay.wait_until(|relay| relay.sessions("alice").len() == 1).await;
+            revoke(&server, &key).await;
+            send_to_alice(&server).await;
         });
     assert!(events.starts_with("HTTP/1.1 200") && !events.contains("data:"), "{events}");
 }
 
 #[tokio::test]
-async fn download_stops_when_its_key_is_revoked() {
+async fn download_stops_when_key_is_revoked() {
     // The file must be larger than the socket buffers and the server's read-ahead together.
     const CHUNKS: usize = 4;
     const CHUNK_BYTES: usize = 3 << 20;
-    let rig = Rig::start();
-    let key = rig.relay.device("alice");
+    let server = TestServer::start();
+    let key = server.relay.device("alice");
     let data = STANDARD.encode(vec![0; CHUNK_BYTES]);
     let mut path = String::new();
     for index in 0..CHUNKS {
@@ -112,19 +112,22 @@ async fn download_stops_when_its_key_is_revoked() {
             "recipient_id": "alice", "message_id": "m", "chunk_index": index,
             "total_chunks": CHUNKS, "chunk_data": data,
         });
-        let response = post("/api/v1/files/chunk", &chunk).key(&key).send(rig.address).await;
+        let response = post("/api/v1/files/chunk", &chunk).bearer(&key).send(server.address).await;
         path = format!("/api/v1/files/{}", response.json()["file_id"].as_str().unwrap());
     }
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(64 << 10).unwrap();
-    let mut stream = socket.connect(rig.address).await.unwrap();
-    stream.write_all(&get(&path).header("connection", "close").key(&key).bytes()).await.unwrap();
+    let mut stream = socket.connect(server.address).await.unwrap();
+    stream
+        .write_all(&get(&path).header("connection", "close").bearer(&key).to_bytes())
+        .await
+        .unwrap();
     let mut status = [0; 12];
-    within(stream.read_exact(&mut status)).await.unwrap();
+    with_timeout(stream.read_exact(&mut status)).await.unwrap();
     assert_eq!(&status, b"HTTP/1.1 200");
-    revoke(&rig, &key).await;
+    revoke(&server, &key).await;
     let mut rest = Vec::new();
     // The server may end the connection with a reset.
-    let _ = within(stream.read_to_end(&mut rest)).await;
+    let _ = with_timeout(stream.read_to_end(&mut rest)).await;
     assert!(rest.len() < CHUNKS * CHUNK_BYTES, "the whole file was sent");
 }

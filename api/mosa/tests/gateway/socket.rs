@@ -18,10 +18,10 @@ use tokio_tungstenite::{
 };
 
 use super::support::{
-    Rig, config,
+    TestServer,
     http::get,
-    within,
-    ws::{Bare, Got, Ws},
+    test_config, with_timeout,
+    ws::{RawWsClient, WsClient, WsEvent},
 };
 
 pub(super) fn message(recipient: &str, id: &str) -> Value {
@@ -29,63 +29,63 @@ pub(super) fn message(recipient: &str, id: &str) -> Value {
 }
 
 #[tokio::test]
-async fn two_devices_talk() {
-    let rig = Rig::start();
-    let mut alice = Ws::open(rig.address, &rig.relay.device("alice")).await;
-    let mut bob = Ws::open(rig.address, &rig.relay.device("bob")).await;
+async fn message_is_delivered_between_two_connections() {
+    let server = TestServer::start();
+    let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
+    let mut bob = WsClient::open(server.address, &server.relay.device("bob")).await;
     alice.send(&message("bob", "m1")).await;
-    let accepted = alice.json().await;
+    let accepted = alice.next_json().await;
     assert_eq!((&accepted["type"], &accepted["message_id"]), (&json!("accepted"), &json!("m1")));
-    let got = bob.json().await;
-    assert_eq!((&got["type"], &got["message_id"]), (&json!("message"), &json!("m1")));
-    assert_eq!((&got["sender_id"], &got["content"]), (&json!("alice"), &json!("aGVsbG8=")));
-    assert_eq!((&got["recipient_id"], &got["priority"]), (&json!("bob"), &json!("normal")));
+    let frame = bob.next_json().await;
+    assert_eq!((&frame["type"], &frame["message_id"]), (&json!("message"), &json!("m1")));
+    assert_eq!((&frame["sender_id"], &frame["content"]), (&json!("alice"), &json!("aGVsbG8=")));
+    assert_eq!((&frame["recipient_id"], &frame["priority"]), (&json!("bob"), &json!("normal")));
     let mut without_id = message("bob", "");
     without_id.as_object_mut().unwrap().remove("message_id");
     alice.send(&without_id).await;
-    let made = alice.json().await["message_id"].as_str().unwrap().to_owned();
-    assert_eq!(made.len(), 32);
-    assert_eq!(bob.json().await["message_id"], made.as_str());
+    let generated_id = alice.next_json().await["message_id"].as_str().unwrap().to_owned();
+    assert_eq!(generated_id.len(), 32);
+    assert_eq!(bob.next_json().await["message_id"], generated_id.as_str());
 }
 
 #[tokio::test]
-async fn stock_client_acknowledges_by_reading() {
-    let rig = Rig::start();
-    let mut ws = Ws::open(rig.address, &rig.relay.device("bob")).await;
+async fn standard_client_acknowledges_with_automatic_pongs() {
+    let server = TestServer::start();
+    let mut ws = WsClient::open(server.address, &server.relay.device("bob")).await;
     ws.send(&message("bob", "m1")).await;
-    let mut alice = Ws::open(rig.address, &rig.relay.device("alice")).await;
+    let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
     // Reading on is all that it takes: the client's stack answers the Pings.
     let mut ids = Vec::new();
     while ids.len() < 2 {
-        let got = ws.json().await;
-        if got["type"] == "message" {
-            ids.push(got["message_id"].clone());
+        let frame = ws.next_json().await;
+        if frame["type"] == "message" {
+            ids.push(frame["message_id"].clone());
             alice.send(&message("bob", "m2")).await;
         }
     }
     assert_eq!(ids, ["m1", "m2"]);
-    let read_on = async {
+    let keep_reading = async {
         loop {
-            let got = ws.next().await;
-            assert!(matches!(got, Got::Ping(_) | Got::Json(_)), "{got:?}");
+            let frame = ws.next().await;
+            assert!(matches!(frame, WsEvent::Ping(_) | WsEvent::Json(_)), "{frame:?}");
         }
     };
     tokio::select! {
-        () = rig.relay.until(|relay| relay.pending("bob") == 0) => {}
-        () = read_on => {}
+        () = server.relay.wait_until(|relay| relay.pending("bob") == 0) => {}
+        () = keep_reading => {}
     }
 }
 
 #[tokio::test]
-async fn only_the_matching_pong_acknowledges() {
-    let rig = Rig::start();
-    let mut bob = Bare::open(rig.address, &rig.relay.device("bob")).await;
-    let mut alice = Ws::open(rig.address, &rig.relay.device("alice")).await;
+async fn only_matching_pong_acknowledges() {
+    let server = TestServer::start();
+    let mut bob = RawWsClient::open(server.address, &server.relay.device("bob")).await;
+    let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
     let mut nonces = Vec::new();
     for id in ["m1", "m2", "m3"] {
         alice.send(&message("bob", id)).await;
-        assert!(matches!(bob.next().await, Got::Json(got) if got["message_id"] == id));
-        let Got::Ping(nonce) = bob.next().await else { panic!("a Ping covers each batch") };
+        assert!(matches!(bob.next().await, WsEvent::Json(frame) if frame["message_id"] == id));
+        let WsEvent::Ping(nonce) = bob.next().await else { panic!("a Ping covers each batch") };
         nonces.push(nonce);
     }
     for unsolicited in [vec![], vec![0; 8], vec![1; 125], b"m1".to_vec()] {
@@ -93,115 +93,116 @@ async fn only_the_matching_pong_acknowledges() {
     }
     // The answer proves that the Pongs were taken in before it.
     bob.send(Opcode::Text, b"{\"type\":\"nothing\"}").await;
-    assert!(matches!(bob.next().await, Got::Json(error) if error["code"] == "unknown_type"));
-    assert_eq!(rig.relay.pending("bob"), 3);
+    assert!(matches!(bob.next().await, WsEvent::Json(error) if error["code"] == "unknown_type"));
+    assert_eq!(server.relay.pending("bob"), 3);
     // The Pong to a later Ping covers the earlier ones (RFC 6455 section 5.5.3).
     bob.send(Opcode::Pong, &nonces[1]).await;
-    rig.relay.until(|relay| relay.pending("bob") == 1).await;
+    server.relay.wait_until(|relay| relay.pending("bob") == 1).await;
     bob.send(Opcode::Pong, &nonces[0]).await;
     bob.send(Opcode::Pong, &nonces[2]).await;
-    rig.relay.until(|relay| relay.pending("bob") == 0).await;
+    server.relay.wait_until(|relay| relay.pending("bob") == 0).await;
 }
 
 /// A client may answer the last Ping alone that it has read, and that covers no message where others came since.
 #[tokio::test]
-async fn a_pong_to_any_later_ping_acknowledges() {
-    let rig = Rig::start();
-    let mut bob = Bare::open(rig.address, &rig.relay.device("bob")).await;
-    let mut alice = Ws::open(rig.address, &rig.relay.device("alice")).await;
+async fn pong_to_any_later_ping_acknowledges() {
+    let server = TestServer::start();
+    let mut bob = RawWsClient::open(server.address, &server.relay.device("bob")).await;
+    let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
     alice.send(&message("bob", "m1")).await;
-    assert!(matches!(bob.next().await, Got::Json(got) if got["message_id"] == "m1"));
-    assert!(matches!(bob.next().await, Got::Ping(_)));
-    let sound = "x".repeat(20_000);
+    assert!(matches!(bob.next().await, WsEvent::Json(frame) if frame["message_id"] == "m1"));
+    assert!(matches!(bob.next().await, WsEvent::Ping(_)));
+    let audio = "x".repeat(20_000);
     for _ in 0..2 {
-        alice.send(&json!({"type": "audio_stream", "recipient_id": "bob", "chunk": sound})).await;
+        alice.send(&json!({"type": "audio_stream", "recipient_id": "bob", "chunk": audio})).await;
     }
     let nonce = loop {
         match bob.next().await {
-            Got::Ping(nonce) => break nonce,
-            Got::Json(got) => assert_eq!(got["type"], "audio_stream"),
+            WsEvent::Ping(nonce) => break nonce,
+            WsEvent::Json(frame) => assert_eq!(frame["type"], "audio_stream"),
             other => panic!("{other:?}"),
         }
     };
-    assert_eq!(rig.relay.pending("bob"), 1);
+    assert_eq!(server.relay.pending("bob"), 1);
     bob.send(Opcode::Pong, &nonce).await;
-    rig.relay.until(|relay| relay.pending("bob") == 0).await;
+    server.relay.wait_until(|relay| relay.pending("bob") == 0).await;
 }
 
 #[tokio::test]
-async fn explicit_client_acknowledges_by_itself() {
-    let rig = Rig::start();
-    let (alice, bob) = (rig.relay.device("alice"), rig.relay.device("bob"));
-    let mut ws = Ws::connect(rig.address).await;
+async fn explicit_mode_acknowledges_only_by_ack_frame() {
+    let server = TestServer::start();
+    let (alice, bob) = (server.relay.device("alice"), server.relay.device("bob"));
+    let mut ws = WsClient::connect(server.address).await;
     ws.send(&json!({"type": "auth", "token": bob.expose(), "ack": "explicit"})).await;
-    let auth = ws.json().await;
+    let auth = ws.next_json().await;
     assert_eq!((&auth["type"], &auth["ack"]), (&json!("auth_success"), &json!("explicit")));
     assert_eq!(auth["device_id"], "bob");
-    let mut from = Ws::open(rig.address, &alice).await;
+    let mut sender = WsClient::open(server.address, &alice).await;
     for id in ["m1", "m2", "m3"] {
-        from.send(&message("bob", id)).await;
+        sender.send(&message("bob", id)).await;
         match ws.next().await {
-            Got::Json(got) => assert_eq!(got["message_id"], id),
+            WsEvent::Json(frame) => assert_eq!(frame["message_id"], id),
             other => panic!("no Ping is due to an explicit client: {other:?}"),
         }
     }
-    assert_eq!(rig.relay.pending("bob"), 3);
+    assert_eq!(server.relay.pending("bob"), 3);
     ws.send(&json!({"type": "ack", "message_ids": ["m1"]})).await;
-    rig.relay.until(|relay| relay.pending("bob") == 2).await;
+    server.relay.wait_until(|relay| relay.pending("bob") == 2).await;
     ws.send(&json!({"type": "ack", "seqs": [{"priority": "normal", "seq": 3}]})).await;
-    rig.relay.until(|relay| relay.pending("bob") == 1).await;
+    server.relay.wait_until(|relay| relay.pending("bob") == 1).await;
     ws.send(&json!({"type": "ack"})).await;
-    let error = ws.json().await;
+    let error = ws.next_json().await;
     assert_eq!(error["code"], "validation_failed");
     assert_eq!(error["errors"][0]["field"], "message_ids");
 }
 
 #[tokio::test]
 async fn first_ack_frame_switches_to_explicit() {
-    let rig = Rig::start();
-    let bob = rig.relay.device("bob");
-    let mut ws = Ws::open(rig.address, &bob).await;
+    let server = TestServer::start();
+    let bob = server.relay.device("bob");
+    let mut ws = WsClient::open(server.address, &bob).await;
     ws.send(&json!({"type": "ack", "message_ids": ["none"]})).await;
     ws.send(&message("bob", "m1")).await;
     let mut kinds = Vec::new();
     for _ in 0..2 {
         match ws.next().await {
-            Got::Json(got) => kinds.push(got["type"].as_str().unwrap().to_owned()),
+            WsEvent::Json(frame) => kinds.push(frame["type"].as_str().unwrap().to_owned()),
             other => panic!("no Ping is due: {other:?}"),
         }
     }
     kinds.sort();
     assert_eq!(kinds, ["accepted", "message"]);
-    assert_eq!(rig.relay.pending("bob"), 1);
+    assert_eq!(server.relay.pending("bob"), 1);
 }
 
 #[tokio::test]
-async fn operator_can_force_explicit() {
-    let rig = Rig::start();
-    rig.relay.set_terms(|terms| terms.acknowledgement = Acknowledgement::Explicit);
-    let mut ws = Ws::connect(rig.address).await;
-    let bob = rig.relay.device("bob");
+async fn policy_can_force_explicit_acks() {
+    let server = TestServer::start();
+    server.relay.update_client_policy(|policy| policy.acknowledgement = Acknowledgement::Explicit);
+    let mut ws = WsClient::connect(server.address).await;
+    let bob = server.relay.device("bob");
     ws.send(&json!({"type": "auth", "token": bob.expose()})).await;
-    assert_eq!(ws.json().await["ack"], "explicit");
+    assert_eq!(ws.next_json().await["ack"], "explicit");
 }
 
 #[tokio::test]
-async fn written_frees_the_window() {
-    let rig = Rig::start();
-    let mut bob = Ws::open(rig.address, &rig.relay.device("bob")).await;
+async fn written_message_is_marked_delivered() {
+    let server = TestServer::start();
+    let mut bob = WsClient::open(server.address, &server.relay.device("bob")).await;
     bob.send(&message("bob", "m1")).await;
-    rig.relay
-        .until(|relay| {
-            relay.sessions("bob").iter().any(|s| *s.written.lock() == [(Priority::Normal, 1)])
+    server
+        .relay
+        .wait_until(|relay| {
+            relay.sessions("bob").iter().any(|s| *s.delivered.lock() == [(Priority::Normal, 1)])
         })
         .await;
 }
 
 #[tokio::test]
-async fn live_frames_are_forwarded_with_their_true_sender() {
-    let rig = Rig::start();
-    let mut alice = Ws::open(rig.address, &rig.relay.device("alice")).await;
-    let mut bob = Ws::open(rig.address, &rig.relay.device("bob")).await;
+async fn ephemeral_frames_carry_authenticated_sender() {
+    let server = TestServer::start();
+    let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
+    let mut bob = WsClient::open(server.address, &server.relay.device("bob")).await;
     let sent = json!({
         "type": "audio_stream", "recipient_id": "bob", "sender_id": "mallory",
         "chunk": "AAAA", "n": 7, "nested": {"a": [1, 2.5, null]},
@@ -209,90 +210,90 @@ async fn live_frames_are_forwarded_with_their_true_sender() {
     alice.send(&sent).await;
     let mut expected = sent.clone();
     expected["sender_id"] = json!("alice");
-    assert_eq!(bob.json().await, expected);
+    assert_eq!(bob.next_json().await, expected);
     bob.send(&json!({"type": "video_signal", "recipient_id": "alice", "sdp": "v=0\r\n"})).await;
-    let got = alice.json().await;
-    assert_eq!((&got["type"], &got["sdp"]), (&json!("video_signal"), &json!("v=0\r\n")));
-    assert_eq!(rig.relay.pending("bob"), 0);
+    let frame = alice.next_json().await;
+    assert_eq!((&frame["type"], &frame["sdp"]), (&json!("video_signal"), &json!("v=0\r\n")));
+    assert_eq!(server.relay.pending("bob"), 0);
     alice.send(&json!({"type": "audio_stream"})).await;
-    assert_eq!(alice.json().await["errors"][0]["field"], "recipient_id");
+    assert_eq!(alice.next_json().await["errors"][0]["field"], "recipient_id");
 }
 
 #[tokio::test]
-async fn friends_learn_once_a_second_that_nobody_listens() {
-    let rig = Rig::start();
-    rig.approve("bob", "alice").await;
-    let mut alice = Ws::open(rig.address, &rig.relay.device("alice")).await;
-    let began = tokio::time::Instant::now();
+async fn approved_sender_gets_one_unavailable_notice_per_second() {
+    let server = TestServer::start();
+    server.approve("bob", "alice").await;
+    let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
+    let start = tokio::time::Instant::now();
     for _ in 0..50 {
         alice.send(&json!({"type": "audio_stream", "recipient_id": "bob"})).await;
         alice.send(&json!({"type": "audio_stream", "recipient_id": "carol"})).await;
     }
     alice.send(&json!({"type": "end"})).await;
-    let mut told = 0;
+    let mut notices = 0;
     loop {
-        let frame = alice.json().await;
+        let frame = alice.next_json().await;
         match frame["type"].as_str().unwrap() {
             "unavailable" => {
                 assert_eq!(frame["recipient_id"], "bob");
-                told += 1;
+                notices += 1;
             }
             _ => break,
         }
     }
-    let seconds = began.elapsed().as_secs();
-    assert!(told >= 1 && told <= 1 + seconds, "{told} in {seconds} s");
+    let seconds = start.elapsed().as_secs();
+    assert!(notices >= 1 && notices <= 1 + seconds, "{notices} in {seconds} s");
 }
 
 #[tokio::test]
-async fn skipped_numbers_are_told() {
-    let rig = Rig::start();
-    let mut bob = Ws::open(rig.address, &rig.relay.device("bob")).await;
+async fn skipped_range_is_sent_to_client() {
+    let server = TestServer::start();
+    let mut bob = WsClient::open(server.address, &server.relay.device("bob")).await;
     let skipped = Push::Skipped { priority: Priority::High, from: 3, to: 9, reason: "expired" };
-    assert_eq!(rig.relay.push("bob", &skipped), 1);
+    assert_eq!(server.relay.push("bob", &skipped), 1);
     let expected =
         json!({"type": "skipped", "priority": "high", "from": 3, "to": 9, "reason": "expired"});
-    assert_eq!(bob.json().await, expected);
+    assert_eq!(bob.next_json().await, expected);
 }
 
 #[tokio::test]
-async fn sends_of_one_connection_keep_their_order_and_overlap() {
-    let mut config = config();
-    config.mosa.socket.in_flight_max = 8;
-    let rig = Rig::with(config);
-    let mut alice = Ws::open(rig.address, &rig.relay.device("alice")).await;
-    let held = rig.relay.hold.clone().write_owned().await;
+async fn pipelined_sends_keep_order() {
+    let mut config = test_config();
+    config.mosa.socket.max_in_flight = 8;
+    let server = TestServer::start_with(config);
+    let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
+    let guard = server.relay.send_gate.clone().write_owned().await;
     let ids: Vec<_> = (0..20).map(|n| format!("m{n}")).collect();
     for id in &ids {
         alice.send(&message("bob", id)).await;
     }
-    rig.relay.until(|relay| relay.sends_begun.load(Ordering::SeqCst) == 8).await;
-    drop(held);
+    server.relay.wait_until(|relay| relay.sends_started.load(Ordering::SeqCst) == 8).await;
+    drop(guard);
     let mut accepted = Vec::new();
     for _ in &ids {
-        accepted.push(alice.json().await["message_id"].as_str().unwrap().to_owned());
+        accepted.push(alice.next_json().await["message_id"].as_str().unwrap().to_owned());
     }
-    assert_eq!(rig.relay.sent_order(), ids);
+    assert_eq!(server.relay.sent_order(), ids);
     accepted.sort();
-    let mut all = ids.clone();
-    all.sort();
-    assert_eq!(accepted, all);
+    let mut expected = ids.clone();
+    expected.sort();
+    assert_eq!(accepted, expected);
 }
 
 #[tokio::test]
-async fn errors_name_their_message_and_the_connection_lives() {
-    let rig = Rig::start();
-    let mut alice = Ws::open(rig.address, &rig.relay.device("alice")).await;
-    rig.relay.fail_next([RelayError::MailboxFull]);
+async fn error_frame_names_message_and_keeps_connection_open() {
+    let server = TestServer::start();
+    let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
+    server.relay.fail_next([RelayError::MailboxFull]);
     alice.send(&message("bob", "m1")).await;
-    let error = alice.json().await;
+    let error = alice.next_json().await;
     assert_eq!((&error["type"], &error["code"]), (&json!("error"), &json!("mailbox_full")));
     assert_eq!(error["message_id"], "m1");
     assert!(error["retry_after"].as_u64().unwrap() > 0);
-    let mut bad = message("bob", "m2");
-    bad["content"] = json!("***");
-    alice.send(&bad).await;
-    let error = alice.json().await;
+    let mut invalid = message("bob", "m2");
+    invalid["content"] = json!("***");
+    alice.send(&invalid).await;
+    let error = alice.next_json().await;
     assert_eq!((&error["code"], &error["message_id"]), (&json!("validation_failed"), &json!("m2")));
     for (frame, code) in [
         (json!({"type": "dance"}), "unknown_type"),
@@ -302,15 +303,15 @@ async fn errors_name_their_message_and_the_connection_lives() {
         (json!({"type": "auth", "token": "x"}), "already_authenticated"),
     ] {
         alice.send(&frame).await;
-        assert_eq!(alice.json().await["code"], code, "{frame}");
+        assert_eq!(alice.next_json().await["code"], code, "{frame}");
     }
     alice.send(&message("bob", "m3")).await;
-    assert_eq!(alice.json().await["type"], "accepted");
+    assert_eq!(alice.next_json().await["type"], "accepted");
 }
 
 #[tokio::test]
-async fn wrong_keys_and_early_frames_are_refused() {
-    let rig = Rig::start();
+async fn invalid_key_or_frame_before_auth_is_rejected() {
+    let server = TestServer::start();
     for (frame, code) in [
         (json!({"type": "auth", "token": "nobody"}), "token_invalid"),
         (json!({"type": "auth", "token": "x".repeat(10_000)}), "token_invalid"),
@@ -319,29 +320,29 @@ async fn wrong_keys_and_early_frames_are_refused() {
         (message("bob", "m1"), "auth_required"),
         (json!({}), "auth_required"),
     ] {
-        let mut ws = Ws::connect(rig.address).await;
+        let mut ws = WsClient::connect(server.address).await;
         ws.send(&frame).await;
-        let error = ws.json().await;
+        let error = ws.next_json().await;
         assert_eq!((&error["type"], &error["code"]), (&json!("auth_error"), &json!(code)));
-        assert_eq!(ws.closed().await, 3000);
+        assert_eq!(ws.wait_for_close().await, 3000);
     }
-    assert_eq!(rig.relay.sends_begun.load(Ordering::SeqCst), 0);
+    assert_eq!(server.relay.sends_started.load(Ordering::SeqCst), 0);
 }
 
 #[tokio::test]
-async fn silence_before_auth_is_cut() {
-    let mut config = config();
+async fn missing_auth_frame_times_out() {
+    let mut config = test_config();
     config.mosa.socket.auth_timeout = Duration::from_millis(200);
-    let rig = Rig::with(config);
-    let mut ws = Ws::connect(rig.address).await;
-    assert_eq!(ws.json().await["code"], "auth_timeout");
-    assert_eq!(ws.closed().await, 3000);
+    let server = TestServer::start_with(config);
+    let mut ws = WsClient::connect(server.address).await;
+    assert_eq!(ws.next_json().await["code"], "auth_timeout");
+    assert_eq!(ws.wait_for_close().await, 3000);
 }
 
 #[tokio::test]
-async fn bad_frames_close_with_their_code() {
-    let rig = Rig::start();
-    let alice = rig.relay.device("alice");
+async fn invalid_frames_close_with_matching_code() {
+    let server = TestServer::start();
+    let alice = server.relay.device("alice");
     let frame = |opcode, fin, payload: &[u8]| {
         let header = FrameHeader { is_final: fin, opcode, ..FrameHeader::default() };
         Message::Frame(Frame::from_payload(header, payload.to_vec().into()))
@@ -358,35 +359,35 @@ async fn bad_frames_close_with_their_code() {
         (frame(OpCode::Control(Control::Close), true, &[0x03]), 1002),
         (frame(OpCode::Control(Control::Close), true, &[0x03, 0xED]), 1002),
     ];
-    for (bad, code) in cases {
-        let mut ws = Ws::open(rig.address, &alice).await;
-        ws.raw(bad).await;
-        assert_eq!(ws.closed().await, code);
+    for (invalid, code) in cases {
+        let mut ws = WsClient::open(server.address, &alice).await;
+        ws.send_raw(invalid).await;
+        assert_eq!(ws.wait_for_close().await, code);
     }
-    assert_eq!(get("/livez").send(rig.address).await.status, 200);
+    assert_eq!(get("/livez").send(server.address).await.status, 200);
 }
 
 #[tokio::test]
-async fn fragments_and_interleaved_pings_work() {
-    let rig = Rig::start();
-    let mut ws = Ws::open(rig.address, &rig.relay.device("alice")).await;
-    let whole = message("bob", "m\u{1F600}1").to_string();
-    let bytes = whole.as_bytes();
+async fn fragmented_message_with_interleaved_pings_is_accepted() {
+    let server = TestServer::start();
+    let mut ws = WsClient::open(server.address, &server.relay.device("alice")).await;
+    let text = message("bob", "m\u{1F600}1").to_string();
+    let bytes = text.as_bytes();
     let mut opcode = OpCode::Data(Data::Text);
     for chunk in bytes.chunks(7) {
-        ws.raw(Message::Frame(Frame::message(chunk.to_vec(), opcode, false))).await;
+        ws.send_raw(Message::Frame(Frame::message(chunk.to_vec(), opcode, false))).await;
         opcode = OpCode::Data(Data::Continue);
-        ws.raw(Message::Ping(b"between".to_vec().into())).await;
+        ws.send_raw(Message::Ping(b"between".to_vec().into())).await;
     }
-    ws.raw(Message::Frame(Frame::message(vec![], opcode, true))).await;
+    ws.send_raw(Message::Frame(Frame::message(vec![], opcode, true))).await;
     let mut pongs = 0;
     loop {
         match ws.next().await {
-            Got::Pong(payload) => {
+            WsEvent::Pong(payload) => {
                 assert_eq!(payload, b"between");
                 pongs += 1;
             }
-            Got::Json(accepted) => {
+            WsEvent::Json(accepted) => {
                 assert_eq!(accepted["message_id"], "m\u{1F600}1");
                 break;
             }
@@ -397,9 +398,9 @@ async fn fragments_and_interleaved_pings_work() {
 }
 
 #[tokio::test]
-async fn handshake_is_judged() {
-    let rig = Rig::start();
-    let good = || {
+async fn upgrade_headers_are_validated() {
+    let server = TestServer::start();
+    let valid_upgrade = || {
         get("/ws")
             .header("x-mosa-timestamp", "")
             .header("connection", "keep-alive, Upgrade")
@@ -407,7 +408,7 @@ async fn handshake_is_judged() {
             .header("sec-websocket-version", "13")
             .header("sec-websocket-key", "dGhlIHNhbXBsZSBub25jZQ==")
     };
-    let response = good().send(rig.address).await;
+    let response = valid_upgrade().send(server.address).await;
     assert_eq!(response.status, 101);
     let accept = response.header("sec-websocket-accept");
     assert_eq!(accept, Some("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="));
@@ -417,38 +418,38 @@ async fn handshake_is_judged() {
         ("sec-websocket-key", "short", 400, "bad_handshake"),
         ("connection", "keep-alive", 400, "bad_handshake"),
     ] {
-        let response = good().header(name, value).send(rig.address).await;
-        assert_eq!((response.status, response.problem().as_str()), (status, code), "{name}");
+        let response = valid_upgrade().header(name, value).send(server.address).await;
+        assert_eq!((response.status, response.problem_code().as_str()), (status, code), "{name}");
     }
 }
 
 #[tokio::test]
-async fn subprotocol_is_chosen_where_offered() {
-    let rig = Rig::start();
+async fn first_supported_subprotocol_is_selected() {
+    let server = TestServer::start();
     for (offered, chosen) in [
         (Some("mosa.v1.json"), Some("mosa.v1.json")),
         (Some("mosa.v9.json, mosa.v1.json"), Some("mosa.v1.json")),
         (Some("mosa.v1.msgpack, mosa.v1.json"), Some("mosa.v1.msgpack")),
         (None, None),
     ] {
-        let mut request = format!("ws://{}/ws", rig.address).into_client_request().unwrap();
+        let mut request = format!("ws://{}/ws", server.address).into_client_request().unwrap();
         if let Some(offered) = offered {
             request.headers_mut().insert("sec-websocket-protocol", offered.parse().unwrap());
         }
-        let stream = tokio::net::TcpStream::connect(rig.address).await.unwrap();
-        let (_, response) = within(client_async(request, stream)).await.unwrap();
-        let got = response.headers().get("sec-websocket-protocol");
-        assert_eq!(got.map(|value| value.to_str().unwrap()), chosen);
+        let stream = tokio::net::TcpStream::connect(server.address).await.unwrap();
+        let (_, response) = with_timeout(client_async(request, stream)).await.unwrap();
+        let frame = response.headers().get("sec-websocket-protocol");
+        assert_eq!(frame.map(|value| value.to_str().unwrap()), chosen);
     }
 }
 
 /// Frames that are valid WebSocket and nonsense otherwise: each gets an answer or closes its own
 /// connection, and nobody else notices.
 #[tokio::test]
-async fn nonsense_disturbs_nobody() {
-    let rig = Rig::start();
-    let key = rig.relay.device("mallory");
-    let mut alice = Ws::open(rig.address, &rig.relay.device("alice")).await;
+async fn random_frames_do_not_affect_other_connections() {
+    let server = TestServer::start();
+    let key = server.relay.device("mallory");
+    let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
     let mut seed = 0x9E37_79B9_7F4A_7C15_u64;
     let mut next = || {
         seed ^= seed << 13;
@@ -477,7 +478,7 @@ async fn nonsense_disturbs_nobody() {
         "true",
     ];
     for _ in 0..200 {
-        let mut mallory = Bare::open(rig.address, &key).await;
+        let mut mallory = RawWsClient::open(server.address, &key).await;
         for _ in 0..5 {
             let length = next() % 12;
             let text: String =
@@ -489,17 +490,17 @@ async fn nonsense_disturbs_nobody() {
         }
     }
     alice.send(&message("bob", "m1")).await;
-    assert_eq!(alice.json().await["type"], "accepted");
+    assert_eq!(alice.next_json().await["type"], "accepted");
 }
 
 #[tokio::test]
-async fn deep_nesting_is_harmless() {
-    let rig = Rig::start();
-    let mut ws = Ws::open(rig.address, &rig.relay.device("alice")).await;
+async fn deeply_nested_json_gets_error_frame() {
+    let server = TestServer::start();
+    let mut ws = WsClient::open(server.address, &server.relay.device("alice")).await;
     let deep = format!("{}1{}", "[".repeat(50_000), "]".repeat(50_000));
-    ws.raw(Message::text(format!("{{\"type\":\"x\",\"deep\":{deep}}}"))).await;
-    assert_eq!(ws.json().await["code"], "unknown_type");
+    ws.send_raw(Message::text(format!("{{\"type\":\"x\",\"deep\":{deep}}}"))).await;
+    assert_eq!(ws.next_json().await["code"], "unknown_type");
     let ack = format!("{{\"type\":\"ack\",\"message_ids\":{deep}}}");
-    ws.raw(Message::text(ack)).await;
-    assert_eq!(ws.json().await["code"], "validation_failed");
+    ws.send_raw(Message::text(ack)).await;
+    assert_eq!(ws.next_json().await["code"], "validation_failed");
 }

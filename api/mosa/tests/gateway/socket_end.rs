@@ -10,98 +10,98 @@ use tokio_tungstenite::tungstenite::{Message, protocol::CloseFrame};
 use super::{
     socket::message,
     support::{
-        PATIENCE, Rig, config,
-        ws::{Got, Ws},
+        TEST_TIMEOUT, TestServer, test_config,
+        ws::{WsClient, WsEvent},
     },
 };
 
 #[tokio::test]
-async fn closing_handshake_echoes_the_code() {
-    let rig = Rig::start();
-    let mut ws = Ws::open(rig.address, &rig.relay.device("alice")).await;
+async fn closing_handshake_echoes_close_code() {
+    let server = TestServer::start();
+    let mut ws = WsClient::open(server.address, &server.relay.device("alice")).await;
     let close = CloseFrame { code: 4000.into(), reason: "bye".into() };
-    ws.raw(Message::Close(Some(close))).await;
-    assert_eq!(ws.closed().await, 4000);
-    assert!(matches!(ws.next().await, Got::End));
-    rig.relay.until(|relay| relay.sessions("alice").is_empty()).await;
+    ws.send_raw(Message::Close(Some(close))).await;
+    assert_eq!(ws.wait_for_close().await, 4000);
+    assert!(matches!(ws.next().await, WsEvent::Eof));
+    server.relay.wait_until(|relay| relay.sessions("alice").is_empty()).await;
 }
 
 #[tokio::test]
-async fn cluster_can_close() {
-    let rig = Rig::start();
+async fn close_reasons_map_to_close_codes() {
+    let server = TestServer::start();
     for (reason, code) in [
         (CloseReason::KeyRevoked, 4401),
         (CloseReason::SlowReader, 4408),
-        (CloseReason::NodeRestarts, 1012),
+        (CloseReason::NodeRestarting, 1012),
         (CloseReason::TryAgainLater, 1013),
     ] {
-        let mut ws = Ws::open(rig.address, &rig.relay.device("bob")).await;
-        rig.relay.push("bob", &Push::Close(reason));
-        assert_eq!(ws.closed().await, code);
+        let mut ws = WsClient::open(server.address, &server.relay.device("bob")).await;
+        server.relay.push("bob", &Push::Close(reason));
+        assert_eq!(ws.wait_for_close().await, code);
     }
 }
 
 #[tokio::test]
-async fn revoking_closes_live_sockets() {
-    let rig = Rig::start();
-    let bob = rig.relay.device("bob");
-    let mut ws = Ws::open(rig.address, &bob).await;
-    let revoke = super::support::http::request("POST", "/api/v1/auth/revoke").key(&bob);
-    assert_eq!(revoke.send(rig.address).await.status, 200);
-    assert_eq!(ws.closed().await, 4401);
+async fn key_revocation_closes_open_connections() {
+    let server = TestServer::start();
+    let bob = server.relay.device("bob");
+    let mut ws = WsClient::open(server.address, &bob).await;
+    let revoke = super::support::http::request("POST", "/api/v1/auth/revoke").bearer(&bob);
+    assert_eq!(revoke.send(server.address).await.status, 200);
+    assert_eq!(ws.wait_for_close().await, 4401);
 }
 
 #[tokio::test]
-async fn whoever_is_banned_is_told_not_to_come_back() {
-    let rig = Rig::start();
-    let mut ws = Ws::open(rig.address, &rig.relay.device("bob")).await;
+async fn ban_closes_connection_with_forbidden_code() {
+    let server = TestServer::start();
+    let mut ws = WsClient::open(server.address, &server.relay.device("bob")).await;
     let bob = DeviceId::new("bob").unwrap();
-    rig.relay.ban(&bob, true, Instant::now() + PATIENCE).await.unwrap();
-    assert_eq!(ws.closed().await, 3003);
+    server.relay.set_banned(&bob, true, Instant::now() + TEST_TIMEOUT).await.unwrap();
+    assert_eq!(ws.wait_for_close().await, 3003);
 }
 
 #[tokio::test]
-async fn stopping_server_says_restart() {
-    let rig = Rig::start();
-    let mut ws = Ws::open(rig.address, &rig.relay.device("bob")).await;
-    let mut silent = Ws::connect(rig.address).await;
-    rig.shutdown.cancel();
-    assert_eq!(ws.closed().await, 1012);
-    assert_eq!(silent.closed().await, 1012);
-    rig.stop().await;
+async fn shutdown_closes_connections_with_restart_code() {
+    let server = TestServer::start();
+    let mut ws = WsClient::open(server.address, &server.relay.device("bob")).await;
+    let mut silent = WsClient::connect(server.address).await;
+    server.shutdown.cancel();
+    assert_eq!(ws.wait_for_close().await, 1012);
+    assert_eq!(silent.wait_for_close().await, 1012);
+    server.stop().await;
 }
 
 #[tokio::test]
-async fn peer_that_answers_no_ping_is_dropped() {
-    let mut config = config();
-    config.mosa.socket.websocket.ping_min = Duration::from_millis(100);
-    config.mosa.socket.websocket.ping_max = Duration::from_millis(150);
-    let rig = Rig::with(config);
-    let ws = Ws::open(rig.address, &rig.relay.device("bob")).await;
+async fn peer_that_ignores_pings_is_disconnected() {
+    let mut config = test_config();
+    config.mosa.socket.websocket.min_ping_interval = Duration::from_millis(100);
+    config.mosa.socket.websocket.max_ping_interval = Duration::from_millis(150);
+    let server = TestServer::start_with(config);
+    let ws = WsClient::open(server.address, &server.relay.device("bob")).await;
     // Held open and never read: its Pings stay unanswered.
-    rig.relay.until(|relay| !relay.sessions("bob").is_empty()).await;
-    rig.relay.until(|relay| relay.sessions("bob").is_empty()).await;
+    server.relay.wait_until(|relay| !relay.sessions("bob").is_empty()).await;
+    server.relay.wait_until(|relay| relay.sessions("bob").is_empty()).await;
     drop(ws);
 }
 
 #[tokio::test]
-async fn slow_reader_is_closed_and_keeps_its_messages() {
-    let mut config = config();
+async fn slow_reader_is_disconnected_without_message_loss() {
+    let mut config = test_config();
     config.mosa.socket.websocket.write_timeout = Duration::from_millis(300);
     config.mosa.socket.websocket.close_timeout = Duration::from_millis(100);
-    let rig = Rig::with(config);
-    let (alice, bob) = (rig.relay.device("alice"), rig.relay.device("bob"));
-    let slow = Ws::open(rig.address, &bob).await;
-    let mut from = Ws::open(rig.address, &alice).await;
+    let server = TestServer::start_with(config);
+    let (alice, bob) = (server.relay.device("alice"), server.relay.device("bob"));
+    let slow = WsClient::open(server.address, &bob).await;
+    let mut sender = WsClient::open(server.address, &alice).await;
     for n in 0..200 {
         let mut big = message("bob", &format!("m{n}"));
         big["content"] = json!("A".repeat(80_000));
-        from.send(&big).await;
-        assert_eq!(from.json().await["type"], "accepted");
+        sender.send(&big).await;
+        assert_eq!(sender.next_json().await["type"], "accepted");
     }
-    rig.relay.until(|relay| relay.sessions("bob").is_empty()).await;
-    assert_eq!(rig.relay.pending("bob"), 200);
+    server.relay.wait_until(|relay| relay.sessions("bob").is_empty()).await;
+    assert_eq!(server.relay.pending("bob"), 200);
     drop(slow);
-    let mut again = Ws::open(rig.address, &bob).await;
-    assert_eq!(again.json().await["message_id"], "m0");
+    let mut reconnected = WsClient::open(server.address, &bob).await;
+    assert_eq!(reconnected.next_json().await["message_id"], "m0");
 }

@@ -6,7 +6,8 @@ use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::BytesMut;
 use heliograph_mosaic_wire::{
-    HEAD_BYTES, Head, Malformed, Message, PublicKey, SecretKey, certificate,
+    HEADER_BYTES, MalformedMessage, MessageHeader, MosaicMessage, PublicKey, SecretKey,
+    self_signed_cert,
 };
 use quinn::{Endpoint, TransportConfig, VarInt, crypto::rustls::QuicClientConfig};
 use rustls::{ClientConfig, crypto::ring::default_provider, version::TLS13};
@@ -17,19 +18,19 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 
-use self::pinned::Pinned;
+use self::pinned::PinnedKeyVerifier;
 
 /// By which the protocol is named in TLS.
-const PROTOCOL: &[u8] = b"mosaic";
+const ALPN: &[u8] = b"mosaic";
 /// The name that all servers' certificates have.
-const NAME: &str = "mosaic";
+const SERVER_NAME: &str = "mosaic";
 /// Whoever follows somebody hears nothing for long.
-const KEEP_ALIVE: Duration = Duration::from_secs(10);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Why a server did not answer.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum Error {
+pub enum MosaicClientError {
     /// The server is gone, or cannot be reached, or has another key.
     #[error("the connection to the server ended")]
     Io(#[from] io::Error),
@@ -38,25 +39,25 @@ pub enum Error {
     Connect(#[from] quinn::ConnectError),
     /// The same as `Io`, over QUIC.
     #[error("the connection to the server ended")]
-    Ended(#[from] quinn::ConnectionError),
+    ConnectionLost(#[from] quinn::ConnectionError),
     /// What it said is no message.
     #[error(transparent)]
-    Malformed(#[from] Malformed),
+    Malformed(#[from] MalformedMessage),
 }
 
 /// A connection to a server.
-pub struct Connection {
-    way: Way,
-    server: PublicKey,
+pub struct MosaicConnection {
+    transport: Transport,
+    server_key: PublicKey,
 }
 
-enum Way {
+enum Transport {
     Quic(quinn::Connection, Endpoint),
     /// Each question has a connection of its own: on one alone answers would wait for each other.
     Tcp(SocketAddr, TlsConnector),
 }
 
-impl Connection {
+impl MosaicConnection {
     /// Connects to the server that has this key, as somebody who has that one, or as nobody. Must be called within a tokio
     /// runtime.
     ///
@@ -65,99 +66,103 @@ impl Connection {
     ///
     /// # Panics
     /// Where the library of TLS does not know Ed25519.
-    pub async fn open(
+    pub async fn connect(
         address: SocketAddr,
-        server: PublicKey,
-        own: Option<&SecretKey>,
-    ) -> Result<Self, Error> {
-        let crypto = QuicClientConfig::try_from(tls(server, own)).expect("it speaks TLS 1.3");
+        server_key: PublicKey,
+        client_key: Option<&SecretKey>,
+    ) -> Result<Self, MosaicClientError> {
+        let crypto = QuicClientConfig::try_from(tls_config(server_key, client_key))
+            .expect("it speaks TLS 1.3");
         let mut config = quinn::ClientConfig::new(Arc::new(crypto));
         let mut transport = TransportConfig::default();
         transport
-            .keep_alive_interval(Some(KEEP_ALIVE))
+            .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL))
             .max_concurrent_uni_streams(VarInt::from_u32(0));
         config.transport_config(Arc::new(transport));
-        let any = if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-        let mut endpoint = Endpoint::client(any.parse().expect("it is an address"))?;
+        let bind_addr = if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+        let mut endpoint = Endpoint::client(bind_addr.parse().expect("it is an address"))?;
         endpoint.set_default_client_config(config);
-        let connection = endpoint.connect(address, NAME)?.await?;
-        Ok(Self { way: Way::Quic(connection, endpoint), server })
+        let connection = endpoint.connect(address, SERVER_NAME)?.await?;
+        Ok(Self { transport: Transport::Quic(connection, endpoint), server_key })
     }
 
     /// The same over TCP, for networks that let no UDP through.
     ///
     /// # Errors
-    /// See [`Connection::open`].
+    /// See [`MosaicConnection::connect`].
     ///
     /// # Panics
-    /// See [`Connection::open`].
-    pub async fn open_tcp(
+    /// See [`MosaicConnection::connect`].
+    pub async fn connect_tcp(
         address: SocketAddr,
-        server: PublicKey,
-        own: Option<&SecretKey>,
-    ) -> Result<Self, Error> {
-        let connector = TlsConnector::from(Arc::new(tls(server, own)));
+        server_key: PublicKey,
+        client_key: Option<&SecretKey>,
+    ) -> Result<Self, MosaicClientError> {
+        let connector = TlsConnector::from(Arc::new(tls_config(server_key, client_key)));
         // Whether it is the right one is better known before anything is said.
-        secure(address, &connector).await?.shutdown().await?;
-        Ok(Self { way: Way::Tcp(address, connector), server })
+        connect_tls(address, &connector).await?.shutdown().await?;
+        Ok(Self { transport: Transport::Tcp(address, connector), server_key })
     }
 
     /// The key of the server.
-    pub fn server(&self) -> PublicKey {
-        self.server
+    pub fn server_key(&self) -> PublicKey {
+        self.server_key
     }
 
     /// Says something on a stream of its own, where the answers come.
     ///
     /// # Errors
     /// Where the connection has ended.
-    pub async fn ask(&self, message: &Message) -> Result<Stream, Error> {
-        let io: Box<dyn Io> = match &self.way {
-            Way::Quic(connection, _) => {
-                let (send, receive) = connection.open_bi().await?;
-                Box::new(tokio::io::join(receive, send))
+    pub async fn request(
+        &self,
+        message: &MosaicMessage,
+    ) -> Result<MessageStream, MosaicClientError> {
+        let io: Box<dyn Io> = match &self.transport {
+            Transport::Quic(connection, _) => {
+                let (send, recv) = connection.open_bi().await?;
+                Box::new(tokio::io::join(recv, send))
             }
-            Way::Tcp(address, connector) => Box::new(secure(*address, connector).await?),
+            Transport::Tcp(address, connector) => Box::new(connect_tls(*address, connector).await?),
         };
-        let mut stream = Stream(io);
-        stream.say(message).await?;
+        let mut stream = MessageStream(io);
+        stream.send(message).await?;
         Ok(stream)
     }
 
     /// Says goodbye, and waits until the server has heard it.
     pub async fn close(self) {
-        if let Way::Quic(connection, endpoint) = self.way {
+        if let Transport::Quic(connection, endpoint) = self.transport {
             connection.close(VarInt::from_u32(0), b"");
             endpoint.wait_idle().await;
         }
     }
 }
 
-fn tls(server: PublicKey, own: Option<&SecretKey>) -> ClientConfig {
+fn tls_config(server_key: PublicKey, client_key: Option<&SecretKey>) -> ClientConfig {
     let provider = Arc::new(default_provider());
-    let pinned = Arc::new(Pinned::new(server, &provider));
-    let tls = ClientConfig::builder_with_provider(provider)
+    let verifier = Arc::new(PinnedKeyVerifier::new(server_key, &provider));
+    let config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])
         .expect("it speaks TLS 1.3")
         .dangerous()
-        .with_custom_certificate_verifier(pinned);
-    let mut tls = match own.map(certificate) {
-        None => tls.with_no_client_auth(),
-        Some((certificate, key)) => tls
+        .with_custom_certificate_verifier(verifier);
+    let mut config = match client_key.map(self_signed_cert) {
+        None => config.with_no_client_auth(),
+        Some((certificate, key)) => config
             .with_client_auth_cert(vec![certificate], key.into())
             .expect("the certificate is made of the key"),
     };
-    tls.alpn_protocols = vec![PROTOCOL.to_vec()];
-    tls
+    config.alpn_protocols = vec![ALPN.to_vec()];
+    config
 }
 
-async fn secure(
+async fn connect_tls(
     address: SocketAddr,
     connector: &TlsConnector,
 ) -> io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
     let tcp = TcpStream::connect(address).await?;
     tcp.set_nodelay(true)?;
-    let name = ServerName::try_from(NAME).expect("it is a name");
+    let name = ServerName::try_from(SERVER_NAME).expect("it is a name");
     connector.connect(name, tcp).await
 }
 
@@ -166,11 +171,11 @@ trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
 /// A stream of messages in both directions.
-pub struct Stream(Box<dyn Io>);
+pub struct MessageStream(Box<dyn Io>);
 
-impl Stream {
+impl MessageStream {
     /// One that somebody else has opened and secured.
-    pub fn over(io: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> Self {
+    pub fn new(io: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> Self {
         Self(Box::new(io))
     }
 
@@ -178,9 +183,9 @@ impl Stream {
     ///
     /// # Errors
     /// Where the stream has ended.
-    pub async fn say(&mut self, message: &Message) -> Result<(), Error> {
+    pub async fn send(&mut self, message: &MosaicMessage) -> Result<(), MosaicClientError> {
         let mut bytes = BytesMut::new();
-        message.write(&mut bytes);
+        message.encode(&mut bytes);
         self.0.write_all(&bytes).await?;
         Ok(self.0.flush().await?)
     }
@@ -189,12 +194,12 @@ impl Stream {
     ///
     /// # Errors
     /// Where the stream has ended, or what came is no message.
-    pub async fn next(&mut self) -> Result<Message, Error> {
-        let mut head = [0; HEAD_BYTES];
-        self.0.read_exact(&mut head).await?;
-        let head = Head::read(head);
-        let mut body = vec![0; head.body_bytes()?];
+    pub async fn recv(&mut self) -> Result<MosaicMessage, MosaicClientError> {
+        let mut header = [0; HEADER_BYTES];
+        self.0.read_exact(&mut header).await?;
+        let header = MessageHeader::parse(header);
+        let mut body = vec![0; header.body_len()?];
         self.0.read_exact(&mut body).await?;
-        Ok(Message::read(head, body.into())?)
+        Ok(MosaicMessage::parse(header, body.into())?)
     }
 }

@@ -1,6 +1,6 @@
 //! Whom a client takes for its server: who has the key, whatever else the certificate says.
 
-use heliograph_mosaic_wire::{PublicKey, key_of};
+use heliograph_mosaic_wire::{PublicKey, cert_public_key};
 use rustls::{
     CertificateError, DigitallySignedStruct, Error, SignatureScheme,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
@@ -11,15 +11,15 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 #[derive(Debug)]
-pub(crate) struct Pinned(PublicKey, WebPkiSupportedAlgorithms);
+pub(crate) struct PinnedKeyVerifier(PublicKey, WebPkiSupportedAlgorithms);
 
-impl Pinned {
-    pub(crate) fn new(server: PublicKey, provider: &CryptoProvider) -> Self {
-        Self(server, provider.signature_verification_algorithms)
+impl PinnedKeyVerifier {
+    pub(crate) fn new(server_key: PublicKey, provider: &CryptoProvider) -> Self {
+        Self(server_key, provider.signature_verification_algorithms)
     }
 }
 
-impl ServerCertVerifier for Pinned {
+impl ServerCertVerifier for PinnedKeyVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -28,7 +28,7 @@ impl ServerCertVerifier for Pinned {
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        match key_of(certificate) {
+        match cert_public_key(certificate) {
             Some(key) if key == self.0 => Ok(ServerCertVerified::assertion()),
             _ => Err(CertificateError::ApplicationVerificationFailure.into()),
         }

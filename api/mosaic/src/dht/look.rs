@@ -3,74 +3,74 @@
 use std::{collections::HashMap, time::Duration};
 
 use bytes::Bytes;
-use heliograph_mosaic_wire::{About, Outcome, PublicKey, write_places};
+use heliograph_mosaic_wire::{BootstrapKind, PublicKey, ResultCode, format_server_urls};
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::Instant};
 
-use crate::{connection::Client, desk::Desk, records::store::Failed};
+use crate::{connection::Client, desk::MosaicState, records::store::MosaicError};
 
 /// Looking for something costs its source as much as so many looks at the cluster: dozens of strangers are asked.
-const COST: usize = 500;
+const LOOKUP_COST: usize = 500;
 /// How long what was found is given out, …
-const FRESH: Duration = Duration::from_secs(30 * 60);
+const CACHE_TTL: Duration = Duration::from_secs(30 * 60);
 /// … and that there is nothing.
-const FRESH_NOTHING: Duration = Duration::from_secs(60);
+const NEGATIVE_CACHE_TTL: Duration = Duration::from_secs(60);
 /// What is remembered.
-const FOUND_MAX: usize = 10_000;
+const MAX_CACHE_ENTRIES: usize = 10_000;
 /// Lookups at a time.
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENT_LOOKUPS: usize = 64;
 
 /// What was found, and until when that counts.
-type Found = HashMap<(About, PublicKey), (Instant, Option<Bytes>)>;
+type CacheEntries = HashMap<(BootstrapKind, PublicKey), (Instant, Option<Bytes>)>;
 
 /// What clients have looked for.
-pub(super) struct Lookups {
-    found: Mutex<Found>,
-    places: Semaphore,
+pub(super) struct LookupCache {
+    entries: Mutex<CacheEntries>,
+    permits: Semaphore,
 }
 
-impl Default for Lookups {
+impl Default for LookupCache {
     fn default() -> Self {
-        Self { found: Mutex::default(), places: Semaphore::new(AT_ONCE) }
+        Self { entries: Mutex::default(), permits: Semaphore::new(MAX_CONCURRENT_LOOKUPS) }
     }
 }
 
-impl Lookups {
+impl LookupCache {
     /// Remembers what was found.
-    pub(super) fn learn(&self, about: About, key: PublicKey, found: Option<Bytes>) {
+    pub(super) fn insert(&self, about: BootstrapKind, key: PublicKey, value: Option<Bytes>) {
         let now = Instant::now();
-        let until = now + if found.is_some() { FRESH } else { FRESH_NOTHING };
-        let mut all = self.found.lock();
-        if all.len() >= FOUND_MAX {
-            all.retain(|_, (until, _)| now < *until);
+        let expires_at = now + if value.is_some() { CACHE_TTL } else { NEGATIVE_CACHE_TTL };
+        let mut entries = self.entries.lock();
+        if entries.len() >= MAX_CACHE_ENTRIES {
+            entries.retain(|_, (expires_at, _)| now < *expires_at);
         }
-        if all.len() < FOUND_MAX {
-            all.insert((about, key), (until, found));
+        if entries.len() < MAX_CACHE_ENTRIES {
+            entries.insert((about, key), (expires_at, value));
         }
     }
 
-    fn known(&self, about: About, key: PublicKey) -> Option<Option<Bytes>> {
-        let all = self.found.lock();
-        let (until, found) = all.get(&(about, key))?;
-        (Instant::now() < *until).then(|| found.clone())
+    fn get(&self, about: BootstrapKind, key: PublicKey) -> Option<Option<Bytes>> {
+        let entries = self.entries.lock();
+        let (expires_at, value) = entries.get(&(about, key))?;
+        (Instant::now() < *expires_at).then(|| value.clone())
     }
 }
 
-impl Desk {
+impl MosaicState {
     /// Looks for somebody's text; answers why there is none, with no text.
-    pub(crate) async fn look_into_dht(
+    pub(crate) async fn handle_dht_lookup(
         &self,
         client: &Client,
-        about: About,
+        about: BootstrapKind,
         key: PublicKey,
-    ) -> (Outcome, Bytes) {
-        let found = self.find_bootstrap(client, about, key).await.unwrap_or_else(|error| {
+    ) -> (ResultCode, Bytes) {
+        let result = self.find_bootstrap(client, about, key).await.unwrap_or_else(|error| {
             tracing::debug!(%error, "cannot look into the DHT");
-            Err(Outcome::TEMPORARY_ERROR)
+            Err(ResultCode::TEMPORARY_ERROR)
         });
-        match found {
-            Ok(Some(text)) => (Outcome::SUCCESS, text),
-            Ok(None) => (Outcome::NOT_FOUND, Bytes::new()),
+        match result {
+            Ok(Some(text)) => (ResultCode::SUCCESS, text),
+            Ok(None) => (ResultCode::NOT_FOUND, Bytes::new()),
             Err(outcome) => (outcome, Bytes::new()),
         }
     }
@@ -78,32 +78,35 @@ impl Desk {
     async fn find_bootstrap(
         &self,
         client: &Client,
-        about: About,
+        about: BootstrapKind,
         key: PublicKey,
-    ) -> Result<Result<Option<Bytes>, Outcome>, Failed> {
-        if !self.dht.is_on() {
-            return Ok(Err(Outcome::PERSISTENT_ERROR));
+    ) -> Result<Result<Option<Bytes>, ResultCode>, MosaicError> {
+        if !self.dht.is_enabled() {
+            return Ok(Err(ResultCode::PERSISTENT_ERROR));
         }
-        if about == About::Server && self.identity.public() == Some(key) && !self.urls.is_empty() {
-            return Ok(Ok(Some(write_places(&self.urls).into())));
+        if about == BootstrapKind::Server
+            && self.identity.public_key() == Some(key)
+            && !self.urls.is_empty()
+        {
+            return Ok(Ok(Some(format_server_urls(&self.urls).into())));
         }
         // Whoever asks for themselves is about to change it.
-        if let Some(known) = self.dht.lookups.known(about, key)
+        if let Some(cached) = self.dht.lookups.get(about, key)
             && client.key.get() != Some(&key)
         {
-            return Ok(Ok(known));
+            return Ok(Ok(cached));
         }
-        let place = self.dht.lookups.places.try_acquire();
-        if place.is_err() || self.charge(&client.source, COST).is_err() {
-            return Ok(Err(Outcome::TOO_FAST));
+        let permit = self.dht.lookups.permits.try_acquire();
+        if permit.is_err() || self.charge_reads(&client.addr, LOOKUP_COST).is_err() {
+            return Ok(Err(ResultCode::TOO_FAST));
         }
-        let found = self.dht.get(about, &key).await?;
+        let remote = self.dht.get(about, &key).await?;
         // What the cluster tells may be there no more, or not yet.
-        let own = self.told(about, key).await?;
-        let own = own.map(|own| (own.number, Bytes::from(own.text)));
-        let latest = found.into_iter().chain(own).max_by_key(|(number, _)| *number);
+        let local = self.load_publication(about, key).await?;
+        let local = local.map(|local| (local.seq, Bytes::from(local.text)));
+        let latest = remote.into_iter().chain(local).max_by_key(|(seq, _)| *seq);
         let latest = latest.map(|(_, text)| text);
-        self.dht.lookups.learn(about, key, latest.clone());
+        self.dht.lookups.insert(about, key, latest.clone());
         Ok(Ok(latest))
     }
 }

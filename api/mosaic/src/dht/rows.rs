@@ -8,139 +8,147 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::entities::{EntityId, EntityKind, Row, Rows, Stop};
-use heliograph_mosaic_wire::{About, Bootstrap, PublicKey};
+use heliograph_contracts::entities::{EntityId, EntityKind, Row, Transaction, TxnError};
+use heliograph_mosaic_wire::{Bootstrap, BootstrapKind, PublicKey};
 use serde::{Deserialize, Serialize};
 
 /// All of it.
-pub(crate) const TOLD: EntityKind = EntityKind(37);
+pub(crate) const DHT_PUBLICATIONS: EntityKind = EntityKind(37);
 /// What stands in the DHT is forgotten after two hours.
-const INTERVAL: Duration = Duration::from_secs(60 * 60);
+const REPUBLISH_INTERVAL: Duration = Duration::from_secs(60 * 60);
 /// After which it is told again where that failed.
-const AGAIN: Duration = Duration::from_secs(5 * 60);
+const RETRY_BACKOFF: Duration = Duration::from_secs(5 * 60);
 /// How long a user's is told after they asked for it.
-const ASKED: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+const USER_PUBLICATION_TTL: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// What there is room for: no more than one node tells in an hour.
-const TOLD_MAX: u64 = 10_000;
+const MAX_PUBLICATIONS: u64 = 10_000;
 
 /// What texts are about, in the order in which they are told.
-const ALL: [About; 2] = [About::Server, About::User];
+const PUBLISH_ORDER: [BootstrapKind; 2] = [BootstrapKind::Server, BootstrapKind::User];
 
 /// Where it is.
-pub(crate) fn list() -> EntityId {
-    EntityId::new(TOLD, "all").expect("a word is a key")
+pub(crate) fn publications_entity() -> EntityId {
+    EntityId::new(DHT_PUBLICATIONS, "all").expect("a word is a key")
 }
 
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
-struct Count(u64);
-impl Row for Count {}
+struct CountRow(u64);
+impl Row for CountRow {}
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
-struct Due(bool);
-impl Row for Due {}
+struct DueRow(bool);
+impl Row for DueRow {}
 
 #[derive(Clone, Serialize, Deserialize)]
-struct Told {
-    number: i64,
+struct PublicationRow {
+    seq: i64,
     text: String,
     #[serde(with = "serde_bytes")]
     signature: [u8; 64],
     /// When it is due, …
     due_ms: u64,
     /// … and when its owner asked for it last: milliseconds since the Unix epoch.
-    asked_ms: u64,
+    requested_ms: u64,
 }
-impl Row for Told {}
+impl Row for PublicationRow {}
 
 /// The cluster's own comes before those of users.
-fn letter(about: About) -> u8 {
-    u8::from(about == About::User)
+fn subject_tag(about: BootstrapKind) -> u8 {
+    u8::from(about == BootstrapKind::User)
 }
 
-fn name(about: About, key: &PublicKey) -> Vec<u8> {
-    [&[letter(about)], &key.0[..]].concat()
+fn publication_id(about: BootstrapKind, key: &PublicKey) -> Vec<u8> {
+    [&[subject_tag(about)], &key.0[..]].concat()
 }
 
-fn row(name: &[u8]) -> Vec<u8> {
-    [b"b", name].concat()
+fn publication_key(id: &[u8]) -> Vec<u8> {
+    [b"b", id].concat()
 }
 
-fn due(about: About, at_ms: u64, key: &[u8]) -> Vec<u8> {
-    [&[b'd', letter(about)], &at_ms.to_be_bytes()[..], key].concat()
+fn due_key(about: BootstrapKind, at_ms: u64, key: &[u8]) -> Vec<u8> {
+    [&[b'd', subject_tag(about)], &at_ms.to_be_bytes()[..], key].concat()
 }
 
-fn after(now_ms: u64, time: Duration) -> u64 {
-    now_ms.saturating_add(u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
+fn add_duration(now_ms: u64, duration: Duration) -> u64 {
+    now_ms.saturating_add(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// What is told of somebody.
-pub(super) fn told(
-    rows: &mut Rows<'_>,
-    about: About,
+pub(super) fn load(
+    txn: &mut Transaction<'_>,
+    kind: BootstrapKind,
     key: PublicKey,
-) -> Result<Option<Bootstrap>, Stop> {
-    let told = rows.get::<Told>(row(&name(about, &key)))?;
+) -> Result<Option<Bootstrap>, TxnError> {
+    let publication = txn.get::<PublicationRow>(publication_key(&publication_id(kind, &key)))?;
     let bootstrap =
-        |Told { number, text, signature, .. }| Bootstrap { about, key, number, text, signature };
-    Ok(told.map(bootstrap))
+        |PublicationRow { seq, text, signature, .. }| Bootstrap { kind, key, seq, text, signature };
+    Ok(publication.map(bootstrap))
 }
 
 /// What becomes of a text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Kept {
+pub(super) enum ScheduleResult {
     /// It is told from now on.
-    Told,
+    #[serde(rename = "Told")]
+    Scheduled,
     /// A newer one is.
-    Older,
+    #[serde(rename = "Older")]
+    Superseded,
     /// There is no room.
     Full,
 }
 
 /// Has something be told from now on.
-pub(super) fn keep(rows: &mut Rows<'_>, bootstrap: &Bootstrap) -> Result<Kept, Stop> {
-    let Bootstrap { about, key, number, text, signature } = bootstrap;
-    let (name, now) = (name(*about, key), rows.now()?);
-    let known = rows.get::<Told>(row(&name))?;
-    if known.as_ref().is_some_and(|known| known.number > *number) {
-        return Ok(Kept::Older);
+pub(super) fn schedule(
+    txn: &mut Transaction<'_>,
+    bootstrap: &Bootstrap,
+) -> Result<ScheduleResult, TxnError> {
+    let Bootstrap { kind, key, seq, text, signature } = bootstrap;
+    let (id, now) = (publication_id(*kind, key), txn.now()?);
+    let existing = txn.get::<PublicationRow>(publication_key(&id))?;
+    if existing.as_ref().is_some_and(|existing| existing.seq > *seq) {
+        return Ok(ScheduleResult::Superseded);
     }
-    match &known {
-        Some(known) => rows.delete(due(*about, known.due_ms, &key.0)),
+    match &existing {
+        Some(existing) => txn.delete(due_key(*kind, existing.due_ms, &key.0)),
         None => {
-            let Count(count) = rows.get("")?.unwrap_or_default();
-            if count >= TOLD_MAX {
-                return Ok(Kept::Full);
+            let CountRow(count) = txn.get("")?.unwrap_or_default();
+            if count >= MAX_PUBLICATIONS {
+                return Ok(ScheduleResult::Full);
             }
-            rows.put("", &Count(count + 1));
+            txn.put("", &CountRow(count + 1));
         }
     }
     // Whoever asks again and again for the same is not told more often.
-    let is_same = known.as_ref().is_some_and(|known| known.number == *number);
-    let due_ms = known.filter(|_| is_same).map_or(now, |known| known.due_ms);
+    let is_same = existing.as_ref().is_some_and(|existing| existing.seq == *seq);
+    let due_ms = existing.filter(|_| is_same).map_or(now, |existing| existing.due_ms);
     let (text, signature) = (text.clone(), *signature);
-    rows.put(due(*about, due_ms, &key.0), &Due(true));
-    rows.put(row(&name), &Told { number: *number, text, signature, due_ms, asked_ms: now });
-    Ok(Kept::Told)
+    txn.put(due_key(*kind, due_ms, &key.0), &DueRow(true));
+    txn.put(
+        publication_key(&id),
+        &PublicationRow { seq: *seq, text, signature, due_ms, requested_ms: now },
+    );
+    Ok(ScheduleResult::Scheduled)
 }
 
 /// Returns the index entries that are due, including those from before the date was reset.
 fn find_due(
-    rows: &mut Rows<'_>,
-    about: About,
+    txn: &mut Transaction<'_>,
+    about: BootstrapKind,
     now: u64,
     limit: usize,
-) -> Result<Vec<(bytes::Bytes, Due)>, Stop> {
-    let mut found = rows.scan(due(about, 0, &[]), due(about, now, &[0xff]), limit)?;
-    let implausible = due(about, after(now, 2 * INTERVAL), &[]);
-    found.extend(rows.scan(implausible, due(about, u64::MAX, &[]), limit)?);
-    Ok(found)
+) -> Result<Vec<(bytes::Bytes, DueRow)>, TxnError> {
+    let mut entries = txn.scan(due_key(about, 0, &[]), due_key(about, now, &[0xff]), limit)?;
+    let implausible = due_key(about, add_duration(now, 2 * REPUBLISH_INTERVAL), &[]);
+    entries.extend(txn.scan(implausible, due_key(about, u64::MAX, &[]), limit)?);
+    Ok(entries)
 }
 
 /// Whether something is to be told now.
-pub(super) fn is_due(rows: &mut Rows<'_>) -> Result<bool, Stop> {
-    let now = rows.now()?;
-    for about in ALL {
-        if !find_due(rows, about, now, 1)?.is_empty() {
+pub(super) fn is_due(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
+    let now = txn.now()?;
+    for about in PUBLISH_ORDER {
+        if !find_due(txn, about, now, 1)?.is_empty() {
             return Ok(true);
         }
     }
@@ -148,55 +156,81 @@ pub(super) fn is_due(rows: &mut Rows<'_>) -> Result<bool, Stop> {
 }
 
 /// Whose text is to be told now, at most so many: whoever takes them tells them, and nobody else for an hour.
-pub(super) fn take_due(rows: &mut Rows<'_>, most: usize) -> Result<Vec<(About, [u8; 32])>, Stop> {
-    let now = rows.now()?;
-    let mut taken = Vec::new();
-    for about in ALL {
-        let some = find_due(rows, about, now, most)?;
-        for (name, _) in some.into_iter().take(most - taken.len()) {
-            let key = PublicKey(*name.last_chunk().ok_or(Stop::Malformed)?);
-            rows.delete(name);
-            let Some(told) = rows.get::<Told>(row(&self::name(about, &key)))? else { continue };
-            if about == About::User && after(told.asked_ms, ASKED) < now {
-                forget(rows, about, &key, None)?;
+pub(super) fn claim_due(
+    txn: &mut Transaction<'_>,
+    limit: usize,
+) -> Result<Vec<(BootstrapKind, [u8; 32])>, TxnError> {
+    let now = txn.now()?;
+    let mut claimed = Vec::new();
+    for about in PUBLISH_ORDER {
+        let entries = find_due(txn, about, now, limit)?;
+        for (index_key, _) in entries.into_iter().take(limit - claimed.len()) {
+            let key = PublicKey(*index_key.last_chunk().ok_or(TxnError::Malformed)?);
+            txn.delete(index_key);
+            let Some(publication) =
+                txn.get::<PublicationRow>(publication_key(&self::publication_id(about, &key)))?
+            else {
+                continue;
+            };
+            if about == BootstrapKind::User
+                && add_duration(publication.requested_ms, USER_PUBLICATION_TTL) < now
+            {
+                remove(txn, about, &key, None)?;
                 continue;
             }
-            taken.push((about, key.0));
-            put_off(rows, about, &key, told, after(now, INTERVAL));
+            claimed.push((about, key.0));
+            reschedule(txn, about, &key, publication, add_duration(now, REPUBLISH_INTERVAL));
         }
     }
-    Ok(taken)
+    Ok(claimed)
 }
 
-fn put_off(rows: &mut Rows<'_>, about: About, key: &PublicKey, told: Told, due_ms: u64) {
-    rows.put(due(about, due_ms, &key.0), &Due(true));
-    rows.put(row(&name(about, key)), &Told { due_ms, ..told });
+fn reschedule(
+    txn: &mut Transaction<'_>,
+    about: BootstrapKind,
+    key: &PublicKey,
+    publication: PublicationRow,
+    due_ms: u64,
+) {
+    txn.put(due_key(about, due_ms, &key.0), &DueRow(true));
+    txn.put(
+        publication_key(&publication_id(about, key)),
+        &PublicationRow { due_ms, ..publication },
+    );
 }
 
 /// It could not be told: somebody tries again soon.
-pub(super) fn again(rows: &mut Rows<'_>, about: About, key: &PublicKey) -> Result<(), Stop> {
-    let now = rows.now()?;
-    if let Some(told) = rows.get::<Told>(row(&name(about, key)))? {
-        rows.delete(due(about, told.due_ms, &key.0));
-        put_off(rows, about, key, told, after(now, AGAIN));
+pub(super) fn schedule_retry(
+    txn: &mut Transaction<'_>,
+    about: BootstrapKind,
+    key: &PublicKey,
+) -> Result<(), TxnError> {
+    let now = txn.now()?;
+    if let Some(publication) =
+        txn.get::<PublicationRow>(publication_key(&publication_id(about, key)))?
+    {
+        txn.delete(due_key(about, publication.due_ms, &key.0));
+        reschedule(txn, about, key, publication, add_duration(now, RETRY_BACKOFF));
     }
     Ok(())
 }
 
 /// Nothing is told of somebody any more; where a number is given, not that text.
-pub(super) fn forget(
-    rows: &mut Rows<'_>,
-    about: About,
+pub(super) fn remove(
+    txn: &mut Transaction<'_>,
+    about: BootstrapKind,
     key: &PublicKey,
-    number: Option<i64>,
-) -> Result<(), Stop> {
-    let row = row(&name(about, key));
-    let told = rows.get::<Told>(&row)?;
-    if let Some(told) = told.filter(|told| number.is_none_or(|number| number == told.number)) {
-        rows.delete(due(about, told.due_ms, &key.0));
-        rows.delete(row);
-        let Count(count) = rows.get("")?.unwrap_or_default();
-        rows.put("", &Count(count.saturating_sub(1)));
+    seq: Option<i64>,
+) -> Result<(), TxnError> {
+    let row_key = publication_key(&publication_id(about, key));
+    let publication = txn.get::<PublicationRow>(&row_key)?;
+    if let Some(publication) =
+        publication.filter(|publication| seq.is_none_or(|seq| seq == publication.seq))
+    {
+        txn.delete(due_key(about, publication.due_ms, &key.0));
+        txn.delete(row_key);
+        let CountRow(count) = txn.get("")?.unwrap_or_default();
+        txn.put("", &CountRow(count.saturating_sub(1)));
     }
     Ok(())
 }
@@ -205,56 +239,61 @@ pub(super) fn forget(
 mod tests {
     use std::slice;
 
-    use heliograph_contracts::entities::OnMap;
+    use heliograph_contracts::entities::TestEntity;
     use heliograph_mosaic_wire::SecretKey;
 
     use super::*;
 
     #[test]
-    fn what_is_told_is_told_each_hour_until_nobody_asks_for_it() {
+    fn publications_repeat_hourly_until_expired_or_removed() {
         const HOUR: u64 = 60 * 60 * 1000;
-        let mut map = OnMap::new(list());
+        let mut entity = TestEntity::new(publications_entity());
         let key = SecretKey::new(&[1; 32]);
-        let text = |about, number, text: &str| Bootstrap::sign(&key, about, number, text.into());
-        let (user, server) = (text(About::User, 2, "U"), text(About::Server, 1, "S"));
-        let older = text(About::User, 1, "U older");
-        for (text, expected) in [(&user, Kept::Told), (&server, Kept::Told), (&older, Kept::Older)]
-        {
-            assert_eq!(map.change(|rows| keep(rows, text)).unwrap().0, expected);
+        let text = |about, seq, text: &str| Bootstrap::sign(&key, about, seq, text.into());
+        let (user, server) =
+            (text(BootstrapKind::User, 2, "U"), text(BootstrapKind::Server, 1, "S"));
+        let older = text(BootstrapKind::User, 1, "U older");
+        for (text, expected) in [
+            (&user, ScheduleResult::Scheduled),
+            (&server, ScheduleResult::Scheduled),
+            (&older, ScheduleResult::Superseded),
+        ] {
+            assert_eq!(entity.transact(|txn| schedule(txn, text)).unwrap().0, expected);
         }
-        let due = |map: &mut OnMap| -> Vec<Bootstrap> {
-            let due = map.change(|rows| take_due(rows, 9)).unwrap().0;
-            let told =
-                |(about, key)| map.change(|rows| told(rows, about, PublicKey(key))).unwrap().0;
-            due.into_iter().filter_map(told).collect()
+        let due = |entity: &mut TestEntity| -> Vec<Bootstrap> {
+            let due = entity.transact(|txn| claim_due(txn, 9)).unwrap().0;
+            let load =
+                |(about, key)| entity.transact(|txn| load(txn, about, PublicKey(key))).unwrap().0;
+            due.into_iter().filter_map(load).collect()
         };
-        assert_eq!(due(&mut map), [server.clone(), user.clone()]);
-        assert_eq!(due(&mut map), [], "one node tells it");
-        map.change(|rows| again(rows, user.about, &user.key)).unwrap();
-        map.now_ms += HOUR / 2;
-        assert_eq!(due(&mut map), slice::from_ref(&user), "that had failed");
-        map.now_ms += HOUR;
-        assert_eq!(due(&mut map), [server.clone(), user]);
-        map.now_ms += 100 * 24 * HOUR;
-        assert_eq!(due(&mut map), slice::from_ref(&server));
-        map.now_ms += HOUR + 1;
-        assert!(map.change(is_due).unwrap().0);
-        let mut forget = |number| {
-            map.change(|rows| forget(rows, server.about, &server.key, number)).unwrap();
-            map.change(is_due).unwrap().0
+        assert_eq!(due(&mut entity), [server.clone(), user.clone()]);
+        assert_eq!(due(&mut entity), [], "one node tells it");
+        entity.transact(|txn| schedule_retry(txn, user.kind, &user.key)).unwrap();
+        entity.now_ms += HOUR / 2;
+        assert_eq!(due(&mut entity), slice::from_ref(&user), "that had failed");
+        entity.now_ms += HOUR;
+        assert_eq!(due(&mut entity), [server.clone(), user]);
+        entity.now_ms += 100 * 24 * HOUR;
+        assert_eq!(due(&mut entity), slice::from_ref(&server));
+        entity.now_ms += HOUR + 1;
+        assert!(entity.transact(is_due).unwrap().0);
+        let mut remove = |seq| {
+            entity.transact(|txn| remove(txn, server.kind, &server.key, seq)).unwrap();
+            entity.transact(is_due).unwrap().0
         };
-        assert!(forget(Some(server.number - 1)), "a newer one is told");
-        assert!(!forget(Some(server.number)));
+        assert!(remove(Some(server.seq - 1)), "a newer one is told");
+        assert!(!remove(Some(server.seq)));
     }
 
     #[test]
-    fn publishing_resumes_after_a_future_date_is_reset() {
-        let mut map = OnMap::new(list());
-        let text = Bootstrap::sign(&SecretKey::new(&[1; 32]), About::Server, 1, "S".into());
-        map.change(|rows| keep(rows, &text)).unwrap();
-        let due = |map: &mut OnMap| map.change(|rows| take_due(rows, 9)).unwrap().0.len();
-        assert_eq!([due(&mut map), due(&mut map)], [1, 0]);
-        map.offsets.confirmed_ms = -86_400_000;
-        assert_eq!([due(&mut map), due(&mut map)], [1, 0]);
+    fn publishing_resumes_after_future_date_is_reset() {
+        let mut entity = TestEntity::new(publications_entity());
+        let text = Bootstrap::sign(&SecretKey::new(&[1; 32]), BootstrapKind::Server, 1, "S".into());
+        entity.transact(|txn| schedule(txn, &text)).unwrap();
+        let due =
+            |entity: &mut TestEntity| entity.transact(|txn| claim_due(txn, 9)).unwrap().0.len();
+        assert_eq!([due(&mut entity), due(&mut entity)], [1, 0]);
+        entity.offsets.confirmed_ms = -86_400_000;
+        assert_eq!([due(&mut entity), due(&mut entity)], [1, 0]);
     }
 }

@@ -3,180 +3,230 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, stream};
-use heliograph_contracts::entities::Rows;
-use heliograph_mosaic_wire::{About, Bootstrap, Outcome, PublicKey, Record, Used, write_places};
-use heliograph_server::{House, Rate};
+use heliograph_contracts::entities::Transaction;
+use heliograph_mosaic_wire::{
+    Bootstrap, BootstrapKind, PublicKey, Record, ResultCode, ServerUsage, format_server_urls,
+};
+use heliograph_server::{FrontendContext, Rate};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    Put,
-    rows::{self, Kept, list},
+    PutResult,
+    rows::{self, ScheduleResult, publications_entity},
 };
-use crate::{connection::Client, desk::Desk, records::store::Failed};
+use crate::{connection::Client, desk::MosaicState, records::store::MosaicError};
 
 /// How often a node looks whether something is to be told, …
-const PAUSE: Duration = Duration::from_secs(5);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// … and how long it waits where there is more.
-const BREATH: Duration = Duration::from_secs(1);
+const BUSY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// What is told at once.
-const AT_ONCE: usize = 8;
+const PUBLISH_BATCH_SIZE: usize = 8;
 /// What one source may have a node tell. Each user is told each hour for a month, so there are two new ones, and then one in
 /// half an hour, …
-const TELLING: Rate = Rate { per_second: 1, burst: 2 * NEW_COST };
-const NEW_COST: u32 = 30 * 60;
+const PUBLISH_RATE: Rate = Rate { per_second: 1, burst: 2 * NEW_USER_COST };
+const NEW_USER_COST: u32 = 30 * 60;
 /// … while those who are told may change their minds.
-const CHANGE_COST: u32 = 60;
+const UPDATE_COST: u32 = 60;
 
-impl Desk {
+impl MosaicState {
     /// Has the DHT know which servers a user has, as they have signed it.
-    pub(crate) async fn tell_servers(
+    pub(crate) async fn publish_user_servers(
         &self,
         client: &Client,
         request: &Record,
-    ) -> Result<Outcome, Failed> {
+    ) -> Result<ResultCode, MosaicError> {
         let user = request.author();
-        if !self.dht.is_on() {
-            return Ok(Outcome::PERSISTENT_ERROR);
+        if !self.dht.is_enabled() {
+            return Ok(ResultCode::PERSISTENT_ERROR);
         }
-        if request.signer() != user || !self.serves(&[user]).await? {
-            return Ok(Outcome::UNAUTHORIZED);
+        if request.signer() != user || !self.serves_any(&[user]).await? {
+            return Ok(ResultCode::UNAUTHORIZED);
         }
-        let bootstrap = Bootstrap::read(user, request.payload());
-        let used = bootstrap.as_ref().map(|bootstrap| Used::read(&bootstrap.text));
-        let (Ok(bootstrap), Ok(Ok(used))) = (&bootstrap, used) else {
-            return Ok(Outcome::INVALID);
+        let bootstrap = Bootstrap::from_payload(user, request.payload());
+        let servers = bootstrap.as_ref().map(|bootstrap| ServerUsage::parse_list(&bootstrap.text));
+        let (Ok(bootstrap), Ok(Ok(servers))) = (&bootstrap, servers) else {
+            return Ok(ResultCode::INVALID);
         };
-        let server = self.key().await?;
-        let is_as_they_say =
-            |used: &Used| used.server != server || used.roles.is_subset(&self.roles);
-        if !used.iter().all(is_as_they_say) {
-            return Ok(Outcome::UNAUTHORIZED);
+        let server = self.server_key().await?;
+        let roles_match = |servers: &ServerUsage| {
+            servers.server != server || servers.roles.is_subset(&self.roles)
+        };
+        if !servers.iter().all(roles_match) {
+            return Ok(ResultCode::UNAUTHORIZED);
         }
-        let is_new = self.told(About::User, user).await?.is_none();
-        let cost = if is_new { NEW_COST } else { CHANGE_COST };
-        let (source, now) = (&client.source, Instant::now());
-        let tellings = self.dht.tellings.take_some(source, cost, source.rate(TELLING), now);
-        if tellings.check().is_err() {
-            return Ok(Outcome::TOO_FAST);
+        let is_new = self.load_publication(BootstrapKind::User, user).await?.is_none();
+        let cost = if is_new { NEW_USER_COST } else { UPDATE_COST };
+        let (client_addr, now) = (&client.addr, Instant::now());
+        let status = self.dht.publish_limiter.acquire_many(
+            client_addr,
+            cost,
+            client_addr.scale_rate(PUBLISH_RATE),
+            now,
+        );
+        if status.check().is_err() {
+            return Ok(ResultCode::TOO_FAST);
         }
-        let keep = |rows: &mut Rows<'_>| rows::keep(rows, bootstrap);
-        let once = self.entities.once();
-        match self.entities.change(&list(), once, self.deadline(), keep).await? {
-            Kept::Told => {}
-            Kept::Older => return Ok(Outcome::DUPLICATE),
-            Kept::Full => return Ok(Outcome::TEMPORARY_ERROR),
+        let schedule = |txn: &mut Transaction<'_>| rows::schedule(txn, bootstrap);
+        let idempotency_key = self.entities.new_idempotency_key();
+        match self
+            .entities
+            .transact(&publications_entity(), idempotency_key, self.deadline(), schedule)
+            .await?
+        {
+            ScheduleResult::Scheduled => {}
+            ScheduleResult::Superseded => return Ok(ResultCode::DUPLICATE),
+            ScheduleResult::Full => return Ok(ResultCode::TEMPORARY_ERROR),
         }
         // Another server that is asked next is to know it. If this fails it is told later.
-        if self.dht.put(bootstrap).await == Put::Refused {
-            self.forget_told(About::User, user, Some(bootstrap.number)).await?;
-            return Ok(Outcome::DUPLICATE);
+        if self.dht.put(bootstrap).await == PutResult::Superseded {
+            self.remove_publication(BootstrapKind::User, user, Some(bootstrap.seq)).await?;
+            return Ok(ResultCode::DUPLICATE);
         }
-        self.dht.lookups.learn(About::User, user, Some(bootstrap.text.clone().into()));
-        Ok(Outcome::ACCEPTED)
+        self.dht.lookups.insert(BootstrapKind::User, user, Some(bootstrap.text.clone().into()));
+        Ok(ResultCode::ACCEPTED)
     }
 
     /// Nothing is told of a user any more; answers whether something was.
-    pub(crate) async fn forget_servers(&self, user: PublicKey) -> Result<bool, Failed> {
-        let was_told = self.told(About::User, user).await?.is_some();
-        if was_told {
-            self.forget_told(About::User, user, None).await?;
+    pub(crate) async fn unpublish_user_servers(
+        &self,
+        user: PublicKey,
+    ) -> Result<bool, MosaicError> {
+        let was_published = self.load_publication(BootstrapKind::User, user).await?.is_some();
+        if was_published {
+            self.remove_publication(BootstrapKind::User, user, None).await?;
         }
-        Ok(was_told)
+        Ok(was_published)
     }
 
     /// The text of somebody that the cluster tells.
-    pub(super) async fn told(
+    pub(super) async fn load_publication(
         &self,
-        about: About,
+        about: BootstrapKind,
         key: PublicKey,
-    ) -> Result<Option<Bootstrap>, Failed> {
-        let told = |rows: &mut Rows<'_>| rows::told(rows, about, key);
-        Ok(self.entities.read(&list(), self.deadline(), told).await?)
+    ) -> Result<Option<Bootstrap>, MosaicError> {
+        let load = |txn: &mut Transaction<'_>| rows::load(txn, about, key);
+        Ok(self.entities.read(&publications_entity(), self.deadline(), load).await?)
     }
 
-    async fn forget_told(
+    async fn remove_publication(
         &self,
-        about: About,
+        about: BootstrapKind,
         key: PublicKey,
-        number: Option<i64>,
-    ) -> Result<(), Failed> {
-        let forget = |rows: &mut Rows<'_>| rows::forget(rows, about, &key, number);
-        Ok(self.entities.change(&list(), self.entities.once(), self.deadline(), forget).await?)
+        seq: Option<i64>,
+    ) -> Result<(), MosaicError> {
+        let remove = |txn: &mut Transaction<'_>| rows::remove(txn, about, &key, seq);
+        Ok(self
+            .entities
+            .transact(
+                &publications_entity(),
+                self.entities.new_idempotency_key(),
+                self.deadline(),
+                remove,
+            )
+            .await?)
     }
 
     /// Has the DHT know where the cluster is.
-    async fn tell_place(&self) -> Result<(), Failed> {
-        let (key, text) = (self.key().await?, write_places(&self.urls));
-        let known = self.told(About::Server, key).await?;
-        if known.as_ref().is_some_and(|known| known.text == text) {
+    async fn publish_server_urls(&self) -> Result<(), MosaicError> {
+        let (key, text) = (self.server_key().await?, format_server_urls(&self.urls));
+        let existing = self.load_publication(BootstrapKind::Server, key).await?;
+        if existing.as_ref().is_some_and(|existing| existing.text == text) {
             return Ok(());
         }
         // Also after a backup from long ago was restored the number rises.
-        let now = i64::try_from(self.surroundings.clock.wall_ms() / 1000).unwrap_or(i64::MAX);
-        let number = known.map_or(now, |known| now.max(known.number + 1));
-        let Some(bootstrap) = self.identity.tell(number, text) else { return Ok(()) };
-        let keep = |rows: &mut Rows<'_>| rows::keep(rows, &bootstrap);
-        self.entities.change(&list(), self.entities.once(), self.deadline(), keep).await?;
+        let now = i64::try_from(self.env.clock.wall_ms() / 1000).unwrap_or(i64::MAX);
+        let seq = existing.map_or(now, |existing| now.max(existing.seq + 1));
+        let Some(bootstrap) = self.identity.sign_bootstrap(seq, text) else { return Ok(()) };
+        let schedule = |txn: &mut Transaction<'_>| rows::schedule(txn, &bootstrap);
+        self.entities
+            .transact(
+                &publications_entity(),
+                self.entities.new_idempotency_key(),
+                self.deadline(),
+                schedule,
+            )
+            .await?;
         Ok(())
     }
 
     /// Tells what is due; answers whether there was something.
-    async fn tell_due(&self) -> Result<bool, Failed> {
-        if !self.entities.read(&list(), self.deadline(), rows::is_due).await? {
+    async fn publish_due(&self) -> Result<bool, MosaicError> {
+        if !self.entities.read(&publications_entity(), self.deadline(), rows::is_due).await? {
             return Ok(false);
         }
-        let due = |rows: &mut Rows<'_>| rows::take_due(rows, AT_ONCE);
-        let due = self.entities.change(&list(), self.entities.once(), self.deadline(), due).await?;
-        let tell = async |(about, key)| {
-            if let Err(error) = self.tell_again(about, PublicKey(key)).await {
+        let due = |txn: &mut Transaction<'_>| rows::claim_due(txn, PUBLISH_BATCH_SIZE);
+        let due = self
+            .entities
+            .transact(
+                &publications_entity(),
+                self.entities.new_idempotency_key(),
+                self.deadline(),
+                due,
+            )
+            .await?;
+        let publish = async |(about, key)| {
+            if let Err(error) = self.republish(about, PublicKey(key)).await {
                 tracing::debug!(%error, "a bootstrap is not told");
             }
         };
-        stream::iter(due).for_each_concurrent(AT_ONCE, tell).await;
+        stream::iter(due).for_each_concurrent(PUBLISH_BATCH_SIZE, publish).await;
         Ok(true)
     }
 
     /// Tells what is known of somebody, if it is still to be told.
-    async fn tell_again(&self, about: About, key: PublicKey) -> Result<(), Failed> {
-        let Some(bootstrap) = self.told(about, key).await? else { return Ok(()) };
-        let is_ours = about == About::Server || self.serves(&[key]).await?;
-        let put = match about {
-            About::User if !self.hidden.is_known().await => Put::Failed,
-            About::User if !is_ours || self.hidden.has(&key) => Put::Refused,
+    async fn republish(&self, about: BootstrapKind, key: PublicKey) -> Result<(), MosaicError> {
+        let Some(bootstrap) = self.load_publication(about, key).await? else { return Ok(()) };
+        let is_served = about == BootstrapKind::Server || self.serves_any(&[key]).await?;
+        let result = match about {
+            BootstrapKind::User if !self.blocklist.wait_until_loaded().await => PutResult::Failed,
+            BootstrapKind::User if !is_served || self.blocklist.blocks_user(&key) => {
+                PutResult::Superseded
+            }
             _ => self.dht.put(&bootstrap).await,
         };
-        match put {
-            Put::Done => {}
-            Put::Failed => {
-                let again = |rows: &mut Rows<'_>| rows::again(rows, about, &key);
-                self.entities.change(&list(), self.entities.once(), self.deadline(), again).await?;
+        match result {
+            PutResult::Done => {}
+            PutResult::Failed => {
+                let schedule_retry =
+                    |txn: &mut Transaction<'_>| rows::schedule_retry(txn, about, &key);
+                self.entities
+                    .transact(
+                        &publications_entity(),
+                        self.entities.new_idempotency_key(),
+                        self.deadline(),
+                        schedule_retry,
+                    )
+                    .await?;
             }
             // The cluster tells its own place anew, with a higher number.
-            Put::Refused => self.forget_told(about, key, Some(bootstrap.number)).await?,
+            PutResult::Superseded => {
+                self.remove_publication(about, key, Some(bootstrap.seq)).await?
+            }
         }
         Ok(())
     }
 }
 
 /// Tells what is to be told, until the server stops.
-pub(crate) fn begin(house: &House, desk: &Arc<Desk>) {
-    if !desk.dht.is_on() {
+pub(crate) fn spawn_publisher(context: &FrontendContext, state: &Arc<MosaicState>) {
+    if !state.dht.is_enabled() {
         return;
     }
-    let desk = Arc::clone(desk);
-    house.run(async move {
+    let state = Arc::clone(state);
+    context.spawn(async move {
         loop {
-            let told = async {
-                if !desk.urls.is_empty() {
-                    desk.tell_place().await?;
+            let tick = async {
+                if !state.urls.is_empty() {
+                    state.publish_server_urls().await?;
                 }
-                desk.tell_due().await
+                state.publish_due().await
             };
-            let there_was_something = told.await.unwrap_or_else(|error| {
+            let had_work = tick.await.unwrap_or_else(|error| {
                 tracing::debug!(%error, "cannot tell what the DHT is to know");
                 false
             });
-            sleep(if there_was_something { BREATH } else { PAUSE }).await;
+            sleep(if had_work { BUSY_POLL_INTERVAL } else { IDLE_POLL_INTERVAL }).await;
         }
     });
 }

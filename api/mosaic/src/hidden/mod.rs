@@ -16,70 +16,79 @@ use tokio::{
 };
 
 pub(crate) use self::{
-    name::Name,
-    rows::{Action, HIDDEN, list},
+    name::ModerationTarget,
+    rows::{MODERATION, ModerationAction, moderation_entity},
 };
-use crate::desk::Desk;
+use crate::desk::MosaicState;
 
 /// Between two tries to read it.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// How long a client waits for a node that begins.
-const PATIENCE: Duration = Duration::from_secs(10);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What this node knows of the list: nothing at first.
-pub(crate) struct Hidden(watch::Sender<Option<BTreeSet<Name>>>);
+pub(crate) struct Blocklist(watch::Sender<Option<BTreeSet<ModerationTarget>>>);
 
-impl Default for Hidden {
+impl Default for Blocklist {
     fn default() -> Self {
         Self(watch::Sender::new(None))
     }
 }
 
-impl Hidden {
+impl Blocklist {
     /// Waits until the list was read; answers whether it was in time.
-    pub(crate) async fn is_known(&self) -> bool {
-        let mut list = self.0.subscribe();
-        timeout(PATIENCE, list.wait_for(Option::is_some)).await.is_ok_and(|known| known.is_ok())
+    pub(crate) async fn wait_until_loaded(&self) -> bool {
+        let mut receiver = self.0.subscribe();
+        timeout(LOAD_TIMEOUT, receiver.wait_for(Option::is_some))
+            .await
+            .is_ok_and(|result| result.is_ok())
     }
 
     /// Whether nobody may have this record.
-    pub(crate) fn covers(&self, record: &Record) -> bool {
-        self.has_record(&record.author(), record.id())
+    pub(crate) fn blocks_record(&self, record: &Record) -> bool {
+        self.blocks_record_id(&record.author(), record.id())
     }
 
     /// The same by its author and its id.
-    pub(crate) fn has_record(&self, author: &PublicKey, id: Reference) -> bool {
-        self.has(author) || self.contains(&Name::Record(id))
+    pub(crate) fn blocks_record_id(&self, author: &PublicKey, id: Reference) -> bool {
+        self.blocks_user(author) || self.contains(&ModerationTarget::Record(id))
     }
 
     /// Whether nothing is taken of this user.
-    pub(crate) fn has(&self, user: &PublicKey) -> bool {
-        self.contains(&Name::User(*user))
+    pub(crate) fn blocks_user(&self, user: &PublicKey) -> bool {
+        self.contains(&ModerationTarget::User(*user))
     }
 
     /// Whether nobody may have this blob, or bring it.
-    pub(crate) fn has_blob(&self, hash: &[u8; 32]) -> bool {
-        self.contains(&Name::Blob(*hash))
+    pub(crate) fn blocks_blob(&self, hash: &[u8; 32]) -> bool {
+        self.contains(&ModerationTarget::Blob(*hash))
     }
 
-    fn contains(&self, name: &Name) -> bool {
-        self.0.borrow().as_ref().is_none_or(|names| names.contains(name))
+    fn contains(&self, target: &ModerationTarget) -> bool {
+        self.0.borrow().as_ref().is_none_or(|targets| targets.contains(target))
     }
 }
 
-impl Desk {
+impl MosaicState {
     /// Looks what is on the list now.
-    pub(crate) async fn look_at_hidden(&self) {
+    pub(crate) async fn reload_blocklist(&self) {
         loop {
-            match self.entities.read(&list(), self.deadline(), rows::all).await {
-                Ok(all) => {
-                    let names = all.iter().filter_map(|(name, _)| Name::read(name)).collect();
-                    self.hidden.0.send_replace(Some(names));
+            match self
+                .entities
+                .read(&moderation_entity(), self.deadline(), rows::load_blocklist)
+                .await
+            {
+                Ok(entries) => {
+                    let targets = entries
+                        .iter()
+                        .filter_map(|(target, _)| ModerationTarget::parse(target))
+                        .collect();
+                    self.blocklist.0.send_replace(Some(targets));
                     return;
                 }
                 Err(error) => tracing::debug!(%error, "cannot tell which records are hidden"),
             }
-            sleep(AGAIN).await;
+            sleep(RETRY_BACKOFF).await;
         }
     }
 }

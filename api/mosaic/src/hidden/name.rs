@@ -3,34 +3,34 @@
 use std::fmt;
 
 use heliograph_mosaic_wire::{PublicKey, Reference};
-use heliograph_server::{Call, FieldError, Problem};
+use heliograph_server::{FieldError, Problem, RequestContext};
 
 /// A user, a record by its id, or a blob by its hash.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Name {
+pub(crate) enum ModerationTarget {
     User(PublicKey),
     Record(Reference),
     Blob([u8; 32]),
 }
 
-impl Name {
+impl ModerationTarget {
     /// What the path of a request names.
-    pub(crate) fn of(call: &Call) -> Result<Self, Problem> {
-        let wrong = || {
+    pub(crate) fn from_request(ctx: &RequestContext) -> Result<Self, Problem> {
+        let invalid = || {
             let detail = "must be a user (mopub0…), a record's id (moref0…) or a blob's hash";
             vec![FieldError { field: "key", code: "invalid", detail: detail.into() }]
         };
-        Ok(call.parameter("key").and_then(Self::read).ok_or_else(wrong)?)
+        Ok(ctx.path_param("key").and_then(Self::parse).ok_or_else(invalid)?)
     }
 
-    pub(super) fn read(text: &str) -> Option<Self> {
-        let record = text.parse().ok().filter(|record: &Reference| record.address().is_none());
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let record = text.parse().ok().filter(|record: &Reference| record.as_address().is_none());
         let blob = hex::FromHex::from_hex(text).ok().map(Self::Blob);
         text.parse().map(Self::User).ok().or(record.map(Self::Record)).or(blob)
     }
 }
 
-impl fmt::Display for Name {
+impl fmt::Display for ModerationTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::User(key) => key.fmt(f),

@@ -6,15 +6,17 @@ pub(crate) mod rules;
 pub(crate) mod schedule;
 pub(crate) mod store;
 
-use heliograph_contracts::entities::{Domain, EntityKind, Failure, Message, Rows};
+use heliograph_contracts::entities::{
+    EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction,
+};
 
-use self::rows::{AUTHOR, Passed, TAG};
+use self::rows::{AUTHOR, EphemeralExpiry, TAG};
 use crate::storage::lease::Expiry;
 
 /// Who receives what users' records are told: that something is over which was never to be kept.
-pub(crate) struct Authors;
+pub(crate) struct AuthorHandler;
 
-impl Domain for Authors {
+impl EntityHandler for AuthorHandler {
     fn kind(&self) -> EntityKind {
         AUTHOR
     }
@@ -23,22 +25,26 @@ impl Domain for Authors {
         true
     }
 
-    fn receive(&self, rows: &mut Rows<'_>, message: &Message) -> Result<(), Failure> {
+    fn on_message(
+        &self,
+        txn: &mut Transaction<'_>,
+        message: &EntityMessage,
+    ) -> Result<(), HandlerError> {
         // Both timers send a byte string. An ephemeral record's is its id, which is shorter than
         // the key of a lease.
-        let expiry: Expiry = message.read()?;
+        let expiry: Expiry = message.decode()?;
         match expiry.0[..].try_into() {
-            Ok(id) => rules::passed(rows, &Passed(id))?,
-            Err(_) => rules::expire(rows, &expiry)?,
+            Ok(id) => rules::expire_ephemeral(txn, &EphemeralExpiry(id))?,
+            Err(_) => rules::expire(txn, &expiry)?,
         }
         Ok(())
     }
 }
 
 /// Who receives which records have a tag.
-pub(crate) struct Tags;
+pub(crate) struct TagHandler;
 
-impl Domain for Tags {
+impl EntityHandler for TagHandler {
     fn kind(&self) -> EntityKind {
         TAG
     }
@@ -47,11 +53,15 @@ impl Domain for Tags {
         true
     }
 
-    fn receive(&self, rows: &mut Rows<'_>, message: &Message) -> Result<(), Failure> {
+    fn on_message(
+        &self,
+        txn: &mut Transaction<'_>,
+        message: &EntityMessage,
+    ) -> Result<(), HandlerError> {
         // What it tells itself comes from nobody else.
         match message.from.kind {
-            TAG => rules::passed(rows, &message.read()?)?,
-            _ => rules::listed(rows, message.read()?)?,
+            TAG => rules::expire_ephemeral(txn, &message.decode()?)?,
+            _ => rules::apply_tag_update(txn, message.decode()?)?,
         }
         Ok(())
     }

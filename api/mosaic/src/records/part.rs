@@ -6,63 +6,65 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use heliograph_contracts::{
     entities::{
-        Rows, Stop, Want,
-        index::{self, INDEX},
+        RowRange, Transaction, TxnError,
+        index::{self, INDEX_KIND},
     },
     model::EntityKey,
 };
-use heliograph_mosaic_wire::{Element, Filter, Kind, PublicKey, Timestamp};
+use heliograph_mosaic_wire::{Filter, FilterElement, Kind, PublicKey, Timestamp};
 
 use super::rows::{
-    Arrival, Author, Count, Kept, Mark, Place, arrival, of_kind, passing, record, signed_by,
+    ArrivalRow, AuthorKey, CountersRow, MarkerRow, RecordPosition, RecordRow, arrival_key,
+    ephemeral_key, kind_prefix, record_key, signer_prefix,
 };
 
 /// Exact times that one page looks at.
-const TIMES_MAX: usize = 32;
+const MAX_TIMESTAMPS_PER_PAGE: usize = 32;
 /// Ranges of rows that count as one look.
-const RANGES_A_LOOK: usize = 8;
+const RANGES_PER_READ: usize = 8;
 /// Arrivals that are read together, each with its record; …
-const ARRIVALS: usize = 16;
+const ARRIVAL_PAGE_SIZE: usize = 16;
 /// … and news of an index, most of which nobody asked for.
-pub(crate) const NEWS: usize = 256;
+pub(crate) const FEED_PAGE_SIZE: usize = 256;
 
 /// Records in their order.
-pub(crate) type Records = Vec<(Place, Kept)>;
+pub(crate) type RecordRows = Vec<(RecordPosition, RecordRow)>;
 
 /// What a filter says of where its records are in a list.
-pub(crate) struct Part {
+pub(crate) struct ScanPlan {
     /// From which place to which, with both; ascending.
-    spans: Vec<(Place, Place)>,
-    is_exact: bool,
+    spans: Vec<(RecordPosition, RecordPosition)>,
+    has_exact_timestamps: bool,
     kinds: Option<BTreeSet<Kind>>,
     signers: Option<BTreeSet<PublicKey>>,
 }
 
-impl Part {
-    pub(crate) fn of(filter: &Filter) -> Self {
+impl ScanPlan {
+    pub(crate) fn from_filter(filter: &Filter) -> Self {
         let (mut since, mut until) = (Timestamp(0), Timestamp::MAX);
-        let (mut kinds, mut signers, mut times) = (None, None, None);
+        let (mut kinds, mut signers, mut timestamps) = (None, None, None);
         for element in filter.elements() {
             match element {
-                Element::Since(time) => since = *time,
-                Element::Until(time) => until = *time,
-                Element::Kinds(named) => kinds = Some(named.iter().copied().collect()),
-                Element::Signers(named) => signers = Some(named.iter().copied().collect()),
-                Element::Timestamps(named) => times = Some(BTreeSet::from_iter(named)),
+                FilterElement::Since(time) => since = *time,
+                FilterElement::Until(time) => until = *time,
+                FilterElement::Kinds(values) => kinds = Some(values.iter().copied().collect()),
+                FilterElement::Signers(values) => signers = Some(values.iter().copied().collect()),
+                FilterElement::Timestamps(values) => timestamps = Some(BTreeSet::from_iter(values)),
                 _ => {}
             }
         }
-        let span = |until, since| (Place::until(until), Place::since(since));
-        let spans = match &times {
-            Some(times) => times.iter().rev().map(|time| span(**time, **time)).collect(),
+        let span =
+            |until, since| (RecordPosition::first_until(until), RecordPosition::last_since(since));
+        let spans = match &timestamps {
+            Some(timestamps) => timestamps.iter().rev().map(|time| span(**time, **time)).collect(),
             None => vec![span(until, since)],
         };
-        Self { spans, is_exact: times.is_some(), kinds, signers }
+        Self { spans, has_exact_timestamps: timestamps.is_some(), kinds, signers }
     }
 
     /// Whether an index has it in fewer places than everywhere.
-    pub(crate) fn is_narrow(&self) -> bool {
-        self.is_exact || self.kinds.is_some() || self.signers.is_some()
+    pub(crate) fn is_selective(&self) -> bool {
+        self.has_exact_timestamps || self.kinds.is_some() || self.signers.is_some()
     }
 
     /// The keys of which one has signed, where that is asked for.
@@ -71,135 +73,165 @@ impl Part {
     }
 
     /// As how many looks a page counts.
-    pub(crate) fn looks(&self) -> usize {
-        let lists = self.kinds.iter().flatten().count() + self.signers.iter().flatten().count();
-        1 + (lists + self.spans.len().min(TIMES_MAX)) / RANGES_A_LOOK
+    pub(crate) fn read_cost(&self) -> usize {
+        let prefix_count =
+            self.kinds.iter().flatten().count() + self.signers.iter().flatten().count();
+        1 + (prefix_count + self.spans.len().min(MAX_TIMESTAMPS_PER_PAGE)) / RANGES_PER_READ
     }
 
     /// Its first records behind a place, at most so many, and the place behind which to go on; `None` at the end.
-    pub(crate) fn page(
+    pub(crate) fn read_page(
         &self,
-        rows: &mut Rows<'_>,
-        after: Option<Place>,
-        most: usize,
-    ) -> Result<(Records, Option<Place>), Stop> {
-        let ahead = &self.spans[self.spans.partition_point(|(_, last)| Some(*last) <= after)..];
-        let (spans, further) = ahead.split_at(ahead.len().min(TIMES_MAX));
-        let is_index = rows.entity().kind == INDEX;
-        let lists = self.lists(is_index);
+        txn: &mut Transaction<'_>,
+        after: Option<RecordPosition>,
+        limit: usize,
+    ) -> Result<(RecordRows, Option<RecordPosition>), TxnError> {
+        let remaining = &self.spans[self.spans.partition_point(|(_, last)| Some(*last) <= after)..];
+        let (spans, deferred) = remaining.split_at(remaining.len().min(MAX_TIMESTAMPS_PER_PAGE));
+        let is_index = txn.entity().kind == INDEX_KIND;
+        let prefixes = self.key_prefixes(is_index);
         // Whole records are large, and of one moment there is mostly one.
-        let most = if self.is_exact { most.min(4) } else { most };
-        let ranges = |list: &[u8]| -> Vec<_> {
-            spans.iter().map(|span| Self::range(list, span, after, most)).collect()
+        let limit = if self.has_exact_timestamps { limit.min(4) } else { limit };
+        let ranges = |prefix: &[u8]| -> Vec<_> {
+            spans.iter().map(|span| Self::key_range(prefix, span, after, limit)).collect()
         };
-        let ranges = match &lists {
-            Some(lists) => lists.iter().flat_map(|list| ranges(list)).collect(),
+        let ranges = match &prefixes {
+            Some(prefixes) => prefixes.iter().flat_map(|prefix| ranges(prefix)).collect(),
             None => ranges(b"r"),
         };
-        let (found, last) = if is_index {
-            let (entries, last) = first(index::entries(rows, &ranges)?, most);
-            let listed = |(place, index::Entry { number, of })| Ok((place, listed(number, &of)?));
-            (entries.into_iter().map(listed).collect::<Result<_, Stop>>()?, last)
-        } else if lists.is_some() {
-            let (marks, last) = first(rows.scan_each::<Mark>(&ranges)?, most);
-            (kept(rows, marks.iter().map(|(place, _)| (*place, record(place))))?, last)
+        let (records, last) = if is_index {
+            let (entries, last) = merge_first(index::entries(txn, &ranges)?, limit);
+            let to_row = |(position, index::IndexEntry { seq, entity })| {
+                Ok((position, reference_row(seq, &entity)?))
+            };
+            (entries.into_iter().map(to_row).collect::<Result<_, TxnError>>()?, last)
+        } else if prefixes.is_some() {
+            let (markers, last) = merge_first(txn.scan_ranges::<MarkerRow>(&ranges)?, limit);
+            (
+                load_rows(
+                    txn,
+                    markers.iter().map(|(position, _)| (*position, record_key(position))),
+                )?,
+                last,
+            )
         } else {
-            first(rows.scan_each::<Kept>(&ranges)?, most)
+            merge_first(txn.scan_ranges::<RecordRow>(&ranges)?, limit)
         };
-        Ok((found, last.or(further.first().and(spans.last()).map(|(_, last)| *last))))
+        Ok((records, last.or(deferred.first().and(spans.last()).map(|(_, last)| *last))))
     }
 
     /// What came as the one of number `from` and later, and the number to go on with. `None` where that is too long ago.
-    pub(crate) fn arrivals(
+    pub(crate) fn read_arrivals(
         &self,
-        rows: &mut Rows<'_>,
-        from: u64,
-    ) -> Result<Option<(Records, u64)>, Stop> {
-        if rows.entity().kind == INDEX {
-            let Some(news) = index::news(rows, from, NEWS)? else { return Ok(None) };
-            let wanted = news.iter().filter_map(|news| {
-                let place = self.announced(&news.said)?;
-                Some(listed(news.number, &news.of).map(|kept| (place, kept)))
+        txn: &mut Transaction<'_>,
+        from_seq: u64,
+    ) -> Result<Option<(RecordRows, u64)>, TxnError> {
+        if txn.entity().kind == INDEX_KIND {
+            let Some(feed) = index::feed(txn, from_seq, FEED_PAGE_SIZE)? else { return Ok(None) };
+            let matching = feed.iter().filter_map(|feed| {
+                let position = self.match_feed_entry(&feed.payload)?;
+                Some(reference_row(feed.seq, &feed.entity).map(|row| (position, row)))
             });
-            return Ok(Some((wanted.collect::<Result<_, _>>()?, from + news.len() as u64)));
+            return Ok(Some((matching.collect::<Result<_, _>>()?, from_seq + feed.len() as u64)));
         }
-        let came = rows.scan::<Arrival>(arrival(from), arrival(u64::MAX), ARRIVALS)?;
-        let last = came.last().and_then(|(key, _)| key.last_chunk().copied());
-        let wanted = came.iter().filter(|(_, came)| self.has(Kind(came.kind), came.place));
-        let keys = wanted.map(|(_, Arrival { place, is_passing, .. })| {
-            (*place, if *is_passing { passing(&place.id()) } else { record(place) })
+        let arrivals = txn.scan::<ArrivalRow>(
+            arrival_key(from_seq),
+            arrival_key(u64::MAX),
+            ARRIVAL_PAGE_SIZE,
+        )?;
+        let last = arrivals.last().and_then(|(key, _)| key.last_chunk().copied());
+        let matching = arrivals
+            .iter()
+            .filter(|(_, arrivals)| self.matches(Kind(arrivals.kind), arrivals.position));
+        let keys = matching.map(|(_, ArrivalRow { position, is_ephemeral, .. })| {
+            (
+                *position,
+                if *is_ephemeral { ephemeral_key(&position.id()) } else { record_key(position) },
+            )
         });
-        Ok(Some((kept(rows, keys)?, last.map_or(from, |last| u64::from_be_bytes(last) + 1))))
+        Ok(Some((
+            load_rows(txn, keys)?,
+            last.map_or(from_seq, |last| u64::from_be_bytes(last) + 1),
+        )))
     }
 
     /// The lists that have it all, where there are shorter ones than that of all records.
-    fn lists(&self, is_index: bool) -> Option<Vec<Vec<u8>>> {
+    fn key_prefixes(&self, is_index: bool) -> Option<Vec<Vec<u8>>> {
         match (&self.signers, &self.kinds) {
-            _ if self.is_exact => None,
-            (Some(signers), _) if is_index => Some(signers.iter().map(signed_by).collect()),
-            (_, kinds) => Some(kinds.as_ref()?.iter().copied().map(of_kind).collect()),
+            _ if self.has_exact_timestamps => None,
+            (Some(signers), _) if is_index => Some(signers.iter().map(signer_prefix).collect()),
+            (_, kinds) => Some(kinds.as_ref()?.iter().copied().map(kind_prefix).collect()),
         }
     }
 
-    fn range(
-        list: &[u8],
-        (first, last): &(Place, Place),
-        after: Option<Place>,
-        most: usize,
-    ) -> Want {
-        let behind = |place: &Place| [list, &place.0, &[0]].concat();
+    fn key_range(
+        prefix: &[u8],
+        (first, last): &(RecordPosition, RecordPosition),
+        after: Option<RecordPosition>,
+        limit: usize,
+    ) -> RowRange {
+        let key_after = |position: &RecordPosition| [prefix, &position.0, &[0]].concat();
         let after = after.filter(|after| after >= first);
-        Want::range(after.as_ref().map_or_else(|| first.under(list), behind), behind(last), most)
+        RowRange::new(
+            after.as_ref().map_or_else(|| first.to_key(prefix), key_after),
+            key_after(last),
+            limit,
+        )
     }
 
-    fn has(&self, kind: Kind, place: Place) -> bool {
+    fn matches(&self, kind: Kind, position: RecordPosition) -> bool {
         self.kinds.as_ref().is_none_or(|kinds| kinds.contains(&kind))
-            && self.spans.iter().any(|(first, last)| (first..=last).contains(&&place))
+            && self.spans.iter().any(|(first, last)| (first..=last).contains(&&position))
     }
 
     /// The place of what an index announced, if that may be wanted.
-    fn announced(&self, news: &[u8]) -> Option<Place> {
-        let (kind, rest) = news.split_first_chunk()?;
-        let (signer, place) = rest.split_last_chunk()?;
-        let is_named =
+    fn match_feed_entry(&self, payload: &[u8]) -> Option<RecordPosition> {
+        let (kind, rest) = payload.split_first_chunk()?;
+        let (signer, position) = rest.split_last_chunk()?;
+        let matches_signer =
             |keys: &BTreeSet<_>| signer.try_into().is_ok_and(|key| keys.contains(&PublicKey(key)));
-        let place = Place(*place);
-        let is_wanted =
-            self.signers().is_none_or(is_named) && self.has(Kind(u64::from_be_bytes(*kind)), place);
-        is_wanted.then_some(place)
+        let position = RecordPosition(*position);
+        let is_match = self.signers().is_none_or(matches_signer)
+            && self.matches(Kind(u64::from_be_bytes(*kind)), position);
+        is_match.then_some(position)
     }
 }
 
 /// The number of what comes next.
-pub(crate) fn next(rows: &mut Rows<'_>) -> Result<u64, Stop> {
-    match rows.entity().kind {
-        INDEX => index::next(rows),
-        _ => Ok(rows.get::<Count>("")?.unwrap_or_default().next),
+pub(crate) fn next_seq(txn: &mut Transaction<'_>) -> Result<u64, TxnError> {
+    match txn.entity().kind {
+        INDEX_KIND => index::next_seq(txn),
+        _ => Ok(txn.get::<CountersRow>("")?.unwrap_or_default().next_seq),
     }
 }
 
 /// The first so many of several lists, and the place of the last where there may be more.
-fn first<T>(rows: Vec<(Bytes, T)>, most: usize) -> (Vec<(Place, T)>, Option<Place>) {
-    let placed = rows.into_iter().filter_map(|(key, value)| Some((Place::within(&key)?, value)));
-    let first: Vec<_> = placed.collect::<BTreeMap<_, _>>().into_iter().take(most).collect();
-    let last = first.get(most - 1).map(|(place, _)| *place);
-    (first, last)
+fn merge_first<T>(
+    entries: Vec<(Bytes, T)>,
+    limit: usize,
+) -> (Vec<(RecordPosition, T)>, Option<RecordPosition>) {
+    let positioned = entries
+        .into_iter()
+        .filter_map(|(key, value)| Some((RecordPosition::from_key(&key)?, value)));
+    let page: Vec<_> = positioned.collect::<BTreeMap<_, _>>().into_iter().take(limit).collect();
+    let last = page.get(limit - 1).map(|(position, _)| *position);
+    (page, last)
 }
 
 /// The records under these keys. One may have gone since its key was read.
-fn kept(
-    rows: &mut Rows<'_>,
-    keys: impl Iterator<Item = (Place, Vec<u8>)> + Clone,
-) -> Result<Records, Stop> {
-    rows.prefetch(keys.clone().map(|(_, key)| Want::one(key)))?;
-    let mut found = Vec::new();
-    for (place, key) in keys {
-        found.extend(rows.get::<Kept>(key)?.map(|kept| (place, kept)));
+fn load_rows(
+    txn: &mut Transaction<'_>,
+    keys: impl Iterator<Item = (RecordPosition, Vec<u8>)> + Clone,
+) -> Result<RecordRows, TxnError> {
+    txn.prefetch(keys.clone().map(|(_, key)| RowRange::single(key)))?;
+    let mut records = Vec::new();
+    for (position, key) in keys {
+        records.extend(txn.get::<RecordRow>(key)?.map(|row| (position, row)));
     }
-    Ok(found)
+    Ok(records)
 }
 
-fn listed(number: u64, author: &EntityKey) -> Result<Kept, Stop> {
-    let PublicKey(author) = author.as_str().parse().map_err(|_| Stop::Malformed)?;
-    Ok(Kept::listed(number, Author(author)))
+fn reference_row(seq: u64, author: &EntityKey) -> Result<RecordRow, TxnError> {
+    let PublicKey(author) = author.as_str().parse().map_err(|_| TxnError::Malformed)?;
+    Ok(RecordRow::reference(seq, AuthorKey(author)))
 }

@@ -4,36 +4,40 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use heliograph_contracts::{
-    entities::{CHANGE_PARTS_MAX, EntityId, Rows, Stop, Want},
-    model::Uploaded,
+    entities::{EntityId, MAX_CHANGE_OPS, RowRange, Transaction, TxnError},
+    model::UploadedBlob,
 };
-use heliograph_mosaic_wire::{Duty, Kind, PublicKey, Readers, Record, Reference, Tag};
+use heliograph_mosaic_wire::{
+    DuplicateHandling, Kind, PublicKey, ReadAccess, Record, Reference, Tag,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{
     rows::{
-        Arrival, Audience, Author, Content, Count, InForce, Kept, Listed, Mark, Passed, Place,
-        Signer, Subkey, UNAPPROVED, arrival, at, attesting, lease, naming, of_kind, passing,
-        record as key, revoked, signed_by, subkey, tagged, withdrawn,
+        ArrivalRow, Audience, AuthorKey, CountersRow, EphemeralExpiry, MarkerRow, PositionRow,
+        RecordContent, RecordPosition, RecordRow, SignerRow, SubkeyRow, TagUpdate,
+        UNAPPROVED_PREFIX, address_prefix, arrival_key, attestation_prefix, blob_link_prefix,
+        ephemeral_key, kind_prefix, lease_key, record_key as key, revocation_key, signer_prefix,
+        subkey_key, tag_entity, tombstone_key,
     },
-    schedule::{self, SUBKEYS_MAX},
+    schedule::{self, MAX_SUBKEYS},
 };
 use crate::storage::lease::{Expiry, Lease, record_cost};
 
 /// How long listeners have for what is told to them alone: a leader may die meanwhile. Nothing older is taken, so that
 /// nobody tells it once more.
-pub(crate) const PASSING: Duration = Duration::from_secs(5 * 60);
+pub(crate) const EPHEMERAL_TTL: Duration = Duration::from_secs(5 * 60);
 /// Maximum number of tags on a record. The server indexes every tag, and rejects a record with more.
 /// Each tag costs another shard as much as a message. With 64 tags, a key schedule that replaces
 /// another one still fits in one change.
-pub(crate) const TAGS_MAX: usize = 64;
+pub(crate) const MAX_TAGS: usize = 64;
 /// Records that are found by one tag. Of more the last that came: nobody fills an inbox so that nothing gets in any more.
-const LISTED_MAX: u64 = 100_000;
+const MAX_RECORDS_PER_TAG: u64 = 100_000;
 /// Maximum number of submissions that are processed together. Fourteen records of 16 KiB use about
 /// half of the bytes that a change may have.
-pub(crate) const TOGETHER_MAX: usize = 14;
+pub(crate) const MAX_BATCH_RECORDS: usize = 14;
 /// Maximum number of records that one change erases. Reading them takes at most 300 KiB.
-const ERASED_MAX: usize = 19;
+const MAX_ERASED_RECORDS: usize = 19;
 /// Upper bound on the rows, index keys, timers and messages that storing or removing a record
 /// takes, not counting those for its tags.
 const PARTS_PER_RECORD: usize = 16;
@@ -42,156 +46,188 @@ const PARTS_PER_TAG: usize = 3;
 
 /// What became of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Taken {
+pub(crate) enum StoreResult {
     /// It is kept.
     New,
     /// It was there.
-    Known,
+    #[serde(rename = "Known")]
+    Duplicate,
     /// It was there, but not for all whom its kind is for.
-    Withheld,
+    #[serde(rename = "Withheld")]
+    DuplicateRestricted,
     /// A newer one is there in its place.
     Superseded,
     /// Its author does not vouch for the key that signed it.
-    Unsigned,
+    #[serde(rename = "Unsigned")]
+    UnauthorizedSigner,
     /// Its author took it back.
     Withdrawn,
 }
 
 /// The keys of the rows by which a record is judged.
-struct Grounds {
+struct CheckKeys {
     /// Of itself.
-    there: Vec<u8>,
+    row_key: Vec<u8>,
     /// Of what says that it was taken back: with all others, or alone.
-    taken_back: [Vec<u8>; 2],
+    tombstone_keys: [Vec<u8>; 2],
     /// Of what vouches for its signer, where that is not its author.
-    other: Option<Vec<u8>>,
+    signer_key: Option<Vec<u8>>,
 }
 
-impl Grounds {
-    fn of(record: &Record) -> Self {
+impl CheckKeys {
+    fn for_record(record: &Record) -> Self {
         let (id, signer) = (record.id(), record.signer());
-        let is_passing = record.kind().duty() == Duty::Ephemeral;
+        let is_ephemeral = record.kind().duplicate_handling() == DuplicateHandling::Ephemeral;
         Self {
-            there: if is_passing { passing(&id) } else { key(&Place::of(&id)) },
-            taken_back: [withdrawn(&[]), withdrawn(withdrawn_as(&id, &record.address()))],
-            other: (signer != record.author()).then(|| subkey(&signer)),
+            row_key: if is_ephemeral {
+                ephemeral_key(&id)
+            } else {
+                key(&RecordPosition::from_id(&id))
+            },
+            tombstone_keys: [
+                tombstone_key(&[]),
+                tombstone_key(tombstone_name(&id, &record.address())),
+            ],
+            signer_key: (signer != record.author()).then(|| subkey_key(&signer)),
         }
     }
 }
 
 /// Has all fetched at once that judging and keeping these records read for sure.
 pub(crate) fn prefetch<'a>(
-    rows: &mut Rows<'_>,
+    txn: &mut Transaction<'_>,
     records: impl IntoIterator<Item = &'a Record>,
-) -> Result<(), Stop> {
-    let mut wants = vec![Want::one(""), Want::one(withdrawn(&[]))];
+) -> Result<(), TxnError> {
+    let mut ranges = vec![RowRange::single(""), RowRange::single(tombstone_key(&[]))];
     for record in records {
-        let Grounds { there, taken_back: [_, alone], other } = Grounds::of(record);
-        wants.extend([there, alone].into_iter().chain(other).map(Want::one));
-        wants.extend(may_expire(record.kind()).then(|| Want::one(lease(&Place::of(&record.id())))));
-        let is_replaceable = record.kind().duty() == Duty::Replaceable;
-        wants.extend(is_replaceable.then(|| Want::prefixed(&at(&record.address()), 1)));
+        let CheckKeys { row_key, tombstone_keys: [_, own_tombstone], signer_key } =
+            CheckKeys::for_record(record);
+        ranges.extend([row_key, own_tombstone].into_iter().chain(signer_key).map(RowRange::single));
+        ranges.extend(
+            may_expire(record.kind())
+                .then(|| RowRange::single(lease_key(&RecordPosition::from_id(&record.id())))),
+        );
+        let is_replaceable = record.kind().duplicate_handling() == DuplicateHandling::Replaceable;
+        ranges.extend(
+            is_replaceable.then(|| RowRange::with_prefix(&address_prefix(&record.address()), 1)),
+        );
     }
-    rows.prefetch(wants)
+    txn.prefetch(ranges)
 }
 
 /// Why a record is not kept; `None` where it is to be. See [`prefetch`].
-fn judge(rows: &mut Rows<'_>, record: &Record) -> Result<Option<Taken>, Stop> {
-    let (kind, place) = (record.kind(), Place::of(&record.id()));
-    let Grounds { there, taken_back, other } = Grounds::of(record);
-    if let Some(other) = other {
-        let now = rows.wall_clock()?;
-        let signs =
-            rows.get::<Subkey>(other)?.is_some_and(|key| key.signs(record.timestamp(), now));
+fn check(txn: &mut Transaction<'_>, record: &Record) -> Result<Option<StoreResult>, TxnError> {
+    let (kind, position) = (record.kind(), RecordPosition::from_id(&record.id()));
+    let CheckKeys { row_key, tombstone_keys, signer_key } = CheckKeys::for_record(record);
+    if let Some(signer_key) = signer_key {
+        let now = txn.wall_clock()?;
+        let is_authorized = txn
+            .get::<SubkeyRow>(signer_key)?
+            .is_some_and(|key| key.is_valid_for(record.timestamp(), now));
         // Who could vouch for themselves would be rid by nobody.
-        if !signs || kind == Kind::KEY_SCHEDULE {
-            return Ok(Some(Taken::Unsigned));
+        if !is_authorized || kind == Kind::KEY_SCHEDULE {
+            return Ok(Some(StoreResult::UnauthorizedSigner));
         }
     }
-    for name in taken_back {
-        if rows.get::<InForce>(name)?.is_some_and(|InForce(last)| last <= place) {
-            return Ok(Some(Taken::Withdrawn));
+    for tombstone in tombstone_keys {
+        if txn.get::<PositionRow>(tombstone)?.is_some_and(|PositionRow(last)| last <= position) {
+            return Ok(Some(StoreResult::Withdrawn));
         }
     }
-    if let Some(kept) = rows.get::<Kept>(there)? {
-        return Ok(Some(if kept.audience == Audience::OfKind {
-            Taken::Known
+    if let Some(row) = txn.get::<RecordRow>(row_key)? {
+        return Ok(Some(if row.audience == Audience::ByKind {
+            StoreResult::Duplicate
         } else {
-            Taken::Withheld
+            StoreResult::DuplicateRestricted
         }));
     }
-    let is_superseded = kind.duty() == Duty::Replaceable && is_superseded(rows, record, place)?;
-    Ok(is_superseded.then_some(Taken::Superseded))
+    let is_superseded = kind.duplicate_handling() == DuplicateHandling::Replaceable
+        && is_superseded(txn, record, position)?;
+    Ok(is_superseded.then_some(StoreResult::Superseded))
 }
 
-/// Calls [`judge`], and updates the lease if the record is a duplicate of an anonymous record.
+/// Calls [`check`], and updates the lease if the record is a duplicate of an anonymous record.
 ///
 /// An anonymous duplicate renews the lease. Any other duplicate makes the record permanent.
-pub(crate) fn judge_and_renew(
-    rows: &mut Rows<'_>,
+pub(crate) fn check_and_renew(
+    txn: &mut Transaction<'_>,
     record: &Record,
-    filing: &Filing,
-) -> Result<Option<Taken>, Stop> {
-    let (taken, place) = (judge(rows, record)?, Place::of(&record.id()));
-    if taken == Some(Taken::Known) && has_lease(rows, &place, record.kind())? {
-        match filing.retention {
-            Some(retention) => grant_lease(rows, record, retention)?,
-            None => drop(Lease::release(rows, &lease(&place))?),
+    options: &StoreOptions,
+) -> Result<Option<StoreResult>, TxnError> {
+    let (result, position) = (check(txn, record)?, RecordPosition::from_id(&record.id()));
+    if result == Some(StoreResult::Duplicate) && has_lease(txn, &position, record.kind())? {
+        match options.retention {
+            Some(retention) => grant_lease(txn, record, retention)?,
+            None => drop(Lease::release(txn, &lease_key(&position))?),
         }
     }
-    Ok(taken)
+    Ok(result)
 }
 
 /// Returns whether records of this kind can be anonymous data.
 fn may_expire(kind: Kind) -> bool {
-    kind.readers() == Some(Readers::Author)
+    kind.read_access() == Some(ReadAccess::AuthorOnly)
 }
 
-fn has_lease(rows: &mut Rows<'_>, place: &Place, kind: Kind) -> Result<bool, Stop> {
-    Ok(may_expire(kind) && rows.get::<Lease>(lease(place))?.is_some())
+fn has_lease(
+    txn: &mut Transaction<'_>,
+    position: &RecordPosition,
+    kind: Kind,
+) -> Result<bool, TxnError> {
+    Ok(may_expire(kind) && txn.get::<Lease>(lease_key(position))?.is_some())
 }
 
-fn grant_lease(rows: &mut Rows<'_>, record: &Record, retention: Duration) -> Result<(), Stop> {
-    let mut new = Lease::new(record_cost(record));
-    new.address = Bytes::copy_from_slice(&record.address().0);
-    new.lists = lists(record).into_iter().collect();
-    new.grant(rows, &lease(&Place::of(&record.id())), retention)
+fn grant_lease(
+    txn: &mut Transaction<'_>,
+    record: &Record,
+    retention: Duration,
+) -> Result<(), TxnError> {
+    let mut lease_row = Lease::new(record_cost(record));
+    lease_row.address = Bytes::copy_from_slice(&record.address().0);
+    lease_row.tag_entities = tag_entities(record).into_iter().collect();
+    lease_row.grant(txn, &lease_key(&RecordPosition::from_id(&record.id())), retention)
 }
 
 /// Removes the record whose lease's timer has fired, unless the lease was renewed or released.
-pub(crate) fn expire(rows: &mut Rows<'_>, expiry: &Expiry) -> Result<(), Stop> {
-    let Some(lease) = expiry.due(rows)? else { return Ok(()) };
-    let place = Place::within(&expiry.0).ok_or(Stop::Malformed)?;
-    let address = lease.address[..].try_into().map_err(|_| Stop::Malformed)?;
-    remove(rows, &place, &Reference(address))
+pub(crate) fn expire(txn: &mut Transaction<'_>, expiry: &Expiry) -> Result<(), TxnError> {
+    let Some(lease) = expiry.check_expired(txn)? else { return Ok(()) };
+    let position = RecordPosition::from_key(&expiry.0).ok_or(TxnError::Malformed)?;
+    let address = lease.address[..].try_into().map_err(|_| TxnError::Malformed)?;
+    remove(txn, &position, &Reference(address))
 }
 
 /// Removes a record for an operator. Unlike [`remove`], this also unlists a large record's tags.
-pub(crate) fn prune(rows: &mut Rows<'_>, record: &Record) -> Result<(), Stop> {
-    let (place, kind) = (Place::of(&record.id()), record.kind());
-    let kept = rows.get::<Kept>(key(&place))?;
-    if kept.is_some_and(|kept| kept.inline_bytes() == 0) && !has_lease(rows, &place, kind)? {
-        tell(rows, record, &Listed::Gone { place, kind: kind.0 });
+pub(crate) fn prune(txn: &mut Transaction<'_>, record: &Record) -> Result<(), TxnError> {
+    let (position, kind) = (RecordPosition::from_id(&record.id()), record.kind());
+    let row = txn.get::<RecordRow>(key(&position))?;
+    if row.is_some_and(|row| row.inline_bytes() == 0) && !has_lease(txn, &position, kind)? {
+        notify_tags(txn, record, &TagUpdate::Removed { position, kind: kind.0 });
     }
-    remove(rows, &place, &record.address())
+    remove(txn, &position, &record.address())
 }
 
 /// Whether a newer one is at its address. What a revoked key signed is in nobody's way.
-fn is_superseded(rows: &mut Rows<'_>, record: &Record, place: Place) -> Result<bool, Stop> {
-    let there = rows.scan_each::<Signer>(&[Want::prefixed(&at(&record.address()), 1)])?.pop();
-    let there = there.and_then(|(key, signer)| Some((Place::within(&key)?, signer)));
+fn is_superseded(
+    txn: &mut Transaction<'_>,
+    record: &Record,
+    position: RecordPosition,
+) -> Result<bool, TxnError> {
+    let current = txn
+        .scan_ranges::<SignerRow>(&[RowRange::with_prefix(&address_prefix(&record.address()), 1)])?
+        .pop();
+    let current = current.and_then(|(key, signer)| Some((RecordPosition::from_key(&key)?, signer)));
     // Of two that are as old every server keeps the same one.
-    let Some((newest, signer)) = there.filter(|(newest, _)| *newest < place) else {
+    let Some((newest, signer)) = current.filter(|(newest, _)| *newest < position) else {
         return Ok(false);
     };
     let Some(signer) = signer.key() else { return Ok(true) };
-    let Some(signer) = rows.get::<Subkey>(revoked(&signer))? else { return Ok(true) };
-    let kept = rows.get::<Kept>(key(&newest))?;
-    Ok(kept.is_some_and(|kept| signer.signs(newest.id().timestamp(), kept.received_ms)))
+    let Some(signer) = txn.get::<SubkeyRow>(revocation_key(&signer))? else { return Ok(true) };
+    let row = txn.get::<RecordRow>(key(&newest))?;
+    Ok(row.is_some_and(|row| signer.is_valid_for(newest.id().timestamp(), row.received_ms)))
 }
 
 /// How a record is to be kept.
-pub(crate) struct Filing {
+pub(crate) struct StoreOptions {
     pub(crate) audience: Audience,
     /// Of a key schedule: see [`heliograph_mosaic_wire::attested`].
     pub(crate) attested: Vec<PublicKey>,
@@ -200,135 +236,142 @@ pub(crate) struct Filing {
 }
 
 /// Keeps a record that was verified; `blob` has its bytes where they are too many for a row.
-pub(crate) fn keep(
-    rows: &mut Rows<'_>,
+pub(crate) fn store(
+    txn: &mut Transaction<'_>,
     record: &Record,
-    filing: &Filing,
-    blob: Option<&Uploaded>,
-) -> Result<Taken, Stop> {
-    if let Some(taken) = judge_and_renew(rows, record, filing)? {
-        return Ok(taken);
+    options: &StoreOptions,
+    blob: Option<&UploadedBlob>,
+) -> Result<StoreResult, TxnError> {
+    if let Some(result) = check_and_renew(txn, record, options)? {
+        return Ok(result);
     }
-    let (place, address, kind) = (Place::of(&record.id()), record.address(), record.kind());
-    let is_passing = kind.duty() == Duty::Ephemeral;
-    let mut retention = filing.retention;
-    if kind.duty() == Duty::Replaceable {
-        for older in places(rows, &address, 1)? {
+    let (position, address, kind) =
+        (RecordPosition::from_id(&record.id()), record.address(), record.kind());
+    let is_ephemeral = kind.duplicate_handling() == DuplicateHandling::Ephemeral;
+    let mut retention = options.retention;
+    if kind.duplicate_handling() == DuplicateHandling::Replaceable {
+        for older in positions_at_address(txn, &address, 1)? {
             // An anonymous update must not cause permanent data to expire.
-            if !has_lease(rows, &older, kind)? {
+            if !has_lease(txn, &older, kind)? {
                 retention = None;
             }
-            remove(rows, &older, &address)?;
+            remove(txn, &older, &address)?;
         }
     }
     if let Some(retention) = retention {
-        grant_lease(rows, record, retention)?;
+        grant_lease(txn, record, retention)?;
     }
-    let kept = Kept {
-        received_ms: rows.wall_clock()?,
-        number: arrived(rows, Arrival { place, kind: kind.0, is_passing })?,
-        content: Content::Here(record.bytes().clone()),
-        audience: filing.audience,
-        signer: Signer::of(record),
-        indexed: indexed(record, &filing.attested),
+    let row = RecordRow {
+        received_ms: txn.wall_clock()?,
+        seq: record_arrival(txn, ArrivalRow { position, kind: kind.0, is_ephemeral })?,
+        content: RecordContent::Inline(record.bytes().clone()),
+        audience: options.audience,
+        signer: SignerRow::from_record(record),
+        index_prefixes: index_prefixes(record, &options.attested),
     };
-    announce(rows, record, filing.audience);
-    if is_passing {
-        pass(rows, place, &kept);
-        return Ok(Taken::New);
+    publish_arrival(txn, record, options.audience);
+    if is_ephemeral {
+        store_ephemeral(txn, position, &row);
+        return Ok(StoreResult::New);
     }
-    rows.put(place.under(&of_kind(kind)), &Mark(true));
-    rows.put(place.under(&at(&address)), &kept.signer);
-    index_keys(&place, kind, &kept).for_each(|key| rows.index(key));
+    txn.put(position.to_key(&kind_prefix(kind)), &MarkerRow(true));
+    txn.put(position.to_key(&address_prefix(&address)), &row.signer);
+    index_keys(&position, kind, &row).for_each(|key| txn.index(key));
     match blob {
-        Some(blob) => {
-            rows.put_blob(key(&place), blob, |blob| Kept { content: Content::Blob(blob), ..kept })
-        }
-        None => rows.put(key(&place), &kept),
+        Some(blob) => txn.put_blob(key(&position), blob, |blob| RecordRow {
+            content: RecordContent::Blob(blob),
+            ..row
+        }),
+        None => txn.put(key(&position), &row),
     }
     if kind == Kind::KEY_SCHEDULE {
-        schedule::vouch(rows, record, place)?;
+        schedule::apply(txn, record, position)?;
     }
-    Ok(Taken::New)
+    Ok(StoreResult::New)
 }
 
 /// Tells the lists of its tags that a record has come, and those who follow all shards.
-fn announce(rows: &mut Rows<'_>, record: &Record, audience: Audience) {
-    let (place, kind, Signer(signer)) =
-        (Place::of(&record.id()), record.kind(), Signer::of(record));
+fn publish_arrival(txn: &mut Transaction<'_>, record: &Record, audience: Audience) {
+    let (position, kind, SignerRow(signer)) =
+        (RecordPosition::from_id(&record.id()), record.kind(), SignerRow::from_record(record));
     if is_public(kind, audience) {
-        rows.announce(
-            [&kind.0.to_be_bytes()[..], signer.as_slice().as_flattened(), &place.0].concat(),
+        txn.publish(
+            [&kind.0.to_be_bytes()[..], signer.as_slice().as_flattened(), &position.0].concat(),
         );
     }
-    let (author, is_passing) = (Author(record.author().0), kind.duty() == Duty::Ephemeral);
-    tell(rows, record, &Listed::There { place, kind: kind.0, author, is_passing });
+    let (author, is_ephemeral) =
+        (AuthorKey(record.author().0), kind.duplicate_handling() == DuplicateHandling::Ephemeral);
+    notify_tags(txn, record, &TagUpdate::Added { position, kind: kind.0, author, is_ephemeral });
 }
 
 fn is_public(kind: Kind, audience: Audience) -> bool {
-    kind.readers() == Some(Readers::Everybody) && audience == Audience::OfKind
+    kind.read_access() == Some(ReadAccess::Public) && audience == Audience::ByKind
 }
 
-/// See [`Kept::indexed`].
-fn indexed(record: &Record, attested: &[PublicKey]) -> Vec<Bytes> {
-    let keys = || Signer::of(record).key().into_iter().chain([record.author()]);
-    let blobs = record.tags().filter_map(Tag::linked).filter_map(blob_within);
-    let blobs = blobs.flat_map(|hash| keys().map(move |key| naming(&hash, &key)));
-    blobs.chain(attested.iter().map(attesting)).map(Bytes::from).collect()
+/// See [`RecordRow::index_prefixes`].
+fn index_prefixes(record: &Record, attested: &[PublicKey]) -> Vec<Bytes> {
+    let keys = || SignerRow::from_record(record).key().into_iter().chain([record.author()]);
+    let blobs = record.tags().filter_map(Tag::as_url).filter_map(blob_hash_from_url);
+    let blobs = blobs.flat_map(|hash| keys().map(move |key| blob_link_prefix(&hash, &key)));
+    blobs.chain(attested.iter().map(attestation_prefix)).map(Bytes::from).collect()
 }
 
 /// The hash that the last part of an address begins with.
-fn blob_within(url: &[u8]) -> Option<[u8; 32]> {
+fn blob_hash_from_url(url: &[u8]) -> Option<[u8; 32]> {
     let name = url.rsplit(|byte| matches!(byte, b'/' | b':')).next()?;
     hex::FromHex::from_hex(name.get(..64)?).ok()
 }
 
 /// All keys of a record in the index.
-fn index_keys(place: &Place, kind: Kind, kept: &Kept) -> impl Iterator<Item = Vec<u8>> {
-    let mut lists: Vec<_> = kept.indexed.iter().map(|list| list.to_vec()).collect();
-    if is_public(kind, kept.audience) {
-        lists.extend(kept.signer.key().iter().map(signed_by).chain([of_kind(kind)]));
-    } else if kept.audience == Audience::Unapproved {
-        lists.push(UNAPPROVED.to_vec());
+fn index_keys(
+    position: &RecordPosition,
+    kind: Kind,
+    row: &RecordRow,
+) -> impl Iterator<Item = Vec<u8>> {
+    let mut prefixes: Vec<_> = row.index_prefixes.iter().map(|prefix| prefix.to_vec()).collect();
+    if is_public(kind, row.audience) {
+        prefixes.extend(row.signer.key().iter().map(signer_prefix).chain([kind_prefix(kind)]));
+    } else if row.audience == Audience::Unapproved {
+        prefixes.push(UNAPPROVED_PREFIX.to_vec());
     }
-    lists.into_iter().map(|list| place.under(&list)).chain([key(place)])
+    prefixes.into_iter().map(|prefix| position.to_key(&prefix)).chain([key(position)])
 }
 
 /// Says who gets a record that was withheld. Where that is everybody it comes anew, for those who listen.
-pub(crate) fn moderate(
-    rows: &mut Rows<'_>,
+pub(crate) fn set_audience(
+    txn: &mut Transaction<'_>,
     record: &Record,
     audience: Audience,
-) -> Result<(), Stop> {
-    let (place, kind) = (Place::of(&record.id()), record.kind());
-    let kept = rows.get::<Kept>(key(&place))?;
-    let Some(mut kept) = kept.filter(|kept| ![Audience::OfKind, audience].contains(&kept.audience))
+) -> Result<(), TxnError> {
+    let (position, kind) = (RecordPosition::from_id(&record.id()), record.kind());
+    let row = txn.get::<RecordRow>(key(&position))?;
+    let Some(mut row) = row.filter(|row| ![Audience::ByKind, audience].contains(&row.audience))
     else {
         return Ok(());
     };
-    kept.audience = audience;
-    rows.unindex(place.under(UNAPPROVED));
-    if audience == Audience::OfKind {
-        unlist(rows, &place, kind.0)?;
-        tell(rows, record, &Listed::Gone { place, kind: kind.0 });
-        kept.number = arrived(rows, Arrival { place, kind: kind.0, is_passing: false })?;
-        rows.put(place.under(&of_kind(kind)), &Mark(true));
-        index_keys(&place, kind, &kept).for_each(|key| rows.index(key));
-        announce(rows, record, audience);
+    row.audience = audience;
+    txn.unindex(position.to_key(UNAPPROVED_PREFIX));
+    if audience == Audience::ByKind {
+        remove_from_lists(txn, &position, kind.0)?;
+        notify_tags(txn, record, &TagUpdate::Removed { position, kind: kind.0 });
+        row.seq = record_arrival(txn, ArrivalRow { position, kind: kind.0, is_ephemeral: false })?;
+        txn.put(position.to_key(&kind_prefix(kind)), &MarkerRow(true));
+        index_keys(&position, kind, &row).for_each(|key| txn.index(key));
+        publish_arrival(txn, record, audience);
     }
-    rows.put(key(&place), &kept);
+    txn.put(key(&position), &row);
     Ok(())
 }
 
 /// Returns the entities that index the record's tags, in the order of the tags.
-pub(crate) fn tag_lists(record: &Record) -> impl Iterator<Item = EntityId> {
+pub(crate) fn tag_entities_in_order(record: &Record) -> impl Iterator<Item = EntityId> {
     // Release 0.2 stored records with any number of tags.
-    record.tags().take(TAGS_MAX).map(tagged)
+    record.tags().take(MAX_TAGS).map(tag_entity)
 }
 
 /// Returns the distinct entities that index the record's tags.
-pub(crate) fn lists(record: &Record) -> BTreeSet<EntityId> {
-    tag_lists(record).collect()
+pub(crate) fn tag_entities(record: &Record) -> BTreeSet<EntityId> {
+    tag_entities_in_order(record).collect()
 }
 
 /// Returns how many of the leading records fit in one change. The first record always fits.
@@ -337,193 +380,233 @@ pub(crate) fn batch_len<'a>(records: impl IntoIterator<Item = &'a Record>) -> us
     let mut total = 0;
     let fits = |record: &&Record| {
         total += parts(record.tags().count());
-        if record.kind().duty() == Duty::Replaceable {
-            total += parts(TAGS_MAX);
+        if record.kind().duplicate_handling() == DuplicateHandling::Replaceable {
+            total += parts(MAX_TAGS);
         }
-        total <= CHANGE_PARTS_MAX
+        total <= MAX_CHANGE_OPS
     };
     records.into_iter().take_while(fits).count().max(1)
 }
 
 /// Returns an upper bound on the parts of a change that removing the record takes.
-fn removal_parts(kept: &Kept) -> usize {
-    let tags = match &kept.content {
-        Content::Here(bytes) => {
-            Record::read(bytes.clone()).map_or(0, |record| record.tags().take(TAGS_MAX).count())
+fn removal_parts(row: &RecordRow) -> usize {
+    let tags = match &row.content {
+        RecordContent::Inline(bytes) => {
+            Record::parse(bytes.clone()).map_or(0, |record| record.tags().take(MAX_TAGS).count())
         }
-        Content::Blob(_) | Content::Of(_) => TAGS_MAX,
+        RecordContent::Blob(_) | RecordContent::AtAuthor(_) => MAX_TAGS,
     };
-    PARTS_PER_RECORD + kept.indexed.len() + tags
+    PARTS_PER_RECORD + row.index_prefixes.len() + tags
 }
 
-fn tell(rows: &mut Rows<'_>, record: &Record, listed: &Listed) {
-    for list in lists(record) {
-        rows.post(&list, listed);
+fn notify_tags(txn: &mut Transaction<'_>, record: &Record, update: &TagUpdate) {
+    for tag in tag_entities(record) {
+        txn.send_to_entity(&tag, update);
     }
 }
 
 /// A tag is told of a record.
-pub(crate) fn listed(rows: &mut Rows<'_>, listed: Listed) -> Result<(), Stop> {
-    let (place, kind, author, is_passing) = match listed {
-        Listed::There { place, kind, author, is_passing } => (place, kind, author, is_passing),
-        Listed::Gone { place, kind } => return unlist(rows, &place, kind),
+pub(crate) fn apply_tag_update(
+    txn: &mut Transaction<'_>,
+    update: TagUpdate,
+) -> Result<(), TxnError> {
+    let (position, kind, author, is_ephemeral) = match update {
+        TagUpdate::Added { position, kind, author, is_ephemeral } => {
+            (position, kind, author, is_ephemeral)
+        }
+        TagUpdate::Removed { position, kind } => return remove_from_lists(txn, &position, kind),
     };
-    let Count { next, there } = rows.get("")?.unwrap_or_default();
-    if there >= LISTED_MAX && !is_passing {
-        let mut oldest = rows.scan::<Arrival>(arrival(0), arrival(next), 1)?;
-        if let Some((_, Arrival { place, kind, .. })) = oldest.pop() {
-            unlist(rows, &place, kind)?;
+    let CountersRow { next_seq, stored: row_key } = txn.get("")?.unwrap_or_default();
+    if row_key >= MAX_RECORDS_PER_TAG && !is_ephemeral {
+        let mut oldest = txn.scan::<ArrivalRow>(arrival_key(0), arrival_key(next_seq), 1)?;
+        if let Some((_, ArrivalRow { position, kind, .. })) = oldest.pop() {
+            remove_from_lists(txn, &position, kind)?;
         }
     }
-    let number = arrived(rows, Arrival { place, kind, is_passing })?;
-    let kept = Kept::listed(number, author);
-    if is_passing {
-        pass(rows, place, &kept);
+    let seq = record_arrival(txn, ArrivalRow { position, kind, is_ephemeral })?;
+    let row = RecordRow::reference(seq, author);
+    if is_ephemeral {
+        store_ephemeral(txn, position, &row);
     } else {
-        rows.put(key(&place), &kept);
-        rows.put(place.under(&of_kind(Kind(kind))), &Mark(true));
+        txn.put(key(&position), &row);
+        txn.put(position.to_key(&kind_prefix(Kind(kind))), &MarkerRow(true));
     }
     Ok(())
 }
 
 /// Takes what is at a place off all lists of the entity but that of addresses.
-fn unlist(rows: &mut Rows<'_>, place: &Place, kind: u64) -> Result<(), Stop> {
-    if let Some(kept) = rows.get::<Kept>(key(place))? {
-        rows.delete(key(place));
-        rows.delete(place.under(&of_kind(Kind(kind))));
-        rows.delete(arrival(kept.number));
-        let Count { next, there } = rows.get("")?.unwrap_or_default();
-        rows.put("", &Count { next, there: there.saturating_sub(1) });
+fn remove_from_lists(
+    txn: &mut Transaction<'_>,
+    position: &RecordPosition,
+    kind: u64,
+) -> Result<(), TxnError> {
+    if let Some(row) = txn.get::<RecordRow>(key(position))? {
+        txn.delete(key(position));
+        txn.delete(position.to_key(&kind_prefix(Kind(kind))));
+        txn.delete(arrival_key(row.seq));
+        let CountersRow { next_seq, stored: row_key } = txn.get("")?.unwrap_or_default();
+        txn.put("", &CountersRow { next_seq, stored: row_key.saturating_sub(1) });
     }
     Ok(())
 }
 
 /// Has listeners hear of a record that nobody else gets.
-fn pass(rows: &mut Rows<'_>, place: Place, kept: &Kept) {
-    let id = place.id();
-    rows.put(passing(&id), kept);
+fn store_ephemeral(txn: &mut Transaction<'_>, position: RecordPosition, row: &RecordRow) {
+    let id = position.id();
+    txn.put(ephemeral_key(&id), row);
     // One may be dated ahead by as much as it may be old.
-    rows.later(id.0, 2 * PASSING, &Passed(id.0));
+    txn.set_timer(id.0, 2 * EPHEMERAL_TTL, &EphemeralExpiry(id.0));
 }
 
 /// The time of what was passing is over.
-pub(crate) fn passed(rows: &mut Rows<'_>, Passed(id): &Passed) -> Result<(), Stop> {
-    let key = passing(&Reference(*id));
-    if let Some(passing) = rows.get::<Kept>(&key)? {
-        rows.delete(arrival(passing.number));
-        rows.delete(key);
+pub(crate) fn expire_ephemeral(
+    txn: &mut Transaction<'_>,
+    EphemeralExpiry(id): &EphemeralExpiry,
+) -> Result<(), TxnError> {
+    let key = ephemeral_key(&Reference(*id));
+    if let Some(row) = txn.get::<RecordRow>(&key)? {
+        txn.delete(arrival_key(row.seq));
+        txn.delete(key);
     }
     Ok(())
 }
 
 /// Notes what comes, and answers its number.
-fn arrived(rows: &mut Rows<'_>, came: Arrival) -> Result<u64, Stop> {
-    let Count { next, there } = rows.get("")?.unwrap_or_default();
-    rows.put(arrival(next), &came);
-    rows.put("", &Count { next: next + 1, there: there + u64::from(!came.is_passing) });
-    Ok(next)
+fn record_arrival(txn: &mut Transaction<'_>, arrival_row: ArrivalRow) -> Result<u64, TxnError> {
+    let CountersRow { next_seq, stored: row_key } = txn.get("")?.unwrap_or_default();
+    txn.put(arrival_key(next_seq), &arrival_row);
+    txn.put(
+        "",
+        &CountersRow {
+            next_seq: next_seq + 1,
+            stored: row_key + u64::from(!arrival_row.is_ephemeral),
+        },
+    );
+    Ok(next_seq)
 }
 
 /// Takes those of some of a user's records away that are as old as `newest` or older, from this key of an address on;
 /// answers where to go on.
-pub(crate) fn erase(
-    rows: &mut Rows<'_>,
+pub(crate) fn erase_page(
+    txn: &mut Transaction<'_>,
     user: &PublicKey,
-    newest: Place,
+    newest: RecordPosition,
     from: &[u8],
-) -> Result<Option<Vec<u8>>, Stop> {
-    let some = rows.scan::<Signer>([b"a", from].concat(), b"b", ERASED_MAX)?;
-    let places = some.iter().filter_map(|(key, _)| Place::within(key));
-    rows.prefetch(places.flat_map(|place| [key(&place), lease(&place)]).map(Want::one))?;
+) -> Result<Option<Vec<u8>>, TxnError> {
+    let entries = txn.scan::<SignerRow>([b"a", from].concat(), b"b", MAX_ERASED_RECORDS)?;
+    let positions = entries.iter().filter_map(|(key, _)| RecordPosition::from_key(key));
+    txn.prefetch(
+        positions.flat_map(|position| [key(&position), lease_key(&position)]).map(RowRange::single),
+    )?;
     // Removing the current key schedule also deletes one row for each subkey.
-    let mut parts = SUBKEYS_MAX;
-    for (key, _) in &some {
+    let mut parts = MAX_SUBKEYS;
+    for (key, _) in &entries {
         // Behind the letter stands what the address has but for its author, and then the place.
-        if let (Some(begins), Some(place)) = (key.get(1..17), Place::within(key))
-            && place >= newest
+        if let (Some(address_start), Some(position)) =
+            (key.get(1..17), RecordPosition::from_key(key))
+            && position >= newest
         {
-            parts += rows.get(self::key(&place))?.as_ref().map_or(0, removal_parts);
-            if parts > CHANGE_PARTS_MAX {
+            parts += txn.get(self::key(&position))?.as_ref().map_or(0, removal_parts);
+            if parts > MAX_CHANGE_OPS {
                 return Ok(Some(key[1..].to_vec()));
             }
-            let address = [begins, &user.0].concat().try_into();
-            remove(rows, &place, &Reference(address.expect("16 bytes and 32")))?;
+            let address = [address_start, &user.0].concat().try_into();
+            remove(txn, &position, &Reference(address.expect("16 bytes and 32")))?;
         }
     }
-    let last = some.get(ERASED_MAX - 1);
+    let last = entries.get(MAX_ERASED_RECORDS - 1);
     Ok(last.map(|(key, _)| [&key[1..], &[0]].concat()))
 }
 
 /// Under which name: of what is replaceable those before it are not wanted again either.
-fn withdrawn_as<'a>(id: &'a Reference, address: &'a Reference) -> &'a [u8] {
-    let kind = address.address().expect("records have one").kind;
-    if kind.duty() == Duty::Replaceable { &address.0[..16] } else { &id.0 }
+fn tombstone_name<'a>(id: &'a Reference, address: &'a Reference) -> &'a [u8] {
+    let kind = address.as_address().expect("records have one").kind;
+    if kind.duplicate_handling() == DuplicateHandling::Replaceable {
+        &address.0[..16]
+    } else {
+        &id.0
+    }
 }
 
 /// Takes a record away for its author.
 pub(crate) fn withdraw(
-    rows: &mut Rows<'_>,
-    place: &Place,
+    txn: &mut Transaction<'_>,
+    position: &RecordPosition,
     address: &Reference,
-) -> Result<(), Stop> {
-    note_withdrawn(rows, withdrawn_as(&place.id(), address), *place)?;
-    remove(rows, place, address)
+) -> Result<(), TxnError> {
+    write_tombstone(txn, tombstone_name(&position.id(), address), *position)?;
+    remove(txn, position, address)
 }
 
 /// Whether a user ever published something here.
-pub(crate) fn has_some(rows: &mut Rows<'_>) -> Result<bool, Stop> {
-    Ok(rows.get::<Count>("")?.is_some())
+pub(crate) fn has_published(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
+    Ok(txn.get::<CountersRow>("")?.is_some())
 }
 
 /// Has nothing come again that is as old as `newest` or older.
-pub(crate) fn withdraw_all(rows: &mut Rows<'_>, newest: Place) -> Result<(), Stop> {
-    note_withdrawn(rows, &[], newest)
+pub(crate) fn withdraw_all(
+    txn: &mut Transaction<'_>,
+    newest: RecordPosition,
+) -> Result<(), TxnError> {
+    write_tombstone(txn, &[], newest)
 }
 
-fn note_withdrawn(rows: &mut Rows<'_>, name: &[u8], newest: Place) -> Result<(), Stop> {
-    if rows.get::<InForce>(withdrawn(name))?.is_none_or(|InForce(known)| newest < known) {
-        rows.put(withdrawn(name), &InForce(newest));
+fn write_tombstone(
+    txn: &mut Transaction<'_>,
+    name: &[u8],
+    newest: RecordPosition,
+) -> Result<(), TxnError> {
+    if txn
+        .get::<PositionRow>(tombstone_key(name))?
+        .is_none_or(|PositionRow(existing)| newest < existing)
+    {
+        txn.put(tombstone_key(name), &PositionRow(newest));
     }
     Ok(())
 }
 
 /// Takes a record away, from those who list it as well.
-pub(crate) fn remove(rows: &mut Rows<'_>, place: &Place, address: &Reference) -> Result<(), Stop> {
-    let Some(kept) = rows.get::<Kept>(key(place))? else {
+pub(crate) fn remove(
+    txn: &mut Transaction<'_>,
+    position: &RecordPosition,
+    address: &Reference,
+) -> Result<(), TxnError> {
+    let Some(row) = txn.get::<RecordRow>(key(position))? else {
         // Listeners may still hear of it.
-        return passed(rows, &Passed(place.id().0));
+        return expire_ephemeral(txn, &EphemeralExpiry(position.id().0));
     };
-    let kind = address.address().expect("records have one").kind.0;
-    unlist(rows, place, kind)?;
-    rows.delete(place.under(&at(address)));
+    let kind = address.as_address().expect("records have one").kind.0;
+    remove_from_lists(txn, position, kind)?;
+    txn.delete(position.to_key(&address_prefix(address)));
     if kind == Kind::KEY_SCHEDULE.0 {
-        schedule::removed(rows, place)?;
+        schedule::on_removed(txn, position)?;
     }
-    index_keys(place, Kind(kind), &kept).for_each(|key| rows.unindex(key));
-    let gone = Listed::Gone { place: *place, kind };
+    index_keys(position, Kind(kind), &row).for_each(|key| txn.unindex(key));
+    let removal = TagUpdate::Removed { position: *position, kind };
     if may_expire(Kind(kind))
-        && let Some(lease) = Lease::release(rows, &lease(place))?
+        && let Some(lease) = Lease::release(txn, &lease_key(position))?
     {
-        lease.lists.iter().for_each(|list| rows.post(list, &gone));
+        lease.tag_entities.iter().for_each(|tag| txn.send_to_entity(tag, &removal));
         return Ok(());
     }
     // The tags of what is in a blob nobody knows here: its lists name something that is not there.
-    if let Content::Here(bytes) = kept.content
-        && let Ok(record) = Record::read(bytes)
+    if let RecordContent::Inline(bytes) = row.content
+        && let Ok(record) = Record::parse(bytes)
     {
-        tell(rows, &record, &gone);
+        notify_tags(txn, &record, &removal);
     }
     Ok(())
 }
 
 /// The places of what is at an address, the newest first.
-pub(crate) fn places(
-    rows: &mut Rows<'_>,
+pub(crate) fn positions_at_address(
+    txn: &mut Transaction<'_>,
     address: &Reference,
-    most: usize,
-) -> Result<Vec<Place>, Stop> {
-    let found = rows.scan_each::<Signer>(&[Want::prefixed(&at(address), most)])?;
-    Ok(found.iter().filter_map(|(key, _)| Place::within(key)).collect())
+    limit: usize,
+) -> Result<Vec<RecordPosition>, TxnError> {
+    let entries =
+        txn.scan_ranges::<SignerRow>(&[RowRange::with_prefix(&address_prefix(address), limit)])?;
+    Ok(entries.iter().filter_map(|(key, _)| RecordPosition::from_key(key)).collect())
 }
 
 #[cfg(test)]

@@ -7,66 +7,71 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream::FuturesUnordered};
 use heliograph_contracts::{
     Feature,
     blobs::{BlobError, Upload},
-    entities::{ChangeError, EntityError, EntityId, EntityKind, Rows, Stop, Want, index},
-    model::Uploaded,
+    entities::{
+        ChangeError, EntityError, EntityId, EntityKind, RowRange, Transaction, TxnError, index,
+    },
+    model::UploadedBlob,
 };
-use heliograph_mosaic_wire::{Kind, PublicKey, Record, Reference, attested};
-use heliograph_server::{Exhausted, Problem, codes};
+use heliograph_mosaic_wire::{Kind, PublicKey, Record, Reference, attested_subkeys};
+use heliograph_server::{MemoryExhausted, Problem, codes};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
-    rows::{AUTHOR, Audience, Author, Content, Kept, Place, author, passing, record as key},
-    rules::{self, Filing, TOGETHER_MAX, Taken},
-    schedule::ATTESTED_MAX,
+    rows::{
+        AUTHOR, Audience, AuthorKey, RecordContent, RecordPosition, RecordRow, author_entity,
+        ephemeral_key, record_key as key,
+    },
+    rules::{self, MAX_BATCH_RECORDS, StoreOptions, StoreResult},
+    schedule::MAX_ATTESTED_SUBKEYS,
 };
-use crate::desk::Desk;
+use crate::desk::MosaicState;
 
 /// Records above are blobs: those are refused long before a disk is full, and no page of rows is large.
-pub(crate) const ROW_BYTES_MAX: usize = 16 * 1024;
+pub(crate) const MAX_INLINE_BYTES: usize = 16 * 1024;
 /// How often a blob is finished whose replicas changed meanwhile.
-const ATTEMPTS: usize = 3;
+const MAX_FINISH_ATTEMPTS: usize = 3;
 /// Records at one address that are given out.
-const VERSIONS_MAX: usize = 100;
+const MAX_VERSIONS: usize = 100;
 
 /// Why something was not done: all of it may go better later.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Failed {
+pub(crate) enum MosaicError {
     #[error("the client is gone")]
-    Gone(#[from] io::Error),
+    Disconnected(#[from] io::Error),
     #[error(transparent)]
-    Exhausted(#[from] Exhausted),
+    OutOfMemory(#[from] MemoryExhausted),
     /// Too much was looked at in vain.
     #[error("it asks for too much at once")]
-    TooOpen,
+    FilterTooBroad,
     /// Its source has asked for too much.
     #[error("it asks too often")]
-    TooFast,
+    RateLimited,
     #[error(transparent)]
     Blob(#[from] BlobError),
     #[error(transparent)]
-    Change(#[from] ChangeError<Stop>),
+    Txn(#[from] ChangeError<TxnError>),
 }
 
-impl From<Failed> for Problem {
-    fn from(failed: Failed) -> Self {
-        match failed {
-            Failed::Gone(_) => codes::UNAVAILABLE.into(),
-            Failed::Exhausted(_) | Failed::TooOpen => codes::OVERLOADED.into(),
-            Failed::TooFast => codes::RATE_LIMITED.into(),
-            Failed::Blob(error) => error.into(),
-            Failed::Change(error) => error.into(),
+impl From<MosaicError> for Problem {
+    fn from(error: MosaicError) -> Self {
+        match error {
+            MosaicError::Disconnected(_) => codes::UNAVAILABLE.into(),
+            MosaicError::OutOfMemory(_) | MosaicError::FilterTooBroad => codes::OVERLOADED.into(),
+            MosaicError::RateLimited => codes::RATE_LIMITED.into(),
+            MosaicError::Blob(error) => error.into(),
+            MosaicError::Txn(error) => error.into(),
         }
     }
 }
 
-impl From<EntityError> for Failed {
+impl From<EntityError> for MosaicError {
     fn from(error: EntityError) -> Self {
-        Self::Change(error.into())
+        Self::Txn(error.into())
     }
 }
 
 /// A record, and what its author's rows say of it.
-pub(crate) struct Found {
+pub(crate) struct StoredRecord {
     pub(crate) record: Record,
     /// When it came, in milliseconds since the Unix epoch.
     pub(crate) received_ms: u64,
@@ -74,263 +79,290 @@ pub(crate) struct Found {
 }
 
 /// Keys of an index, and the entities that they name.
-pub(crate) type Indexed = Vec<(Bytes, EntityId)>;
+pub(crate) type IndexEntries = Vec<(Bytes, EntityId)>;
 
 /// How a record is to be kept that is for this audience.
-pub(crate) async fn filing(
+pub(crate) async fn store_options(
     record: &Record,
     audience: Audience,
     retention: Option<Duration>,
-) -> Filing {
-    let mut filing = Filing { audience, attested: Vec::new(), retention };
+) -> StoreOptions {
+    let mut options = StoreOptions { audience, attested: Vec::new(), retention };
     if record.kind() == Kind::KEY_SCHEDULE {
         let schedule = record.clone();
-        let checked = tokio::task::spawn_blocking(move || attested(&schedule, ATTESTED_MAX));
-        filing.attested = checked.await.expect("it reads bytes and nothing else");
+        let task =
+            tokio::task::spawn_blocking(move || attested_subkeys(&schedule, MAX_ATTESTED_SUBKEYS));
+        options.attested = task.await.expect("it reads bytes and nothing else");
     }
-    filing
+    options
 }
 
-impl Desk {
+impl MosaicState {
     /// Keeps records of one author that were verified, in as few changes as possible:
-    /// at most [`Desk::together_max`], a blob or a key schedule alone.
+    /// at most [`MosaicState::max_batch_size`], a blob or a key schedule alone.
     /// Once this answers they are on disk on a majority, and every node finds them. What is not
     /// kept costs no entry of a log, however often it comes.
-    pub(crate) async fn keep(&self, records: &[(Record, Filing)]) -> Result<Vec<Taken>, Failed> {
-        let Some((first, filing)) = records.first() else { return Ok(Vec::new()) };
-        let holder = author(&first.author());
-        let taken = match first.bytes().len() {
-            ..=ROW_BYTES_MAX => {
-                let mut taken = Vec::new();
-                while taken.len() < records.len() {
-                    let rest = &records[taken.len()..];
+    pub(crate) async fn store_records(
+        &self,
+        records: &[(Record, StoreOptions)],
+    ) -> Result<Vec<StoreResult>, MosaicError> {
+        let Some((first, options)) = records.first() else { return Ok(Vec::new()) };
+        let entity = author_entity(&first.author());
+        let results = match first.bytes().len() {
+            ..=MAX_INLINE_BYTES => {
+                let mut results = Vec::new();
+                while results.len() < records.len() {
+                    let rest = &records[results.len()..];
                     let len = rules::batch_len(rest.iter().map(|(record, _)| record));
-                    taken.extend(self.keep_rows(&holder, &rest[..len]).await?);
+                    results.extend(self.store_inline(&entity, &rest[..len]).await?);
                 }
-                taken
+                results
             }
-            _ => vec![Box::pin(self.keep_blob(&holder, first, filing)).await?],
+            _ => vec![Box::pin(self.store_as_blob(&entity, first, options)).await?],
         };
-        for ((record, Filing { audience, .. }), taken) in records.iter().zip(&taken) {
+        for ((record, StoreOptions { audience, .. }), results) in records.iter().zip(&results) {
             // It came as a stranger's, and the server is its author's by now.
-            if *taken == Taken::Withheld && *audience == Audience::OfKind {
-                Box::pin(self.give_to(record, *audience)).await?;
+            if *results == StoreResult::DuplicateRestricted && *audience == Audience::ByKind {
+                Box::pin(self.set_audience(record, *audience)).await?;
             }
         }
-        Ok(taken)
+        Ok(results)
     }
 
     /// How many records one change keeps: each has its news.
-    pub(crate) fn together_max(&self) -> usize {
-        if self.entities.has(Feature::SeveralNews) { TOGETHER_MAX } else { 1 }
+    pub(crate) fn max_batch_size(&self) -> usize {
+        if self.entities.has_feature(Feature::MultipleFeedEntries) { MAX_BATCH_RECORDS } else { 1 }
     }
 
     /// Says who gets a record that was withheld.
-    pub(crate) async fn give_to(&self, record: &Record, audience: Audience) -> Result<(), Failed> {
-        let moderate = |rows: &mut Rows<'_>| rules::moderate(rows, record, audience);
-        Ok(self.entities.ensure(&author(&record.author()), self.deadline(), moderate).await?)
+    pub(crate) async fn set_audience(
+        &self,
+        record: &Record,
+        audience: Audience,
+    ) -> Result<(), MosaicError> {
+        let update = |txn: &mut Transaction<'_>| rules::set_audience(txn, record, audience);
+        Ok(self.entities.ensure(&author_entity(&record.author()), self.deadline(), update).await?)
     }
 
-    async fn keep_rows(
+    async fn store_inline(
         &self,
-        holder: &EntityId,
-        records: &[(Record, Filing)],
-    ) -> Result<Vec<Taken>, Failed> {
+        entity: &EntityId,
+        records: &[(Record, StoreOptions)],
+    ) -> Result<Vec<StoreResult>, MosaicError> {
         let mut were_new = vec![false; records.len()];
-        let keep = |rows: &mut Rows<'_>| -> Result<Vec<Taken>, Stop> {
-            rules::prefetch(rows, records.iter().map(|(record, _)| record))?;
-            let each =
-                records.iter().map(|(record, filing)| rules::keep(rows, record, filing, None));
-            let taken = each.collect::<Result<Vec<_>, _>>()?;
-            were_new.iter_mut().zip(&taken).for_each(|(was, taken)| *was |= *taken == Taken::New);
-            Ok(taken)
+        let store = |txn: &mut Transaction<'_>| -> Result<Vec<StoreResult>, TxnError> {
+            rules::prefetch(txn, records.iter().map(|(record, _)| record))?;
+            let outcomes =
+                records.iter().map(|(record, options)| rules::store(txn, record, options, None));
+            let results = outcomes.collect::<Result<Vec<_>, _>>()?;
+            were_new
+                .iter_mut()
+                .zip(&results)
+                .for_each(|(was_new, results)| *was_new |= *results == StoreResult::New);
+            Ok(results)
         };
-        let taken = self.entities.ensure(holder, self.deadline(), keep).await?;
-        let as_at_first = |(taken, was_new)| match taken {
+        let results = self.entities.ensure(entity, self.deadline(), store).await?;
+        let first_attempt_result = |(results, was_new)| match results {
             // An answer was lost on the way.
-            Taken::Known | Taken::Withheld if was_new => Taken::New,
-            taken => taken,
+            StoreResult::Duplicate | StoreResult::DuplicateRestricted if was_new => {
+                StoreResult::New
+            }
+            results => results,
         };
-        Ok(taken.into_iter().zip(were_new).map(as_at_first).collect())
+        Ok(results.into_iter().zip(were_new).map(first_attempt_result).collect())
     }
 
     /// What each shard's index of a kind has in these ranges, as the shards answer.
-    fn ask_indexes(
+    fn query_indexes(
         &self,
         kind: EntityKind,
-        ranges: &[Want],
-    ) -> Result<FuturesUnordered<impl Future<Output = Result<Indexed, Failed>>>, Failed> {
-        let ask = move |index| async move {
-            let entries = |rows: &mut Rows<'_>| index::entries(rows, ranges);
+        ranges: &[RowRange],
+    ) -> Result<
+        FuturesUnordered<impl Future<Output = Result<IndexEntries, MosaicError>>>,
+        MosaicError,
+    > {
+        let query = move |index| async move {
+            let entries = |txn: &mut Transaction<'_>| index::entries(txn, ranges);
             let entries = self.entities.read(&index, self.deadline(), entries).await?;
             Ok(entries
                 .into_iter()
-                .map(|(key, entry)| (key, EntityId { kind, key: entry.of }))
+                .map(|(key, entry)| (key, EntityId { kind, key: entry.entity }))
                 .collect())
         };
-        Ok(self.entities.indexes(kind)?.into_iter().map(ask).collect())
+        Ok(self.entities.indexes(kind)?.into_iter().map(query).collect())
     }
 
     /// The same of all together, ascending.
-    pub(crate) async fn indexed(
+    pub(crate) async fn scan_indexes(
         &self,
         kind: EntityKind,
-        ranges: &[Want],
-    ) -> Result<Indexed, Failed> {
-        let mut all = self.ask_indexes(kind, ranges)?.try_concat().await?;
-        all.sort();
-        Ok(all)
+        ranges: &[RowRange],
+    ) -> Result<IndexEntries, MosaicError> {
+        let mut entries = self.query_indexes(kind, ranges)?.try_concat().await?;
+        entries.sort();
+        Ok(entries)
     }
 
-    async fn keep_blob(
+    async fn store_as_blob(
         &self,
-        holder: &EntityId,
+        entity: &EntityId,
         record: &Record,
-        filing: &Filing,
-    ) -> Result<Taken, Failed> {
-        let judge = |rows: &mut Rows<'_>| {
-            rules::prefetch(rows, [record])?;
-            rules::judge_and_renew(rows, record, filing)
+        options: &StoreOptions,
+    ) -> Result<StoreResult, MosaicError> {
+        let check = |txn: &mut Transaction<'_>| {
+            rules::prefetch(txn, [record])?;
+            rules::check_and_renew(txn, record, options)
         };
-        if let Some(taken) = self.entities.ensure(holder, self.deadline(), judge).await? {
-            return Ok(taken);
+        if let Some(result) = self.entities.ensure(entity, self.deadline(), check).await? {
+            return Ok(result);
         }
         let bytes = record.bytes().len() as u64;
-        let upload = self.blobs.begin(holder)?;
-        let piece = record.bytes().clone();
-        self.blobs.write(holder, &upload, 0, piece, self.deadline()).await?;
-        let keep = |rows: &mut Rows<'_>, blob: &Uploaded| {
-            rules::prefetch(rows, [record])?;
-            rules::keep(rows, record, filing, Some(blob))
+        let upload = self.blobs.start_upload(entity)?;
+        let chunk = record.bytes().clone();
+        self.blobs.write_chunk(entity, &upload, 0, chunk, self.deadline()).await?;
+        let store = |txn: &mut Transaction<'_>, blob: &UploadedBlob| {
+            rules::prefetch(txn, [record])?;
+            rules::store(txn, record, options, Some(blob))
         };
-        let taken = self.hold(holder, &upload, bytes, keep).await?;
-        if taken != Taken::New {
-            self.blobs.abandon(holder, &upload, bytes, self.deadline()).await;
+        let result = self.commit_upload(entity, &upload, bytes, store).await?;
+        if result != StoreResult::New {
+            self.blobs.abort_upload(entity, &upload, bytes, self.deadline()).await;
         }
-        Ok(taken)
+        Ok(result)
     }
 
     /// Has an entity hold what was uploaded, if `change` wants it.
-    pub(crate) async fn hold<T: Serialize + DeserializeOwned>(
+    pub(crate) async fn commit_upload<T: Serialize + DeserializeOwned>(
         &self,
-        holder: &EntityId,
+        entity: &EntityId,
         upload: &Upload,
         bytes: u64,
-        change: impl Fn(&mut Rows<'_>, &Uploaded) -> Result<T, Stop>,
-    ) -> Result<T, Failed> {
-        let once = self.entities.once();
-        for _ in 0..ATTEMPTS {
-            let uploaded = self.blobs.finish(holder, upload, bytes, self.deadline()).await?;
-            let change = |rows: &mut Rows<'_>| change(rows, &uploaded);
-            match self.entities.change(holder, once, self.deadline(), change).await {
+        change: impl Fn(&mut Transaction<'_>, &UploadedBlob) -> Result<T, TxnError>,
+    ) -> Result<T, MosaicError> {
+        let idempotency_key = self.entities.new_idempotency_key();
+        for _ in 0..MAX_FINISH_ATTEMPTS {
+            let uploaded = self.blobs.finish_upload(entity, upload, bytes, self.deadline()).await?;
+            let change = |txn: &mut Transaction<'_>| change(txn, &uploaded);
+            match self.entities.transact(entity, idempotency_key, self.deadline(), change).await {
                 // Other replicas vote by now.
                 Err(ChangeError::Failed(EntityError::NotUploaded)) => {}
-                held => return Ok(held?),
+                result => return Ok(result?),
             }
         }
         Err(EntityError::NotUploaded.into())
     }
 
     /// Which records a reference names, and whose they are.
-    pub(crate) async fn find(
+    pub(crate) async fn resolve_reference(
         &self,
         reference: &Reference,
-    ) -> Result<Vec<(EntityId, Place)>, Failed> {
-        if let Some(address) = reference.address() {
-            let holder = author(&address.author);
-            let places = |rows: &mut Rows<'_>| rules::places(rows, reference, VERSIONS_MAX);
-            let places = self.entities.read(&holder, self.deadline(), places).await?;
-            return Ok(places.into_iter().map(|place| (holder.clone(), place)).collect());
+    ) -> Result<Vec<(EntityId, RecordPosition)>, MosaicError> {
+        if let Some(address) = reference.as_address() {
+            let entity = author_entity(&address.author);
+            let positions = |txn: &mut Transaction<'_>| {
+                rules::positions_at_address(txn, reference, MAX_VERSIONS)
+            };
+            let positions = self.entities.read(&entity, self.deadline(), positions).await?;
+            return Ok(positions.into_iter().map(|position| (entity.clone(), position)).collect());
         }
-        let place = Place::of(reference);
-        let ranges = [Want::one(key(&place))];
-        let (mut answers, mut nothing) = (self.ask_indexes(AUTHOR, &ranges)?, Ok(Vec::new()));
+        let position = RecordPosition::from_id(reference);
+        let ranges = [RowRange::single(key(&position))];
+        let (mut responses, mut fallback) = (self.query_indexes(AUTHOR, &ranges)?, Ok(Vec::new()));
         // A shard that is away holds up nothing that another one has.
-        while let Some(answer) = answers.next().await {
-            match answer.map(|mut found| found.pop()) {
-                Ok(Some((_, holder))) => return Ok(vec![(holder, place)]),
+        while let Some(response) = responses.next().await {
+            match response.map(|mut found| found.pop()) {
+                Ok(Some((_, entity))) => return Ok(vec![(entity, position)]),
                 Ok(None) => {}
-                Err(error) => nothing = Err(error),
+                Err(error) => fallback = Err(error),
             }
         }
-        nothing
+        fallback
     }
 
     /// Takes the records away that a reference names, of one holder where one is named; answers whether there were any.
-    pub(crate) async fn take_away(
+    pub(crate) async fn remove_referenced(
         &self,
         reference: &Reference,
-        of: Option<&EntityId>,
-        remove: fn(&mut Rows<'_>, &Place, &Reference) -> Result<(), Stop>,
-    ) -> Result<bool, Failed> {
-        let is_id = reference.address().is_none();
-        let mut were_there = false;
+        only_entity: Option<&EntityId>,
+        remove: fn(&mut Transaction<'_>, &RecordPosition, &Reference) -> Result<(), TxnError>,
+    ) -> Result<bool, MosaicError> {
+        let is_id = reference.as_address().is_none();
+        let mut removed_any = false;
         loop {
-            let found = match of {
+            let found = match only_entity {
                 // Also one that is passing, which no index has.
-                Some(of) if is_id => vec![(of.clone(), Place::of(reference))],
-                _ => self.find(reference).await?,
+                Some(only_entity) if is_id => {
+                    vec![(only_entity.clone(), RecordPosition::from_id(reference))]
+                }
+                _ => self.resolve_reference(reference).await?,
             };
-            let mut goes_on = false;
-            for (holder, place) in found {
-                if of.is_some_and(|of| *of != holder) {
+            let mut has_more = false;
+            for (entity, position) in found {
+                if only_entity.is_some_and(|only_entity| *only_entity != entity) {
                     continue;
                 }
-                let Some(found) = self.look_up(&holder, &place).await? else { continue };
+                let Some(found) = self.load_record(&entity, &position).await? else { continue };
                 let address = found.record.address();
-                let remove = |rows: &mut Rows<'_>| remove(rows, &place, &address);
-                let once = self.entities.once();
-                self.entities.change(&holder, once, self.deadline(), remove).await?;
-                (were_there, goes_on) = (true, !is_id);
+                let remove = |txn: &mut Transaction<'_>| remove(txn, &position, &address);
+                let idempotency_key = self.entities.new_idempotency_key();
+                self.entities.transact(&entity, idempotency_key, self.deadline(), remove).await?;
+                (removed_any, has_more) = (true, !is_id);
             }
             // An address may have more than are found at once.
-            if !goes_on {
-                return Ok(were_there);
+            if !has_more {
+                return Ok(removed_any);
             }
         }
     }
 
     /// Takes all of a user's records away that are as old as `newest` or older.
-    pub(crate) async fn erase(&self, user: &PublicKey, newest: Place) -> Result<(), Failed> {
-        let (holder, mut from) = (author(user), Some(Vec::new()));
-        while let Some(begin) = from {
-            let some = |rows: &mut Rows<'_>| rules::erase(rows, user, newest, &begin);
-            from =
-                self.entities.change(&holder, self.entities.once(), self.deadline(), some).await?;
+    pub(crate) async fn erase_user_records(
+        &self,
+        user: &PublicKey,
+        newest: RecordPosition,
+    ) -> Result<(), MosaicError> {
+        let (entity, mut from) = (author_entity(user), Some(Vec::new()));
+        while let Some(start) = from {
+            let erase_page =
+                |txn: &mut Transaction<'_>| rules::erase_page(txn, user, newest, &start);
+            from = self
+                .entities
+                .transact(&entity, self.entities.new_idempotency_key(), self.deadline(), erase_page)
+                .await?;
         }
         Ok(())
     }
 
     /// The record at this place, also one that is passing; `None` where it is there no more.
-    pub(crate) async fn look_up(
+    pub(crate) async fn load_record(
         &self,
-        holder: &EntityId,
-        place: &Place,
-    ) -> Result<Option<Found>, Failed> {
-        let kept = |rows: &mut Rows<'_>| -> Result<Option<Kept>, Stop> {
-            let kept = rows.get(key(place))?;
-            if kept.is_some() { Ok(kept) } else { rows.get(passing(&place.id())) }
+        entity: &EntityId,
+        position: &RecordPosition,
+    ) -> Result<Option<StoredRecord>, MosaicError> {
+        let row = |txn: &mut Transaction<'_>| -> Result<Option<RecordRow>, TxnError> {
+            let row = txn.get(key(position))?;
+            if row.is_some() { Ok(row) } else { txn.get(ephemeral_key(&position.id())) }
         };
-        match self.entities.read(holder, self.deadline(), kept).await? {
-            Some(kept) => self.open(holder, place, kept).await,
+        match self.entities.read(entity, self.deadline(), row).await? {
+            Some(row) => self.load_content(entity, position, row).await,
             None => Ok(None),
         }
     }
 
     /// The record at this place that is kept so; `None` where it went meanwhile.
-    pub(crate) async fn open(
+    pub(crate) async fn load_content(
         &self,
-        holder: &EntityId,
-        place: &Place,
-        Kept { content, received_ms, audience, .. }: Kept,
-    ) -> Result<Option<Found>, Failed> {
+        entity: &EntityId,
+        position: &RecordPosition,
+        RecordRow { content, received_ms, audience, .. }: RecordRow,
+    ) -> Result<Option<StoredRecord>, MosaicError> {
         let bytes = match content {
-            Content::Of(Author(key)) => {
-                return Box::pin(self.look_up(&author(&PublicKey(key)), place)).await;
+            RecordContent::AtAuthor(AuthorKey(key)) => {
+                return Box::pin(self.load_record(&author_entity(&PublicKey(key)), position)).await;
             }
-            Content::Here(bytes) => bytes,
-            Content::Blob(blob) => {
-                match self.blobs.read(holder, &blob, 0..blob.bytes, self.deadline()).await {
+            RecordContent::Inline(bytes) => bytes,
+            RecordContent::Blob(blob) => {
+                match self.blobs.read(entity, &blob, 0..blob.bytes, self.deadline()).await {
                     // Mosaic has no error for a single record, and a lost record must not fail
                     // every query that matches it.
                     Err(BlobError::Gone | BlobError::Lost) => return Ok(None),
@@ -338,7 +370,7 @@ impl Desk {
                 }
             }
         };
-        let record = Record::read(bytes).map_err(|_| EntityError::from(Stop::Malformed))?;
-        Ok(Some(Found { record, received_ms, audience }))
+        let record = Record::parse(bytes).map_err(|_| EntityError::from(TxnError::Malformed))?;
+        Ok(Some(StoredRecord { record, received_ms, audience }))
     }
 }

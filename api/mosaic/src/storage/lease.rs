@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use heliograph_contracts::entities::{
-    Domain, EntityId, EntityKind, Failure, Message, Row, Rows, Stop,
+    EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction, TxnError,
 };
 use heliograph_mosaic_wire::Record;
 use serde::{Deserialize, Serialize};
@@ -33,7 +33,7 @@ pub(crate) struct Lease {
     /// The address of a record. Empty for a blob.
     pub(crate) address: Bytes,
     /// The entities that index a record's tags. A large record's own row does not name them.
-    pub(crate) lists: Vec<EntityId>,
+    pub(crate) tag_entities: Vec<EntityId>,
 }
 impl Row for Lease {}
 
@@ -45,25 +45,29 @@ impl Row for Expiry {}
 /// The handler of the ledger's messages, each of which is a number of bytes to add.
 pub(crate) struct LedgerHandler;
 
-impl Domain for LedgerHandler {
+impl EntityHandler for LedgerHandler {
     fn kind(&self) -> EntityKind {
         LEDGER
     }
 
-    fn receive(&self, rows: &mut Rows<'_>, message: &Message) -> Result<(), Failure> {
-        rows.add("", message.read()?, i64::MIN..=i64::MAX);
+    fn on_message(
+        &self,
+        txn: &mut Transaction<'_>,
+        message: &EntityMessage,
+    ) -> Result<(), HandlerError> {
+        txn.increment("", message.decode()?, i64::MIN..=i64::MAX);
         Ok(())
     }
 }
 
 /// Returns the cluster's only ledger.
-pub(crate) fn ledger() -> EntityId {
+pub(crate) fn ledger_entity() -> EntityId {
     EntityId::new(LEDGER, "anonymous").expect("a word is a key")
 }
 
 /// Reads the ledger's total, in bytes.
-pub(crate) fn total(rows: &mut Rows<'_>) -> Result<u64, Stop> {
-    Ok(rows.get::<i64>("")?.map_or(0, |total| total.max(0).cast_unsigned()))
+pub(crate) fn total(txn: &mut Transaction<'_>) -> Result<u64, TxnError> {
+    Ok(txn.get::<i64>("")?.map_or(0, |total| total.max(0).cast_unsigned()))
 }
 
 /// Returns the bytes that a record counts against the quota.
@@ -79,34 +83,40 @@ pub(crate) fn blob_cost(bytes: u64) -> u64 {
 impl Lease {
     /// Creates a lease that has not been granted yet.
     pub(crate) fn new(cost: u64) -> Self {
-        Self { expires_ms: 0, expiry_date_ms: 0, cost, address: Bytes::new(), lists: Vec::new() }
+        Self {
+            expires_ms: 0,
+            expiry_date_ms: 0,
+            cost,
+            address: Bytes::new(),
+            tag_entities: Vec::new(),
+        }
     }
 
     /// Stores the lease at `key`, or renews the lease that is already there.
     pub(crate) fn grant(
         mut self,
-        rows: &mut Rows<'_>,
+        txn: &mut Transaction<'_>,
         key: &[u8],
         retention: Duration,
-    ) -> Result<(), Stop> {
-        if rows.get::<Self>(key)?.is_none() {
-            rows.post(&ledger(), &self.cost.cast_signed());
+    ) -> Result<(), TxnError> {
+        if txn.get::<Self>(key)?.is_none() {
+            txn.send_to_entity(&ledger_entity(), &self.cost.cast_signed());
         }
         let retention_ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
-        self.expires_ms = rows.shard_time()?.saturating_add(retention_ms);
-        self.expiry_date_ms = rows.latest_date()?.saturating_add(retention_ms);
-        rows.put(key, &self);
-        rows.later(key, retention, &Expiry(Bytes::copy_from_slice(key)));
+        self.expires_ms = txn.shard_time()?.saturating_add(retention_ms);
+        self.expiry_date_ms = txn.latest_date()?.saturating_add(retention_ms);
+        txn.put(key, &self);
+        txn.set_timer(key, retention, &Expiry(Bytes::copy_from_slice(key)));
         Ok(())
     }
 
     /// Deletes and returns the lease at `key`, if there is one. The item then no longer expires.
-    pub(crate) fn release(rows: &mut Rows<'_>, key: &[u8]) -> Result<Option<Self>, Stop> {
-        let lease = rows.get::<Self>(key)?;
+    pub(crate) fn release(txn: &mut Transaction<'_>, key: &[u8]) -> Result<Option<Self>, TxnError> {
+        let lease = txn.get::<Self>(key)?;
         if let Some(lease) = &lease {
-            rows.delete(key);
-            rows.never(key);
-            rows.post(&ledger(), &-lease.cost.cast_signed());
+            txn.delete(key);
+            txn.cancel_timer(key);
+            txn.send_to_entity(&ledger_entity(), &-lease.cost.cast_signed());
         }
         Ok(lease)
     }
@@ -116,11 +126,14 @@ impl Expiry {
     /// Returns the lease if it has expired.
     ///
     /// The lease may have been renewed or released after its timer fired.
-    pub(crate) fn due(&self, rows: &mut Rows<'_>) -> Result<Option<Lease>, Stop> {
-        let Some(lease) = rows.get::<Lease>(&self.0)? else { return Ok(None) };
-        let left_ms = lease.expires_ms.saturating_sub(rows.shard_time()?);
-        if left_ms > 0 && rows.now()? < lease.expiry_date_ms {
-            rows.later(&self.0, Duration::from_millis(left_ms), self);
+    pub(crate) fn check_expired(
+        &self,
+        txn: &mut Transaction<'_>,
+    ) -> Result<Option<Lease>, TxnError> {
+        let Some(lease) = txn.get::<Lease>(&self.0)? else { return Ok(None) };
+        let remaining_ms = lease.expires_ms.saturating_sub(txn.shard_time()?);
+        if remaining_ms > 0 && txn.now()? < lease.expiry_date_ms {
+            txn.set_timer(&self.0, Duration::from_millis(remaining_ms), self);
             return Ok(None);
         }
         Ok(Some(lease))
@@ -129,34 +142,37 @@ impl Expiry {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::{ClockOffsets, OnMap};
+    use heliograph_contracts::entities::{ClockOffsets, TestEntity};
 
     use super::*;
 
     #[test]
-    fn lease_ends_on_time_across_clock_jumps() {
+    fn lease_expires_on_time_across_clock_jumps() {
         const YEAR_MS: i64 = 365 * 86_400_000;
         let offsets = |confirmed_ms, jump_ms| ClockOffsets { confirmed_ms, jump_ms };
-        let (none, held, confirmed) = (offsets(0, 0), offsets(0, YEAR_MS), offsets(YEAR_MS, 0));
-        for (at_grant, later, ends_early) in [
-            (none, held, false),
+        let (none, unconfirmed, confirmed) =
+            (offsets(0, 0), offsets(0, YEAR_MS), offsets(YEAR_MS, 0));
+        for (at_grant, later, expires_early) in [
+            (none, unconfirmed, false),
             (none, confirmed, true),
-            (held, none, false),
-            (held, confirmed, false),
+            (unconfirmed, none, false),
+            (unconfirmed, confirmed, false),
             (confirmed, none, false),
         ] {
-            let mut entity = OnMap::new(ledger());
+            let mut entity = TestEntity::new(ledger_entity());
             entity.offsets = at_grant;
-            entity.change(|rows| Lease::new(1).grant(rows, b"l", Duration::from_secs(1))).unwrap();
+            entity.transact(|txn| Lease::new(1).grant(txn, b"l", Duration::from_secs(1))).unwrap();
             entity.offsets = later;
             let mut is_due_after = |ms| {
                 entity.now_ms += ms;
                 entity
-                    .change(|rows| Expiry("l".into()).due(rows).map(|due| due.is_some()))
+                    .transact(|txn| {
+                        Expiry("l".into()).check_expired(txn).map(|lease| lease.is_some())
+                    })
                     .unwrap()
                     .0
             };
-            assert_eq!([is_due_after(999), is_due_after(1)], [ends_early, true], "{at_grant:?}");
+            assert_eq!([is_due_after(999), is_due_after(1)], [expires_early, true], "{at_grant:?}");
         }
     }
 }

@@ -4,7 +4,7 @@
 //!
 //! - Anonymous data has a cluster-wide quota and expires (`lease`). It consists of blobs uploaded
 //!   without a key, and author-only records that their author did not submit.
-//! - As the disk fills, data is rejected in the order of [`Class`]. Keys cost nothing to create, so
+//! - As the disk fills, data is rejected in the order of [`DataClass`]. Keys cost nothing to create, so
 //!   only users that the operator has added may use the last part of Mosaic's share.
 //!
 //! Operators list and remove stored data with the routes in `usage`.
@@ -15,30 +15,30 @@ mod usage;
 use std::{sync::Arc, time::Duration};
 
 use heliograph_contracts::{
-    Deposit, Feature,
+    Feature, QuotaCheck,
     admin::{AlarmKind, Alarms},
     model::DeviceId,
 };
-use heliograph_mosaic_wire::{Duty, Kind, Outcome, PublicKey, Readers, Record};
-use heliograph_server::{Answers, House, Port};
+use heliograph_mosaic_wire::{DuplicateHandling, Kind, PublicKey, ReadAccess, Record, ResultCode};
+use heliograph_server::{FrontendContext, Port, ServerBuilder};
 use metrics::gauge;
 
 use crate::{
-    connection::Client, desk::Desk, metrics::ANONYMOUS_BYTES, records::store::Failed,
-    submit::failed,
+    connection::Client, desk::MosaicState, metrics::ANONYMOUS_BYTES, records::store::MosaicError,
+    submit::error_to_outcome,
 };
 
-/// The part of the disk, in percent, that is reserved for each class above [`Class::Bulk`].
+/// The part of the disk, in percent, that is reserved for each class above [`DataClass::Bulk`].
 const RESERVE_PERCENT: u8 = 5;
 /// The largest key schedule that is accepted on a full disk. The 200 subkeys that a schedule may
 /// list take 38 KiB.
-const SCHEDULE_BYTES_MAX: usize = 40 * 1024;
+const MAX_SCHEDULE_BYTES: usize = 40 * 1024;
 /// The interval between checks of the disk. The cluster updates its figure equally often.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A class of permanent data. Earlier classes are rejected first.
 #[derive(Clone, Copy)]
-pub(crate) enum Class {
+pub(crate) enum DataClass {
     /// Blobs and author-only records.
     Bulk,
     /// Public records and private messages.
@@ -48,17 +48,21 @@ pub(crate) enum Class {
 }
 
 /// Declares the routes for operators, and starts to report usage.
-pub(crate) fn start(house: &House, answers: &mut Answers<'_>, desk: &Arc<Desk>) {
-    answers
-        .on(Port::Operators)
-        .get("/admin/v1/mosaic/usage", "admin_mosaic", desk, Desk::list_usage)
-        .post("/admin/v1/mosaic/prune", "admin_mosaic", desk, Desk::prune);
-    house.run(Arc::clone(desk).monitor_disk(house.cluster.alarms.clone()));
-    let desk = Arc::clone(desk);
-    house.follow(lease::ledger(), move || {
-        let desk = Arc::clone(&desk);
+pub(crate) fn start(
+    context: &FrontendContext,
+    builder: &mut ServerBuilder<'_>,
+    state: &Arc<MosaicState>,
+) {
+    builder
+        .routes(Port::Admin)
+        .get("/admin/v1/mosaic/usage", "admin_mosaic", state, MosaicState::list_usage)
+        .post("/admin/v1/mosaic/prune", "admin_mosaic", state, MosaicState::prune);
+    context.spawn(Arc::clone(state).monitor_disk(context.cluster.alarms.clone()));
+    let state = Arc::clone(state);
+    context.watch_entity(lease::ledger_entity(), move || {
+        let state = Arc::clone(&state);
         async move {
-            if let Ok(bytes) = desk.anonymous_bytes().await {
+            if let Ok(bytes) = state.anonymous_bytes().await {
                 gauge!(ANONYMOUS_BYTES).set(bytes as f64);
             }
             // The ledger may change many times per second.
@@ -67,31 +71,34 @@ pub(crate) fn start(house: &House, answers: &mut Answers<'_>, desk: &Arc<Desk>) 
     });
 }
 
-impl Desk {
+impl MosaicState {
     /// Checks that there is space for a record, and returns its retention if it is anonymous.
     pub(crate) async fn admit_to_storage(
         &self,
         client: &Client,
         record: &Record,
-    ) -> Result<Option<Duration>, Outcome> {
+    ) -> Result<Option<Duration>, ResultCode> {
         let (author, kind, bytes) = (record.author(), record.kind(), record.bytes().len());
         self.check_relay_space(&author.to_string(), bytes).await?;
-        if kind.duty() == Duty::Ephemeral {
+        if kind.duplicate_handling() == DuplicateHandling::Ephemeral {
             return Ok(None);
         }
-        let is_author_only = kind.readers() == Some(Readers::Author);
-        let class = if is_author_only { Class::Bulk } else { Class::Posts };
-        if !self.has_disk_share(class, Some(&author)).await.map_err(failed)? {
+        let is_author_only = kind.read_access() == Some(ReadAccess::AuthorOnly);
+        let class = if is_author_only { DataClass::Bulk } else { DataClass::Posts };
+        if !self.has_disk_share(class, Some(&author)).await.map_err(error_to_outcome)? {
             // Any key schedule may revoke a key, if only by leaving it out. Its size and its rate
             // limit keep this exception from filling the disk.
-            let is_revocation = kind == Kind::KEY_SCHEDULE && bytes <= SCHEDULE_BYTES_MAX;
-            if !(is_revocation && self.may_submit_schedule(&client.source)) {
-                return Err(Outcome::TEMPORARY_ERROR);
+            let is_revocation = kind == Kind::KEY_SCHEDULE && bytes <= MAX_SCHEDULE_BYTES;
+            if !(is_revocation && self.try_charge_schedule(&client.addr)) {
+                return Err(ResultCode::TEMPORARY_ERROR);
             }
         }
         let is_from_author =
             client.key.get().is_some_and(|key| [author, record.signer()].contains(key));
-        if !is_author_only || is_from_author || self.is_added(&[author]).await.map_err(failed)? {
+        if !is_author_only
+            || is_from_author
+            || self.is_any_added(&[author]).await.map_err(error_to_outcome)?
+        {
             return Ok(None);
         }
         self.check_anonymous_quota(lease::record_cost(record)).await?;
@@ -103,29 +110,29 @@ impl Desk {
         &self,
         sender: &str,
         bytes: usize,
-    ) -> Result<(), Outcome> {
-        let deposit = Deposit {
+    ) -> Result<(), ResultCode> {
+        let check = QuotaCheck {
             sender: DeviceId::new(sender).expect("letters and digits are an id"),
             // Mosaic has its own limits for unknown keys.
-            is_newcomer: false,
+            is_new_device: false,
             recipient: None,
             bytes: bytes as u64,
         };
-        let allowed = self.relay.may_keep(deposit, self.deadline()).await;
-        allowed.map(drop).map_err(|_| Outcome::TEMPORARY_ERROR)
+        let allowed = self.relay.check_quota(check, self.deadline()).await;
+        allowed.map(drop).map_err(|_| ResultCode::TEMPORARY_ERROR)
     }
 
     /// Returns whether the disk has space for data of this class, or its owner may use the reserve.
     pub(crate) async fn has_disk_share(
         &self,
-        class: Class,
+        class: DataClass,
         owner: Option<&PublicKey>,
-    ) -> Result<bool, Failed> {
+    ) -> Result<bool, MosaicError> {
         let used = self.relay.disk_used_percent();
         match owner {
             _ if used < self.disk_limit(class) => Ok(true),
-            Some(owner) if used < self.disk_limit(Class::AddedUser) => {
-                self.is_added(&[*owner]).await
+            Some(owner) if used < self.disk_limit(DataClass::AddedUser) => {
+                self.is_any_added(&[*owner]).await
             }
             _ => Ok(false),
         }
@@ -133,36 +140,36 @@ impl Desk {
 
     /// Returns the retention of anonymous data, or `None` while some nodes cannot expire it.
     pub(crate) fn anonymous_retention(&self) -> Option<Duration> {
-        self.entities.has(Feature::MosaicExpiry).then_some(self.storage.anonymous_retention)
+        self.entities.has_feature(Feature::MosaicExpiry).then_some(self.storage.anonymous_retention)
     }
 
     /// Checks that the quota has space for anonymous data of this cost.
     ///
     /// The quota is soft. The ledger learns of stored data a moment later, so concurrent
     /// submissions can exceed it.
-    pub(crate) async fn check_anonymous_quota(&self, cost: u64) -> Result<(), Outcome> {
-        let used = self.anonymous_bytes().await.map_err(failed)?;
+    pub(crate) async fn check_anonymous_quota(&self, cost: u64) -> Result<(), ResultCode> {
+        let used = self.anonymous_bytes().await.map_err(error_to_outcome)?;
         if used.saturating_add(cost) > self.storage.anonymous_bytes {
-            return Err(Outcome::REQUIRES_AUTHENTICATION);
+            return Err(ResultCode::REQUIRES_AUTHENTICATION);
         }
         Ok(())
     }
 
-    async fn anonymous_bytes(&self) -> Result<u64, Failed> {
-        Ok(self.entities.read(&lease::ledger(), self.deadline(), lease::total).await?)
+    async fn anonymous_bytes(&self) -> Result<u64, MosaicError> {
+        Ok(self.entities.read(&lease::ledger_entity(), self.deadline(), lease::total).await?)
     }
 
     /// Returns the disk usage, in percent, from which data of this class is rejected.
-    fn disk_limit(&self, class: Class) -> u8 {
+    fn disk_limit(&self, class: DataClass) -> u8 {
         self.storage.disk_percent.saturating_add(class as u8 * RESERVE_PERCENT)
     }
 
     /// Keeps the alarm raised while any class of data is rejected.
     async fn monitor_disk(self: Arc<Self>, alarms: Alarms) {
         let rejected = [
-            (Class::AddedUser, "all new data except key schedules"),
-            (Class::Posts, "new data, except key schedules and the data of added users"),
-            (Class::Bulk, "new blobs and author-only records, except those of added users"),
+            (DataClass::AddedUser, "all new data except key schedules"),
+            (DataClass::Posts, "new data, except key schedules and the data of added users"),
+            (DataClass::Bulk, "new blobs and author-only records, except those of added users"),
         ];
         loop {
             let used = self.relay.disk_used_percent();

@@ -8,26 +8,29 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_contracts::{
-    entities::{EntityId, Rows, Stop, Want, index},
+    entities::{EntityId, RowRange, Transaction, TxnError, index},
     model::Blob,
 };
-use heliograph_mosaic_wire::{Kind, PublicKey, Readers};
-use heliograph_server::{Answer, Call, FieldError, Problem, answer_json};
+use heliograph_mosaic_wire::{Kind, PublicKey, ReadAccess};
+use heliograph_server::{FieldError, HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde_json::json;
 
 use crate::{
-    blobs::{ANYBODY, BLOB},
-    desk::Desk,
+    blobs::{ANONYMOUS_OWNER, BLOB},
+    desk::MosaicState,
     records::{
-        rows::{AUTHOR, Arrival, Content, Kept, Mark, Place, arrival, author, record},
+        rows::{
+            AUTHOR, ArrivalRow, MarkerRow, RecordContent, RecordPosition, RecordRow, arrival_key,
+            author_entity, record_key,
+        },
         rules,
-        store::Failed,
+        store::MosaicError,
     },
 };
 
 /// Items that one request scans. Pruning this many records of one author takes a few seconds.
-const PAGE: usize = 200;
+const PAGE_SIZE: usize = 200;
 /// Items that are read at a time. Pruning holds up to 1 MiB for each.
 const CONCURRENCY: usize = 8;
 /// The name of the owner of blobs that were uploaded without a key.
@@ -62,14 +65,15 @@ struct Item {
     entity: EntityId,
     owner: PublicKey,
     /// The position and kind of a record. `None` for a blob.
-    record: Option<(Place, Kind)>,
+    record: Option<(RecordPosition, Kind)>,
     bytes: u64,
     age: Duration,
 }
 
 impl Selector {
-    fn parse(call: &Call) -> Result<Self, Problem> {
-        let owner = |text: &str| if text == ANONYMOUS { Some(ANYBODY) } else { text.parse().ok() };
+    fn parse(ctx: &RequestContext) -> Result<Self, Problem> {
+        let owner =
+            |text: &str| if text == ANONYMOUS { Some(ANONYMOUS_OWNER) } else { text.parse().ok() };
         let kind = |text: &str| match text {
             "blob" => Some(KindFilter::Blob),
             "author-only" => Some(KindFilter::AuthorOnly),
@@ -79,9 +83,9 @@ impl Selector {
         };
         let age = |text: &str| text.parse().ok().map(Duration::from_secs);
         Ok(Self {
-            owner: field(call, "key", "must be a public key (mopub0…) or `anonymous`", owner)?,
-            kind: field(call, "kind", "must be `blob`, `author-only` or 16 hex digits", kind)?,
-            min_age: field(call, "older_than", "must be a number of seconds", age)?,
+            owner: parse_field(ctx, "key", "must be a public key (mopub0…) or `anonymous`", owner)?,
+            kind: parse_field(ctx, "kind", "must be `blob`, `author-only` or 16 hex digits", kind)?,
+            min_age: parse_field(ctx, "older_than", "must be a number of seconds", age)?,
         })
     }
 
@@ -89,9 +93,9 @@ impl Selector {
         let is_of_kind = match (self.kind, item.record) {
             (None, _) | (Some(KindFilter::Blob), None) => true,
             (Some(KindFilter::AuthorOnly), Some((_, kind))) => {
-                kind.readers() == Some(Readers::Author)
+                kind.read_access() == Some(ReadAccess::AuthorOnly)
             }
-            (Some(KindFilter::Exact(wanted)), Some((_, kind))) => kind == wanted,
+            (Some(KindFilter::Exact(expected)), Some((_, kind))) => kind == expected,
             _ => false,
         };
         is_of_kind
@@ -100,22 +104,26 @@ impl Selector {
     }
 }
 
-impl Desk {
+impl MosaicState {
     /// `GET usage`: returns the selected items of one page, added up by owner and kind.
-    pub(super) async fn list_usage(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let (items, next) = self.select_page(call, &Selector::parse(call)?).await?;
-        Ok(report(&items, next))
+    pub(super) async fn list_usage(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let (items, next) = self.select_page(ctx, &Selector::parse(ctx)?).await?;
+        Ok(usage_response(&items, next))
     }
 
     /// `POST prune`: removes the selected items of one page, and returns them as `GET usage` does.
-    pub(super) async fn prune(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let selector = Selector::parse(call)?;
+    pub(super) async fn prune(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        let selector = Selector::parse(ctx)?;
         if selector.owner.is_none() && selector.kind.is_none() && selector.min_age.is_none() {
             let detail = "is required unless `kind` or `older_than` is given".into();
             return Err(vec![FieldError { field: "key", code: "missing", detail }].into());
         }
-        let is_dry_run = field(call, "dry_run", "must be true or false", |text| text.parse().ok())?;
-        let (items, next) = self.select_page(call, &selector).await?;
+        let is_dry_run =
+            parse_field(ctx, "dry_run", "must be true or false", |text| text.parse().ok())?;
+        let (items, next) = self.select_page(ctx, &selector).await?;
         let pruned: Vec<_> = stream::iter(items)
             .map(|item| self.prune_item(&selector, item, is_dry_run == Some(true)))
             .buffered(CONCURRENCY)
@@ -125,7 +133,7 @@ impl Desk {
         if is_dry_run != Some(true) && !pruned.is_empty() {
             tracing::info!(items = pruned.len(), "operator pruned Mosaic data");
         }
-        Ok(report(&pruned, next))
+        Ok(usage_response(&pruned, next))
     }
 
     /// Removes a selected item and returns it, unless the item is protected.
@@ -137,21 +145,21 @@ impl Desk {
         selector: &Selector,
         item: Item,
         is_dry_run: bool,
-    ) -> Result<Option<Item>, Failed> {
+    ) -> Result<Option<Item>, MosaicError> {
         let is_schedule = item.record.is_some_and(|(_, kind)| kind == Kind::KEY_SCHEDULE);
         if (is_schedule && selector.kind.is_none())
-            || (selector.owner.is_none() && self.is_added(&[item.owner]).await?)
+            || (selector.owner.is_none() && self.is_any_added(&[item.owner]).await?)
         {
             return Ok(None);
         }
         match item.record {
             _ if is_dry_run => {}
-            None => self.disown(&item.entity, Some(&item.owner)).await?,
-            Some((place, _)) => {
-                let Some(found) = self.look_up(&item.entity, &place).await? else {
+            None => self.remove_owners(&item.entity, Some(&item.owner)).await?,
+            Some((position, _)) => {
+                let Some(stored) = self.load_record(&item.entity, &position).await? else {
                     return Ok(None);
                 };
-                let remove = |rows: &mut Rows<'_>| rules::prune(rows, &found.record);
+                let remove = |txn: &mut Transaction<'_>| rules::prune(txn, &stored.record);
                 self.entities.ensure(&item.entity, self.deadline(), remove).await?;
             }
         }
@@ -163,21 +171,22 @@ impl Desk {
     /// A cursor is the number of a [`Scan`] and the key at which that scan continues.
     async fn select_page(
         &self,
-        call: &Call,
+        ctx: &RequestContext,
         selector: &Selector,
     ) -> Result<(Vec<Item>, Option<String>), Problem> {
         let cursor = |text: &str| {
-            let (number, key) = text.split_once('-')?;
-            Some((number.parse::<usize>().ok()?, hex::decode(key).ok()?))
+            let (scan_index, key) = text.split_once('-')?;
+            Some((scan_index.parse::<usize>().ok()?, hex::decode(key).ok()?))
         };
-        let cursor = field(call, "cursor", "must be the `next` of the previous response", cursor)?;
-        let (number, from) = cursor.unwrap_or_default();
+        let cursor =
+            parse_field(ctx, "cursor", "must be the `next` of the previous response", cursor)?;
+        let (scan_index, from) = cursor.unwrap_or_default();
         let scans = self.scans(selector)?;
-        let Some(scan) = scans.get(number) else { return Ok((Vec::new(), None)) };
+        let Some(scan) = scans.get(scan_index) else { return Ok((Vec::new(), None)) };
         let keys = self.scan_keys(scan, selector.owner, from).await?;
-        let next = match keys.get(PAGE - 1) {
-            Some((last, _)) => Some(format!("{number}-{}00", hex::encode(last))),
-            None => (number + 1 < scans.len()).then(|| format!("{}-", number + 1)),
+        let next = match keys.get(PAGE_SIZE - 1) {
+            Some((last, _)) => Some(format!("{scan_index}-{}00", hex::encode(last))),
+            None => (scan_index + 1 < scans.len()).then(|| format!("{}-", scan_index + 1)),
         };
         let items: Vec<_> = stream::iter(keys)
             .map(|(key, entity)| self.read_item(key, entity))
@@ -187,11 +196,11 @@ impl Desk {
         Ok((items.into_iter().flatten().filter(|item| selector.selects(item)).collect(), next))
     }
 
-    fn scans(&self, selector: &Selector) -> Result<Vec<Scan>, Failed> {
+    fn scans(&self, selector: &Selector) -> Result<Vec<Scan>, MosaicError> {
         let mut scans = Vec::new();
         match selector.owner {
             _ if selector.kind == Some(KindFilter::Blob) => {}
-            Some(owner) => scans.push(Scan::Author(author(&owner))),
+            Some(owner) => scans.push(Scan::Author(author_entity(&owner))),
             None => scans.extend(self.entities.indexes(AUTHOR)?.into_iter().map(Scan::Records)),
         }
         if selector.kind.is_none_or(|kind| kind == KindFilter::Blob) {
@@ -206,78 +215,78 @@ impl Desk {
         scan: &Scan,
         owner: Option<PublicKey>,
         from: Vec<u8>,
-    ) -> Result<Vec<(Bytes, EntityId)>, Failed> {
+    ) -> Result<Vec<(Bytes, EntityId)>, MosaicError> {
         let (entity, kind, prefix) = match scan {
             // The list by kind names every record without holding its content.
             Scan::Author(entity) => (entity, None, b"k".to_vec()),
             Scan::Records(index) => (index, Some(AUTHOR), b"r".to_vec()),
             Scan::Blobs(index) => (index, Some(BLOB), owner.map_or(vec![], |key| key.0.into())),
         };
-        let mut range = [Want::prefixed(&prefix, PAGE)];
+        let mut range = [RowRange::with_prefix(&prefix, PAGE_SIZE)];
         range[0].from = prefix.max(from).into();
-        let read = |rows: &mut Rows<'_>| -> Result<Vec<_>, Stop> {
+        let read = |txn: &mut Transaction<'_>| -> Result<Vec<_>, TxnError> {
             let Some(kind) = kind else {
-                let marks = rows.scan_each::<Mark>(&range)?.into_iter();
-                return Ok(marks.map(|(key, _)| (key, entity.clone())).collect());
+                let markers = txn.scan_ranges::<MarkerRow>(&range)?.into_iter();
+                return Ok(markers.map(|(key, _)| (key, entity.clone())).collect());
             };
-            let entries = index::entries(rows, &range)?.into_iter();
-            Ok(entries.map(|(key, entry)| (key, EntityId { kind, key: entry.of })).collect())
+            let entries = index::entries(txn, &range)?.into_iter();
+            Ok(entries.map(|(key, entry)| (key, EntityId { kind, key: entry.entity })).collect())
         };
         Ok(self.entities.read(entity, self.deadline(), read).await?)
     }
 
     /// Reads the item that a scanned key names. Returns `None` if it was removed in the meantime.
-    async fn read_item(&self, key: Bytes, entity: EntityId) -> Result<Option<Item>, Failed> {
-        let read = |rows: &mut Rows<'_>| match entity.kind {
-            BLOB => read_blob(rows, &key),
-            _ => read_record(rows, &key),
+    async fn read_item(&self, key: Bytes, entity: EntityId) -> Result<Option<Item>, MosaicError> {
+        let read = |txn: &mut Transaction<'_>| match entity.kind {
+            BLOB => read_blob(txn, &key),
+            _ => read_record(txn, &key),
         };
         Ok(self.entities.read(&entity, self.deadline(), read).await?)
     }
 }
 
-fn read_blob(rows: &mut Rows<'_>, key: &[u8]) -> Result<Option<Item>, Stop> {
-    let owner = PublicKey(*key.first_chunk().ok_or(Stop::Malformed)?);
-    let Some(blob) = rows.get::<Blob>("")? else { return Ok(None) };
-    let age = Duration::from_millis(rows.shard_time()?.saturating_sub(blob.upload_started_ms()));
-    Ok(Some(Item { entity: rows.entity().clone(), owner, record: None, bytes: blob.bytes, age }))
+fn read_blob(txn: &mut Transaction<'_>, key: &[u8]) -> Result<Option<Item>, TxnError> {
+    let owner = PublicKey(*key.first_chunk().ok_or(TxnError::Malformed)?);
+    let Some(blob) = txn.get::<Blob>("")? else { return Ok(None) };
+    let age = Duration::from_millis(txn.shard_time()?.saturating_sub(blob.upload_started_ms()));
+    Ok(Some(Item { entity: txn.entity().clone(), owner, record: None, bytes: blob.bytes, age }))
 }
 
-fn read_record(rows: &mut Rows<'_>, key: &[u8]) -> Result<Option<Item>, Stop> {
-    let place = Place::within(key).ok_or(Stop::Malformed)?;
-    let owner = rows.entity().key.as_str().parse().map_err(|_| Stop::Malformed)?;
-    let Some(kept) = rows.get::<Kept>(record(&place))? else { return Ok(None) };
-    let Some(Arrival { kind, .. }) = rows.get(arrival(kept.number))? else { return Ok(None) };
-    let bytes = match &kept.content {
-        Content::Blob(blob) => blob.bytes,
-        _ => kept.inline_bytes() as u64,
+fn read_record(txn: &mut Transaction<'_>, key: &[u8]) -> Result<Option<Item>, TxnError> {
+    let position = RecordPosition::from_key(key).ok_or(TxnError::Malformed)?;
+    let owner = txn.entity().key.as_str().parse().map_err(|_| TxnError::Malformed)?;
+    let Some(row) = txn.get::<RecordRow>(record_key(&position))? else { return Ok(None) };
+    let Some(ArrivalRow { kind, .. }) = txn.get(arrival_key(row.seq))? else { return Ok(None) };
+    let bytes = match &row.content {
+        RecordContent::Blob(blob) => blob.bytes,
+        _ => row.inline_bytes() as u64,
     };
-    let age = Duration::from_millis(rows.now()?.saturating_sub(kept.received_ms));
-    let (entity, record) = (rows.entity().clone(), Some((place, Kind(kind))));
+    let age = Duration::from_millis(txn.now()?.saturating_sub(row.received_ms));
+    let (entity, record) = (txn.entity().clone(), Some((position, Kind(kind))));
     Ok(Some(Item { entity, owner, record, bytes, age }))
 }
 
 /// Parses an optional field of the query string.
-fn field<T>(
-    call: &Call,
+fn parse_field<T>(
+    ctx: &RequestContext,
     field: &'static str,
     detail: &'static str,
     parse: impl FnOnce(&str) -> Option<T>,
 ) -> Result<Option<T>, Problem> {
     let invalid = || vec![FieldError { field, code: "invalid", detail: detail.into() }].into();
-    call.field(field).map(|text| parse(&text).ok_or_else(invalid)).transpose()
+    ctx.query_param(field).map(|text| parse(&text).ok_or_else(invalid)).transpose()
 }
 
-fn report(items: &[Item], next: Option<String>) -> Answer {
+fn usage_response(items: &[Item], next: Option<String>) -> HttpResponse {
     let mut totals = BTreeMap::<_, (u64, u64)>::new();
     for item in items {
         let total = totals.entry((item.owner, item.record.map(|(_, kind)| kind))).or_default();
         *total = (total.0 + 1, total.1 + item.bytes);
     }
     let usage = totals.into_iter().map(|((owner, kind), (items, bytes))| {
-        let key = if owner == ANYBODY { ANONYMOUS.to_owned() } else { owner.to_string() };
+        let key = if owner == ANONYMOUS_OWNER { ANONYMOUS.to_owned() } else { owner.to_string() };
         let kind = kind.map_or_else(|| "blob".to_owned(), |kind| format!("{:016x}", kind.0));
         json!({ "key": key, "kind": kind, "items": items, "bytes": bytes })
     });
-    answer_json(StatusCode::OK, &json!({ "usage": usage.collect::<Vec<_>>(), "next": next }))
+    json_response(StatusCode::OK, &json!({ "usage": usage.collect::<Vec<_>>(), "next": next }))
 }

@@ -1,101 +1,112 @@
 //! What is too large for a record.
 
 use bytes::Bytes;
-use heliograph_mosaic::Config;
-use heliograph_mosaic_client::Connection;
-use heliograph_mosaic_wire::{Draft, Kind, Message, Outcome, Role, Tag};
+use heliograph_mosaic::MosaicConfig;
+use heliograph_mosaic_client::MosaicConnection;
+use heliograph_mosaic_wire::{Kind, MosaicMessage, RecordDraft, ResultCode, ServerRole, Tag};
 
-use crate::{LETTER, Node, draft, now, publish, user, within};
+use crate::{DIRECT_MESSAGE, TestNode, draft, now, publish, user_key, with_timeout};
 
-async fn ask(connection: &Connection, message: &Message) -> Message {
-    within(connection.ask(message).await.unwrap().next()).await.unwrap()
+async fn round_trip(connection: &MosaicConnection, message: &MosaicMessage) -> MosaicMessage {
+    with_timeout(connection.request(message).await.unwrap().recv()).await.unwrap()
 }
 
 #[tokio::test]
-async fn a_blob_is_found_by_its_hash_and_is_what_that_says() {
-    let node = Node::start().await;
+async fn blob_is_verified_and_served_by_hash() {
+    let node = TestNode::start().await;
     let connection = node.connect(None).await;
     // Of one piece and of several.
     for blob in [b"blob".to_vec(), vec![7; 2_500_000]] {
         let (hash, blob) = (*blake3::hash(&blob).as_bytes(), Bytes::from(blob));
-        let gone = Message::BlobResult(Outcome::NOT_FOUND, hash, Bytes::new());
-        assert_eq!(ask(&connection, &Message::BlobGet(hash)).await, gone);
-        let wrong = Message::BlobSubmission(hash, b"another".to_vec().into());
-        let invalid = Message::BlobSubmissionResult(Outcome::INVALID, hash);
-        assert_eq!(ask(&connection, &wrong).await, invalid);
-        let submission = Message::BlobSubmission(hash, blob.clone());
-        for outcome in [Outcome::ACCEPTED, Outcome::DUPLICATE] {
-            let result = Message::BlobSubmissionResult(outcome, hash);
-            assert_eq!(ask(&connection, &submission).await, result);
+        let not_found = MosaicMessage::BlobResult(ResultCode::NOT_FOUND, hash, Bytes::new());
+        assert_eq!(round_trip(&connection, &MosaicMessage::BlobGet(hash)).await, not_found);
+        let mismatched = MosaicMessage::BlobSubmission(hash, b"another".to_vec().into());
+        let invalid = MosaicMessage::BlobSubmissionResult(ResultCode::INVALID, hash);
+        assert_eq!(round_trip(&connection, &mismatched).await, invalid);
+        let submission = MosaicMessage::BlobSubmission(hash, blob.clone());
+        for outcome in [ResultCode::ACCEPTED, ResultCode::DUPLICATE] {
+            let result = MosaicMessage::BlobSubmissionResult(outcome, hash);
+            assert_eq!(round_trip(&connection, &submission).await, result);
         }
         // Behind it other things are said.
-        let mut stream = connection.ask(&submission).await.unwrap();
-        stream.say(&Message::BlobGet(hash)).await.unwrap();
-        let known = Message::BlobSubmissionResult(Outcome::DUPLICATE, hash);
-        assert_eq!(within(stream.next()).await.unwrap(), known);
-        let found = Message::BlobResult(Outcome::SUCCESS, hash, blob);
-        assert_eq!(within(stream.next()).await.unwrap(), found);
+        let mut stream = connection.request(&submission).await.unwrap();
+        stream.send(&MosaicMessage::BlobGet(hash)).await.unwrap();
+        let duplicate = MosaicMessage::BlobSubmissionResult(ResultCode::DUPLICATE, hash);
+        assert_eq!(with_timeout(stream.recv()).await.unwrap(), duplicate);
+        let found = MosaicMessage::BlobResult(ResultCode::SUCCESS, hash, blob);
+        assert_eq!(with_timeout(stream.recv()).await.unwrap(), found);
     }
 }
 
 pub(crate) const PICTURE: &[u8] = b"a picture";
 
 /// How it goes when somebody says that these bytes are the picture.
-pub(crate) async fn bring(node: &Node, who: Option<u8>, bytes: &'static [u8]) -> Outcome {
-    let submission = Message::BlobSubmission(blake3::hash(PICTURE).into(), bytes.into());
-    match ask(&node.connect(who.map(user).as_ref()).await, &submission).await {
-        Message::BlobSubmissionResult(outcome, _) => outcome,
+pub(crate) async fn upload_picture(
+    node: &TestNode,
+    client: Option<u8>,
+    bytes: &'static [u8],
+) -> ResultCode {
+    let submission = MosaicMessage::BlobSubmission(blake3::hash(PICTURE).into(), bytes.into());
+    match round_trip(&node.connect(client.map(user_key).as_ref()).await, &submission).await {
+        MosaicMessage::BlobSubmissionResult(outcome, _) => outcome,
         other => panic!("{other:?}"),
     }
 }
 
-pub(crate) async fn gets(node: &Node, who: Option<u8>) -> bool {
-    let get = Message::BlobGet(blake3::hash(PICTURE).into());
-    match ask(&node.connect(who.map(user).as_ref()).await, &get).await {
-        Message::BlobResult(Outcome::SUCCESS, _, bytes) if bytes == PICTURE => true,
-        Message::BlobResult(Outcome::NOT_FOUND, ..) => false,
+pub(crate) async fn can_download_picture(node: &TestNode, client: Option<u8>) -> bool {
+    let get = MosaicMessage::BlobGet(blake3::hash(PICTURE).into());
+    match round_trip(&node.connect(client.map(user_key).as_ref()).await, &get).await {
+        MosaicMessage::BlobResult(ResultCode::SUCCESS, _, bytes) if bytes == PICTURE => true,
+        MosaicMessage::BlobResult(ResultCode::NOT_FOUND, ..) => false,
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test]
-async fn an_encryption_server_gives_a_blob_to_who_gets_the_letter_that_names_it() {
-    let node =
-        Node::start_with(|config| Config { roles: [Role::Encryption].into(), ..config }).await;
-    assert_eq!(bring(&node, None, PICTURE).await, Outcome::REQUIRES_AUTHENTICATION);
-    assert_eq!(bring(&node, Some(1), PICTURE).await, Outcome::ACCEPTED);
-    assert_eq!(bring(&node, Some(3), b"knows the hash").await, Outcome::INVALID);
-    assert!(!gets(&node, Some(2)).await);
+async fn encryption_server_serves_blob_only_to_owner_and_recipients() {
+    let node = TestNode::start_with(|config| MosaicConfig {
+        roles: [ServerRole::Encryption].into(),
+        ..config
+    })
+    .await;
+    assert_eq!(upload_picture(&node, None, PICTURE).await, ResultCode::REQUIRES_AUTHENTICATION);
+    assert_eq!(upload_picture(&node, Some(1), PICTURE).await, ResultCode::ACCEPTED);
+    assert_eq!(upload_picture(&node, Some(3), b"knows the hash").await, ResultCode::INVALID);
+    assert!(!can_download_picture(&node, Some(2)).await);
     let url = format!("blob:{}", blake3::hash(PICTURE));
     // The third one writes to themselves.
-    for (from, to) in [(user(1), user(2)), (user(3), user(3))] {
+    for (from, to) in [(user_key(1), user_key(2)), (user_key(3), user_key(3))] {
         let image = [77, 0, 0x25, 0, 0, 0, 0, 0];
-        let tags = &[&Tag::notify(&to.public())[..], &image, url.as_bytes()].concat();
-        let letter = Draft { kind: LETTER, tags, ..draft(&from, 1, b"look") };
-        publish(&node.connect(None).await, &letter, &from).await;
+        let tags = &[&Tag::notify(&to.public_key())[..], &image, url.as_bytes()].concat();
+        let message = RecordDraft { kind: DIRECT_MESSAGE, tags, ..draft(&from, 1, b"look") };
+        publish(&node.connect(None).await, &message, &from).await;
     }
-    for (who, expected) in [(Some(1), true), (Some(2), true), (Some(3), false), (None, false)] {
-        assert_eq!(gets(&node, who).await, expected, "{who:?}");
+    for (client, expected) in [(Some(1), true), (Some(2), true), (Some(3), false), (None, false)] {
+        assert_eq!(can_download_picture(&node, client).await, expected, "{client:?}");
     }
 }
 
 #[tokio::test]
-async fn a_blob_goes_with_the_last_who_brought_it_or_by_an_operator() {
-    let node = Node::start().await;
-    assert_eq!(bring(&node, Some(1), PICTURE).await, Outcome::ACCEPTED);
-    assert_eq!(bring(&node, Some(2), PICTURE).await, Outcome::DUPLICATE);
-    for (owner, stays) in [(user(1), true), (user(2), false)] {
-        let everything = Draft { kind: Kind::WITHDRAWAL, ..draft(&owner, now().0, &node.key.0) };
-        publish(&node.connect(None).await, &everything, &owner).await;
-        assert_eq!(gets(&node, None).await, stays);
+async fn blob_is_removed_by_last_owner_or_operator() {
+    let node = TestNode::start().await;
+    assert_eq!(upload_picture(&node, Some(1), PICTURE).await, ResultCode::ACCEPTED);
+    assert_eq!(upload_picture(&node, Some(2), PICTURE).await, ResultCode::DUPLICATE);
+    for (owner, is_retained) in [(user_key(1), true), (user_key(2), false)] {
+        let withdraw_all =
+            RecordDraft { kind: Kind::WITHDRAWAL, ..draft(&owner, now().0, &node.key.0) };
+        publish(&node.connect(None).await, &withdraw_all, &owner).await;
+        assert_eq!(can_download_picture(&node, None).await, is_retained);
     }
-    assert_eq!(bring(&node, None, PICTURE).await, Outcome::ACCEPTED);
+    assert_eq!(upload_picture(&node, None, PICTURE).await, ResultCode::ACCEPTED);
     let path = format!("hidden/{}", blake3::hash(PICTURE));
-    node.operate(&format!("PUT {path}"), r#"{"reason": "the law"}"#).await;
-    within(async { while gets(&node, None).await {} }).await;
-    node.operate(&format!("PUT {path}"), r#"{"reason": "the law", "remove": true}"#).await;
-    assert_eq!(bring(&node, None, PICTURE).await, Outcome::UNAUTHORIZED);
-    node.operate(&format!("DELETE {path}"), "").await;
+    node.admin_request(&format!("PUT {path}"), r#"{"reason": "the law"}"#).await;
+    with_timeout(async { while can_download_picture(&node, None).await {} }).await;
+    node.admin_request(&format!("PUT {path}"), r#"{"reason": "the law", "remove": true}"#).await;
+    assert_eq!(upload_picture(&node, None, PICTURE).await, ResultCode::UNAUTHORIZED);
+    node.admin_request(&format!("DELETE {path}"), "").await;
     // It was gone, not just hidden.
-    within(async { while bring(&node, None, PICTURE).await != Outcome::ACCEPTED {} }).await;
+    with_timeout(async {
+        while upload_picture(&node, None, PICTURE).await != ResultCode::ACCEPTED {}
+    })
+    .await;
 }

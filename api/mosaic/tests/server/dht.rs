@@ -2,52 +2,74 @@
 
 use std::time::Duration;
 
-use heliograph_mosaic::Config;
-use heliograph_mosaic_client::Connection;
+use heliograph_mosaic::MosaicConfig;
+use heliograph_mosaic_client::MosaicConnection;
 use heliograph_mosaic_wire::{
-    About, Bootstrap, Draft, Kind, Message, Outcome, PublicKey, Role, Used, read_places,
+    Bootstrap, BootstrapKind, Kind, MosaicMessage, PublicKey, RecordDraft, ResultCode, ServerRole,
+    ServerUsage, parse_server_urls,
 };
 use mainline::Testnet;
 
-use crate::{Node, draft, now, submit, user, within};
+use crate::{TestNode, draft, now, submit, user_key, with_timeout};
 
-async fn look(connection: &Connection, about: About, key: PublicKey) -> (Outcome, String) {
-    let mut stream = connection.ask(&Message::DhtLookup(about, key)).await.unwrap();
-    match within(stream.next()).await.unwrap() {
-        Message::DhtResponse(outcome, text) => (outcome, String::from_utf8(text.to_vec()).unwrap()),
+async fn lookup(
+    connection: &MosaicConnection,
+    about: BootstrapKind,
+    key: PublicKey,
+) -> (ResultCode, String) {
+    let mut stream = connection.request(&MosaicMessage::DhtLookup(about, key)).await.unwrap();
+    match with_timeout(stream.recv()).await.unwrap() {
+        MosaicMessage::DhtResponse(outcome, text) => {
+            (outcome, String::from_utf8(text.to_vec()).unwrap())
+        }
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test]
-async fn who_knows_a_user_finds_their_servers_and_those_their_place() {
-    let others = tokio::task::spawn_blocking(|| Testnet::builder(5).build().unwrap());
-    let others = others.await.unwrap();
+async fn other_cluster_resolves_user_servers_and_server_urls() {
+    let testnet = tokio::task::spawn_blocking(|| Testnet::builder(5).build().unwrap());
+    let testnet = testnet.await.unwrap();
     let urls = vec!["mosaic://relay.example.org:1320".to_owned()];
-    let dht = others.bootstrap.clone();
-    let theirs = Node::start_with(|config| Config { urls: urls.clone(), dht, ..config }).await;
-    let own = user(1);
-    let servers = Used::write(&[Used { server: theirs.key, roles: Role::ALL.into() }]);
-    let told = Bootstrap::sign(&own, About::User, 1, servers.clone()).handed();
-    let request =
-        |payload| Draft { timestamp: now(), kind: Kind::BOOTSTRAP, ..draft(&own, 0, payload) };
-    let connection = theirs.connect(None).await;
-    let wrong = request(b"not signed").sign(&own).unwrap();
-    assert_eq!(submit(&connection, &wrong).await, Outcome::INVALID);
-    let request = request(&told).sign(&own).unwrap();
-    assert_eq!(submit(&connection, &request).await, Outcome::ACCEPTED);
+    let dht_bootstrap_nodes = testnet.bootstrap.clone();
+    let home_node = TestNode::start_with(|config| MosaicConfig {
+        urls: urls.clone(),
+        dht_bootstrap_nodes,
+        ..config
+    })
+    .await;
+    let author = user_key(1);
+    let servers = ServerUsage::format_list(&[ServerUsage {
+        server: home_node.key,
+        roles: ServerRole::ALL.into(),
+    }]);
+    let payload = Bootstrap::sign(&author, BootstrapKind::User, 1, servers.clone()).to_payload();
+    let request = |payload| RecordDraft {
+        timestamp: now(),
+        kind: Kind::BOOTSTRAP,
+        ..draft(&author, 0, payload)
+    };
+    let connection = home_node.connect(None).await;
+    let unsigned = request(b"not signed").sign(&author).unwrap();
+    assert_eq!(submit(&connection, &unsigned).await, ResultCode::INVALID);
+    let request = request(&payload).sign(&author).unwrap();
+    assert_eq!(submit(&connection, &request).await, ResultCode::ACCEPTED);
 
     // Another cluster, which knows nobody but the DHT. What is not there yet is asked for at a new one each time.
     for _ in 0..30 {
-        let dht = others.bootstrap.clone();
-        let another = Node::start_with(|config| Config { dht, ..config }).await;
-        let connection = another.connect(None).await;
-        let place = look(&connection, About::Server, theirs.key).await;
-        let found = look(&connection, About::User, own.public()).await;
-        if [place.0, found.0] == [Outcome::SUCCESS; 2] {
-            assert_eq!((found.1, read_places(&place.1).unwrap()), (servers, urls));
-            let nobody = look(&connection, About::User, user(2).public()).await;
-            assert_eq!(nobody, (Outcome::NOT_FOUND, String::new()));
+        let dht_bootstrap_nodes = testnet.bootstrap.clone();
+        let other_node =
+            TestNode::start_with(|config| MosaicConfig { dht_bootstrap_nodes, ..config }).await;
+        let connection = other_node.connect(None).await;
+        let server_urls = lookup(&connection, BootstrapKind::Server, home_node.key).await;
+        let user_servers = lookup(&connection, BootstrapKind::User, author.public_key()).await;
+        if [server_urls.0, user_servers.0] == [ResultCode::SUCCESS; 2] {
+            assert_eq!(
+                (user_servers.1, parse_server_urls(&server_urls.1).unwrap()),
+                (servers, urls)
+            );
+            let unknown = lookup(&connection, BootstrapKind::User, user_key(2).public_key()).await;
+            assert_eq!(unknown, (ResultCode::NOT_FOUND, String::new()));
             return;
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -56,8 +78,9 @@ async fn who_knows_a_user_finds_their_servers_and_those_their_place() {
 }
 
 #[tokio::test]
-async fn who_is_to_stay_out_of_the_dht_says_so() {
-    let node = Node::start().await;
-    let found = look(&node.connect(None).await, About::User, user(1).public()).await;
-    assert_eq!(found, (Outcome::PERSISTENT_ERROR, String::new()));
+async fn lookup_fails_when_dht_is_disabled() {
+    let node = TestNode::start().await;
+    let result =
+        lookup(&node.connect(None).await, BootstrapKind::User, user_key(1).public_key()).await;
+    assert_eq!(result, (ResultCode::PERSISTENT_ERROR, String::new()));
 }

@@ -29,18 +29,20 @@ use std::{
 };
 
 use heliograph_contracts::{
-    Surroundings,
+    Env,
     admin::Alarms,
-    entities::Domains,
+    entities::HandlerRegistry,
     twins::{self, InMemoryRelay},
 };
-use heliograph_mosaic::{Config, Mosaic};
-use heliograph_mosaic_client::{Connection, Stream};
+use heliograph_mosaic::{MosaicConfig, MosaicFrontend};
+use heliograph_mosaic_client::{MessageStream, MosaicConnection};
 use heliograph_mosaic_wire::{
-    Draft, Element, Filter, Kind, Message, Outcome, PublicKey, Record, Reference, SecretKey,
-    Timestamp,
+    Filter, FilterElement, Kind, MosaicMessage, PublicKey, Record, RecordDraft, Reference,
+    ResultCode, SecretKey, Timestamp,
 };
-use heliograph_server::{Answers, Door, House, Port, PortConfig, Security, Server};
+use heliograph_server::{
+    Frontend, FrontendContext, ListenerConfig, Port, Security, Server, ServerBuilder,
+};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -48,88 +50,94 @@ use tokio::{
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-pub(crate) const QUERY: [u8; 2] = [7, 0];
+pub(crate) const QUERY_ID: [u8; 2] = [7, 0];
 /// For those whom it notifies.
-pub(crate) const LETTER: Kind = Kind(0b0100);
+pub(crate) const DIRECT_MESSAGE: Kind = Kind(0b0100);
 
 /// Lets everybody in where operators are answered: to keep others out is the business of another door.
-struct Unlocked;
+struct NoAdminAuth;
 
-impl Door for Unlocked {
+impl Frontend for NoAdminAuth {
     fn name(&self) -> &'static str {
         "unlocked"
     }
 
-    fn open(self: Box<Self>, _: &House, answers: &mut Answers<'_>) {
-        answers.on(Port::Operators).guard(&Arc::new(()), |(), _| Ok(()));
+    fn register(self: Box<Self>, _: &FrontendContext, builder: &mut ServerBuilder<'_>) {
+        builder.routes(Port::Admin).guard(&Arc::new(()), |(), _| Ok(()));
     }
 }
 
 /// A node with a Mosaic server.
-pub(crate) struct Node {
+pub(crate) struct TestNode {
     server: Server,
     address: SocketAddr,
     pub(crate) key: PublicKey,
-    pub(crate) stop: DropGuard,
+    pub(crate) shutdown: DropGuard,
     pub(crate) relay: Arc<InMemoryRelay>,
     pub(crate) alarms: Alarms,
 }
 
-impl Node {
+impl TestNode {
     pub(crate) async fn start() -> Self {
         Self::start_with(|config| config).await
     }
 
-    pub(crate) async fn start_with(change: impl FnOnce(Config) -> Config) -> Self {
+    pub(crate) async fn start_with(configure: impl FnOnce(MosaicConfig) -> MosaicConfig) -> Self {
         let address = free_address();
-        let door: Box<dyn Door> = Box::new(Mosaic(change(Config::at(address))));
+        let frontend: Box<dyn Frontend> =
+            Box::new(MosaicFrontend(configure(MosaicConfig::new(address))));
         let relay = Arc::default();
-        let cluster = twins::over(Arc::clone(&relay), Domains::new(door.domains()).unwrap());
+        let cluster = twins::cluster_with(
+            Arc::clone(&relay),
+            HandlerRegistry::new(frontend.entity_handlers()).unwrap(),
+        );
         let alarms = cluster.alarms.clone();
         let port = || {
-            let mut port = PortConfig::new("127.0.0.1:0".parse().unwrap(), Security::Plain);
+            let mut port = ListenerConfig::new("127.0.0.1:0".parse().unwrap(), Security::Plaintext);
             // The in-memory cluster does its work inside the frontend's tasks.
             port.limits.frontend_cpu_percent = 100;
             port
         };
-        let operators = Some(port());
-        let config = heliograph_server::Config { clients: port(), operators, health: None };
-        let stop = CancellationToken::new();
-        let doors: [Box<dyn Door>; 2] = [door, Box::new(Unlocked)];
-        let server = Server::open(config, cluster, doors, stop.clone()).unwrap();
-        let key = ask_key(server.local_addr()).await;
-        Self { server, address, key, stop: stop.drop_guard(), relay, alarms }
+        let admin = Some(port());
+        let config = heliograph_server::ServerConfig { client: port(), admin, health: None };
+        let shutdown = CancellationToken::new();
+        let frontends: [Box<dyn Frontend>; 2] = [frontend, Box::new(NoAdminAuth)];
+        let server = Server::start(config, cluster, frontends, shutdown.clone()).unwrap();
+        let key = fetch_server_key(server.local_addr()).await;
+        Self { server, address, key, shutdown: shutdown.drop_guard(), relay, alarms }
     }
 
-    pub(crate) async fn connect(&self, own: Option<&SecretKey>) -> Connection {
-        within(Connection::open(self.address, self.key, own)).await.unwrap()
+    pub(crate) async fn connect(&self, client_key: Option<&SecretKey>) -> MosaicConnection {
+        with_timeout(MosaicConnection::connect(self.address, self.key, client_key)).await.unwrap()
     }
 
-    pub(crate) async fn connect_tcp(&self, own: Option<&SecretKey>) -> Connection {
-        within(Connection::open_tcp(self.address, self.key, own)).await.unwrap()
+    pub(crate) async fn connect_tcp(&self, client_key: Option<&SecretKey>) -> MosaicConnection {
+        with_timeout(MosaicConnection::connect_tcp(self.address, self.key, client_key))
+            .await
+            .unwrap()
     }
 
     /// Where clients without QUIC come.
-    pub(crate) fn web(&self) -> SocketAddr {
+    pub(crate) fn http_addr(&self) -> SocketAddr {
         self.server.local_addr()
     }
 
     /// Where operators come.
-    pub(crate) fn operators(&self) -> SocketAddr {
-        self.server.address(Port::Operators).unwrap()
+    pub(crate) fn admin_addr(&self) -> SocketAddr {
+        self.server.address(Port::Admin).unwrap()
     }
 
     /// What an operator is answered, which has to be 200. `request` is a method and a path behind `/admin/v1/mosaic/`.
-    pub(crate) async fn operate(&self, request: &str, body: &str) -> String {
+    pub(crate) async fn admin_request(&self, request: &str, body: &str) -> String {
         let request = request.replacen(' ', " /admin/v1/mosaic/", 1);
-        let answer = exchange(self.operators(), &request, body).await;
-        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-        answer
+        let response = http_request(self.admin_addr(), &request, body).await;
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        response
     }
 
-    pub(crate) async fn stopped(self) {
-        drop(self.stop);
-        within(self.server.stopped()).await;
+    pub(crate) async fn shut_down(self) {
+        drop(self.shutdown);
+        with_timeout(self.server.stopped()).await;
     }
 }
 
@@ -143,43 +151,43 @@ fn free_address() -> SocketAddr {
     }
 }
 
-async fn ask_key(address: SocketAddr) -> PublicKey {
-    let answer = exchange(address, "GET /api/v1/mosaic", "").await;
-    let key = answer.split_once("mopub0").unwrap().1;
+async fn fetch_server_key(address: SocketAddr) -> PublicKey {
+    let response = http_request(address, "GET /api/v1/mosaic", "").await;
+    let key = response.split_once("mopub0").unwrap().1;
     format!("mopub0{}", &key[..52]).parse().unwrap()
 }
 
 /// What a node answers over HTTP, with its head.
-pub(crate) async fn exchange(address: SocketAddr, request: &str, body: &str) -> String {
+pub(crate) async fn http_request(address: SocketAddr, request: &str, body: &str) -> String {
     let mut stream = TcpStream::connect(address).await.unwrap();
     let head = format!("{request} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n");
     let length = format!("content-length: {}\r\n\r\n", body.len());
     stream.write_all([&head, &length, body].concat().as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    within(stream.read_to_string(&mut answer)).await.unwrap();
-    answer
+    let mut response = String::new();
+    with_timeout(stream.read_to_string(&mut response)).await.unwrap();
+    response
 }
 
-pub(crate) async fn within<T>(work: impl Future<Output = T>) -> T {
-    timeout(Duration::from_secs(20), work).await.expect("in time")
+pub(crate) async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
+    timeout(Duration::from_secs(20), future).await.expect("in time")
 }
 
-pub(crate) fn user(seed: u8) -> SecretKey {
+pub(crate) fn user_key(seed: u8) -> SecretKey {
     SecretKey::new(&[seed; 32])
 }
 
 pub(crate) fn now() -> Timestamp {
-    Timestamp::since_epoch(Duration::from_millis(Surroundings::system().clock.wall_ms()))
+    Timestamp::from_unix(Duration::from_millis(Env::system().clock.wall_ms()))
 }
 
 /// A record like no other.
-pub(crate) fn draft<'a>(author: &SecretKey, at: u64, payload: &'a [u8]) -> Draft<'a> {
+pub(crate) fn draft<'a>(author: &SecretKey, time: u64, payload: &'a [u8]) -> RecordDraft<'a> {
     static COUNT: AtomicU64 = AtomicU64::new(0);
-    Draft {
+    RecordDraft {
         kind: Kind::MICROBLOG_ROOT,
         nonce: COUNT.fetch_add(1, Ordering::Relaxed).to_be_bytes(),
-        author: author.public(),
-        timestamp: Timestamp(at),
+        author: author.public_key(),
+        timestamp: Timestamp(time),
         is_from_author: false,
         tags: &[],
         payload,
@@ -187,11 +195,11 @@ pub(crate) fn draft<'a>(author: &SecretKey, at: u64, payload: &'a [u8]) -> Draft
 }
 
 /// What became of a record.
-pub(crate) async fn submit(connection: &Connection, record: &Record) -> Outcome {
-    let submission = Message::Submission(record.bytes().clone());
-    let mut stream = connection.ask(&submission).await.unwrap();
-    match within(stream.next()).await.unwrap() {
-        Message::SubmissionResult(outcome, id) => {
+pub(crate) async fn submit(connection: &MosaicConnection, record: &Record) -> ResultCode {
+    let submission = MosaicMessage::Submission(record.bytes().clone());
+    let mut stream = connection.request(&submission).await.unwrap();
+    match with_timeout(stream.recv()).await.unwrap() {
+        MosaicMessage::SubmissionResult(outcome, id) => {
             assert_eq!(id, record.bytes()[..32]);
             outcome
         }
@@ -199,36 +207,46 @@ pub(crate) async fn submit(connection: &Connection, record: &Record) -> Outcome 
     }
 }
 
-pub(crate) async fn publish(connection: &Connection, draft: &Draft<'_>, key: &SecretKey) -> Record {
+pub(crate) async fn publish(
+    connection: &MosaicConnection,
+    draft: &RecordDraft<'_>,
+    key: &SecretKey,
+) -> Record {
     let record = draft.sign(key).unwrap();
-    assert_eq!(submit(connection, &record).await, Outcome::ACCEPTED);
+    assert_eq!(submit(connection, &record).await, ResultCode::ACCEPTED);
     record
 }
 
 /// The records that come until a query is over, and how it went.
-pub(crate) async fn all(mut stream: Stream) -> (Vec<Record>, Outcome) {
+pub(crate) async fn collect_records(mut stream: MessageStream) -> (Vec<Record>, ResultCode) {
     let mut records = Vec::new();
     loop {
-        match within(stream.next()).await.unwrap() {
-            Message::Record(QUERY, bytes) => records.push(Record::verify(bytes).unwrap()),
-            Message::QueryClosed(QUERY, outcome) => return (records, outcome),
+        match with_timeout(stream.recv()).await.unwrap() {
+            MosaicMessage::Record(QUERY_ID, bytes) => records.push(Record::verify(bytes).unwrap()),
+            MosaicMessage::QueryClosed(QUERY_ID, outcome) => return (records, outcome),
             other => panic!("{other:?}"),
         }
     }
 }
 
 pub(crate) async fn get(
-    connection: &Connection,
+    connection: &MosaicConnection,
     references: &[Reference],
-) -> (Vec<Record>, Outcome) {
-    all(connection.ask(&Message::Get(QUERY, references.to_vec())).await.unwrap()).await
+) -> (Vec<Record>, ResultCode) {
+    collect_records(
+        connection.request(&MosaicMessage::Get(QUERY_ID, references.to_vec())).await.unwrap(),
+    )
+    .await
 }
 
 pub(crate) async fn query(
-    connection: &Connection,
+    connection: &MosaicConnection,
     limit: u16,
-    elements: &[Element],
-) -> (Vec<Record>, Outcome) {
+    elements: &[FilterElement],
+) -> (Vec<Record>, ResultCode) {
     let filter = Filter::new(elements).unwrap();
-    all(connection.ask(&Message::Query(QUERY, limit, filter)).await.unwrap()).await
+    collect_records(
+        connection.request(&MosaicMessage::Query(QUERY_ID, limit, filter)).await.unwrap(),
+    )
+    .await
 }

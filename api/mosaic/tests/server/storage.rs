@@ -3,42 +3,49 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use heliograph_contracts::admin::AlarmKind;
-use heliograph_mosaic::{Config, StorageLimits};
-use heliograph_mosaic_wire::{Draft, Element, Kind, Message, Outcome, Tag};
+use heliograph_mosaic::{MosaicConfig, StorageLimits};
+use heliograph_mosaic_wire::{FilterElement, Kind, MosaicMessage, RecordDraft, ResultCode, Tag};
 use serde_json::Value;
 use tokio::time::sleep;
 
 use crate::{
-    LETTER, Node, draft, exchange, get, publish, query, subkeys::schedule, submit, user, within,
+    DIRECT_MESSAGE, TestNode, draft, get, http_request, publish, query, subkeys::schedule, submit,
+    user_key, with_timeout,
 };
 
 const AUTHOR_ONLY: Kind = Kind(0);
-const OK: Outcome = Outcome::ACCEPTED;
-const FULL: Outcome = Outcome::TEMPORARY_ERROR;
+const OK: ResultCode = ResultCode::ACCEPTED;
+const FULL: ResultCode = ResultCode::TEMPORARY_ERROR;
 
 /// Uploads a blob of `bytes` times the byte `fill`, authenticated as `client`.
-async fn upload(node: &Node, client: Option<u8>, fill: u8, bytes: usize) -> Outcome {
+async fn upload(node: &TestNode, client: Option<u8>, fill: u8, bytes: usize) -> ResultCode {
     let blob = vec![fill; bytes];
-    let submission = Message::BlobSubmission(blake3::hash(&blob).into(), blob.into());
-    let connection = node.connect(client.map(user).as_ref()).await;
-    match within(connection.ask(&submission).await.unwrap().next()).await.unwrap() {
-        Message::BlobSubmissionResult(outcome, _) => outcome,
+    let submission = MosaicMessage::BlobSubmission(blake3::hash(&blob).into(), blob.into());
+    let connection = node.connect(client.map(user_key).as_ref()).await;
+    match with_timeout(connection.request(&submission).await.unwrap().recv()).await.unwrap() {
+        MosaicMessage::BlobSubmissionResult(outcome, _) => outcome,
         other => panic!("{other:?}"),
     }
 }
 
 /// Submits a new record of `author`, authenticated as `client`.
-async fn store(node: &Node, client: Option<u8>, author: u8, kind: Kind, bytes: usize) -> Outcome {
-    let (author, payload) = (user(author), vec![7; bytes]);
-    let record = Draft { kind, ..draft(&author, 1, &payload) }.sign(&author).unwrap();
-    submit(&node.connect(client.map(user).as_ref()).await, &record).await
+async fn store(
+    node: &TestNode,
+    client: Option<u8>,
+    author: u8,
+    kind: Kind,
+    bytes: usize,
+) -> ResultCode {
+    let (author, payload) = (user_key(author), vec![7; bytes]);
+    let record = RecordDraft { kind, ..draft(&author, 1, &payload) }.sign(&author).unwrap();
+    submit(&node.connect(client.map(user_key).as_ref()).await, &record).await
 }
 
 /// Follows the cursor of a usage or prune request. Returns items and bytes by key and kind.
-async fn scan(node: &Node, request: &str) -> BTreeMap<(String, String), (u64, u64)> {
+async fn scan(node: &TestNode, request: &str) -> BTreeMap<(String, String), (u64, u64)> {
     let (mut totals, mut cursor) = (BTreeMap::<_, (u64, u64)>::new(), String::new());
     for _ in 0..100 {
-        let response = node.operate(&format!("{request}{cursor}"), "").await;
+        let response = node.admin_request(&format!("{request}{cursor}"), "").await;
         let page: Value = serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap();
         for row in page["usage"].as_array().unwrap() {
             let [key, kind] = ["key", "kind"].map(|name| row[name].as_str().unwrap().to_owned());
@@ -54,37 +61,37 @@ async fn scan(node: &Node, request: &str) -> BTreeMap<(String, String), (u64, u6
     panic!("the scan does not end");
 }
 
-async fn count(node: &Node, request: &str) -> u64 {
+async fn count(node: &TestNode, request: &str) -> u64 {
     scan(node, request).await.values().map(|(items, _)| items).sum()
 }
 
 #[tokio::test]
-async fn anonymous_data_shares_one_quota_that_other_data_does_not_use() {
+async fn anonymous_quota_applies_only_to_anonymous_data() {
     let storage = StorageLimits { anonymous_bytes: 100_000, ..StorageLimits::default() };
-    let node = Node::start_with(|config| Config { storage, ..config }).await;
-    node.operate(&format!("PUT users/{}", user(9).public()), "").await;
+    let node = TestNode::start_with(|config| MosaicConfig { storage, ..config }).await;
+    node.admin_request(&format!("PUT users/{}", user_key(9).public_key()), "").await;
     assert_eq!(upload(&node, None, 1, 50_000).await, OK);
     assert_eq!(store(&node, None, 1, AUTHOR_ONLY, 45_000).await, OK);
 
-    let rejected = Outcome::REQUIRES_AUTHENTICATION;
+    let rejected = ResultCode::REQUIRES_AUTHENTICATION;
     assert_eq!(upload(&node, None, 2, 10_000).await, rejected);
     assert_eq!(store(&node, None, 2, AUTHOR_ONLY, 10_000).await, rejected);
     assert_eq!(store(&node, Some(3), 2, AUTHOR_ONLY, 10_000).await, rejected, "not the author");
-    assert_eq!(upload(&node, None, 1, 50_000).await, Outcome::DUPLICATE);
+    assert_eq!(upload(&node, None, 1, 50_000).await, ResultCode::DUPLICATE);
     assert_eq!(upload(&node, Some(2), 3, 10_000).await, OK);
     assert_eq!(store(&node, Some(2), 2, AUTHOR_ONLY, 10_000).await, OK);
     assert_eq!(store(&node, None, 9, AUTHOR_ONLY, 10_000).await, OK, "an added user");
     assert_eq!(store(&node, None, 2, Kind::MICROBLOG_ROOT, 10_000).await, OK);
 
     assert_eq!(count(&node, "POST prune?key=anonymous").await, 1);
-    assert_eq!(count(&node, &format!("POST prune?key={}", user(1).public())).await, 1);
+    assert_eq!(count(&node, &format!("POST prune?key={}", user_key(1).public_key())).await, 1);
     assert_eq!(upload(&node, None, 2, 99_000).await, OK, "pruning has freed the whole quota");
 }
 
 #[tokio::test]
-async fn filling_disk_raises_the_alarm_and_keeps_space_for_added_users_and_revocations() {
-    let node = Node::start().await;
-    node.operate(&format!("PUT users/{}", user(9).public()), "").await;
+async fn filling_disk_raises_alarm_and_reserves_space_by_class() {
+    let node = TestNode::start().await;
+    node.admin_request(&format!("PUT users/{}", user_key(9).public_key()), "").await;
     for (used, bulk, posts, added) in [
         (59, OK, OK, OK),
         (60, FULL, OK, OK),
@@ -99,9 +106,9 @@ async fn filling_disk_raises_the_alarm_and_keeps_space_for_added_users_and_revoc
         assert_eq!(store(&node, None, 1, Kind::MICROBLOG_ROOT, 1).await, posts, "{used}%");
         assert_eq!(store(&node, None, 9, Kind::MICROBLOG_ROOT, 1).await, added, "{used}%");
         assert_eq!(upload(&node, Some(9), used, 3).await, added, "{used}%");
-        let revocation = schedule(&user(used), 1, (0x40, 1), &user(2));
+        let revocation = schedule(&user_key(used), 1, (0x40, 1), &user_key(2));
         assert_eq!(submit(&node.connect(None).await, &revocation).await, OK, "{used}%");
-        within(async {
+        with_timeout(async {
             while node.alarms.is_active(AlarmKind::MosaicStorageFull) != (bulk == FULL) {
                 sleep(Duration::from_millis(20)).await;
             }
@@ -111,8 +118,8 @@ async fn filling_disk_raises_the_alarm_and_keeps_space_for_added_users_and_revoc
 }
 
 #[tokio::test]
-async fn key_schedules_cannot_flood_a_full_disk() {
-    let node = Node::start().await;
+async fn key_schedules_cannot_flood_full_disk() {
+    let node = TestNode::start().await;
     node.relay.set_disk_used_percent(75);
     assert_eq!(store(&node, None, 1, Kind::KEY_SCHEDULE, 50_000).await, FULL);
     for seed in 1..=10 {
@@ -123,21 +130,21 @@ async fn key_schedules_cannot_flood_a_full_disk() {
 
 #[tokio::test]
 async fn operator_lists_and_prunes_by_key_kind_and_age() {
-    let (node, spammer, other) = (Node::start().await, user(1), user(2));
+    let (node, spammer, other) = (TestNode::start().await, user_key(1), user_key(2));
     let connection = node.connect(Some(&spammer)).await;
     // More records than one page holds.
     for time in 0..210 {
-        let record = Draft { kind: AUTHOR_ONLY, ..draft(&spammer, time, b"12345678") };
+        let record = RecordDraft { kind: AUTHOR_ONLY, ..draft(&spammer, time, b"12345678") };
         publish(&connection, &record, &spammer).await;
     }
-    let tags = &Tag::notify(&spammer.public());
-    let large = Draft { kind: LETTER, tags, ..draft(&other, 1, &[7; 20_000]) };
+    let tags = &Tag::notify(&spammer.public_key());
+    let large = RecordDraft { kind: DIRECT_MESSAGE, tags, ..draft(&other, 1, &[7; 20_000]) };
     let large = publish(&connection, &large, &other).await;
     let post = publish(&connection, &draft(&other, 2, b"post"), &other).await;
     assert_eq!(upload(&node, None, 1, 300).await, OK);
     assert_eq!(upload(&node, Some(1), 2, 400).await, OK);
 
-    let [spammer_key, other_key] = [&spammer, &other].map(|user| user.public().to_string());
+    let [spammer_key, other_key] = [&spammer, &other].map(|user| user.public_key().to_string());
     let expected = [
         ("anonymous", "blob", 1, 300),
         (&spammer_key, "blob", 1, 400),
@@ -155,27 +162,30 @@ async fn operator_lists_and_prunes_by_key_kind_and_age() {
     assert_eq!(count(&node, &format!("POST prune?kind=blob&key={spammer_key}")).await, 1);
     assert_eq!(count(&node, "POST prune?kind=0000000000000004").await, 1);
     assert_eq!(get(&connection, &[large.id(), post.id()]).await.0, [post]);
-    assert_eq!(query(&connection, 0, &[Element::Authors(vec![spammer.public()])]).await.0, []);
+    assert_eq!(
+        query(&connection, 0, &[FilterElement::Authors(vec![spammer.public_key()])]).await.0,
+        []
+    );
     sleep(Duration::from_millis(1_100)).await;
     assert_eq!(count(&node, "POST prune?older_than=1").await, 2);
     assert_eq!(count(&node, "GET usage?").await, 0);
 }
 
 #[tokio::test]
-async fn prune_spares_revocations_and_added_users_unless_they_are_named() {
-    let node = Node::start().await;
-    let added = user(9).public();
-    node.operate(&format!("PUT users/{added}"), "").await;
-    let revocation = schedule(&user(1), 1, (0x40, 1), &user(2));
+async fn prune_skips_revocations_and_added_users_unless_selected() {
+    let node = TestNode::start().await;
+    let added = user_key(9).public_key();
+    node.admin_request(&format!("PUT users/{added}"), "").await;
+    let revocation = schedule(&user_key(1), 1, (0x40, 1), &user_key(2));
     assert_eq!(submit(&node.connect(None).await, &revocation).await, OK);
     assert_eq!(store(&node, None, 9, Kind::MICROBLOG_ROOT, 1).await, OK);
     for query in ["", "?dry_run=false", "?kind=blobs", "?key=", "?kind=blob&older_than=1d"] {
         let request = format!("POST /admin/v1/mosaic/prune{query}");
-        let response = exchange(node.operators(), &request, "").await;
+        let response = http_request(node.admin_addr(), &request, "").await;
         assert!(response.starts_with("HTTP/1.1 4"), "{query}: {response}");
     }
     assert_eq!(count(&node, "POST prune?older_than=0").await, 0);
-    assert_eq!(count(&node, &format!("POST prune?key={}", user(1).public())).await, 0);
+    assert_eq!(count(&node, &format!("POST prune?key={}", user_key(1).public_key())).await, 0);
     assert_eq!(count(&node, "POST prune?kind=000000000001000e").await, 1);
     assert_eq!(count(&node, &format!("POST prune?key={added}")).await, 1);
 }

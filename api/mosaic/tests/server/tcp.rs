@@ -1,29 +1,37 @@
 //! The same over TCP, where a client has one stream.
 
-use heliograph_mosaic_wire::{Draft, Element, Filter, Kind, Message, Outcome};
+use heliograph_mosaic_wire::{Filter, FilterElement, Kind, MosaicMessage, RecordDraft, ResultCode};
 
-use crate::{Node, QUERY, draft, get, publish, user, within};
+use crate::{QUERY_ID, TestNode, draft, get, publish, user_key, with_timeout};
 
 #[tokio::test]
-async fn who_has_no_udp_publishes_reads_and_follows_by_tcp() {
-    let (node, author) = (Node::start().await, user(1));
-    let (anybody, own) = (node.connect_tcp(None).await, node.connect_tcp(Some(&author)).await);
-    let filter = Filter::new(&[Element::Authors(vec![author.public()])]).unwrap();
-    let mut stream = own.ask(&Message::Subscribe(QUERY, 0, filter)).await.unwrap();
-    assert_eq!(within(stream.next()).await.unwrap(), Message::LocallyComplete(QUERY));
-    let public = publish(&anybody, &draft(&author, 5, &[7; 100_000]), &author).await;
-    let private = Draft { kind: Kind(0), ..draft(&author, 6, b"a draft") };
-    let private = publish(&anybody, &private, &author).await;
+async fn tcp_client_publishes_reads_and_subscribes() {
+    let (node, author) = (TestNode::start().await, user_key(1));
+    let (anonymous, authenticated) =
+        (node.connect_tcp(None).await, node.connect_tcp(Some(&author)).await);
+    let filter = Filter::new(&[FilterElement::Authors(vec![author.public_key()])]).unwrap();
+    let mut stream =
+        authenticated.request(&MosaicMessage::Subscribe(QUERY_ID, 0, filter)).await.unwrap();
+    assert_eq!(
+        with_timeout(stream.recv()).await.unwrap(),
+        MosaicMessage::LocallyComplete(QUERY_ID)
+    );
+    let public = publish(&anonymous, &draft(&author, 5, &[7; 100_000]), &author).await;
+    let private = RecordDraft { kind: Kind(0), ..draft(&author, 6, b"a draft") };
+    let private = publish(&anonymous, &private, &author).await;
     for record in [&public, &private] {
-        let told = Message::Record(QUERY, record.bytes().clone());
-        assert_eq!(within(stream.next()).await.unwrap(), told);
+        let expected = MosaicMessage::Record(QUERY_ID, record.bytes().clone());
+        assert_eq!(with_timeout(stream.recv()).await.unwrap(), expected);
     }
-    let names = [public.id(), private.id()];
-    assert_eq!(get(&anybody, &names).await, (vec![public.clone()], Outcome::SUCCESS));
-    assert_eq!(get(&own, &names).await, (vec![public, private], Outcome::SUCCESS));
+    let references = [public.id(), private.id()];
+    assert_eq!(get(&anonymous, &references).await, (vec![public.clone()], ResultCode::SUCCESS));
+    assert_eq!(
+        get(&authenticated, &references).await,
+        (vec![public, private], ResultCode::SUCCESS)
+    );
     // Who listens is told to go on elsewhere before the node goes.
-    let stopped = tokio::spawn(node.stopped());
-    let goodbye = Message::Closing(Outcome::SHUTTING_DOWN);
-    assert_eq!(within(stream.next()).await.unwrap(), goodbye);
-    stopped.await.unwrap();
+    let shutdown = tokio::spawn(node.shut_down());
+    let closing = MosaicMessage::Closing(ResultCode::SHUTTING_DOWN);
+    assert_eq!(with_timeout(stream.recv()).await.unwrap(), closing);
+    shutdown.await.unwrap();
 }

@@ -1,69 +1,75 @@
 //! Whose server it is, and as what.
 
-use heliograph_mosaic::{Config, Users};
-use heliograph_mosaic_wire::{Draft, Kind, Message, Outcome, Role, Tag};
+use heliograph_mosaic::{MosaicConfig, UserPolicy};
+use heliograph_mosaic_wire::{Kind, MosaicMessage, RecordDraft, ResultCode, ServerRole, Tag};
 
-use crate::{Node, draft, exchange, submit, user, within};
+use crate::{TestNode, draft, http_request, submit, user_key, with_timeout};
 
 #[tokio::test]
-async fn a_server_keeps_what_is_by_its_users_or_for_them() {
-    let node = Node::start_with(|config| Config { users: Users::Added, ..config }).await;
-    let (own, stranger) = (user(1), user(2));
-    let path = format!("/admin/v1/mosaic/users/{}", own.public());
-    let operate = async |request: &str| {
-        let answer = exchange(node.operators(), request, "").await;
-        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-        answer
+async fn server_accepts_only_records_by_or_for_its_users() {
+    let node =
+        TestNode::start_with(|config| MosaicConfig { users: UserPolicy::Added, ..config }).await;
+    let (member, outsider) = (user_key(1), user_key(2));
+    let path = format!("/admin/v1/mosaic/users/{}", member.public_key());
+    let admin_request = async |request: &str| {
+        let response = http_request(node.admin_addr(), request, "").await;
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        response
     };
-    operate(&format!("PUT {path}")).await;
-    let list = operate("GET /admin/v1/mosaic/users").await;
-    assert!(list.contains(&own.public().to_string()) && list.contains("added"), "{list}");
-    let after = operate(&format!("GET /admin/v1/mosaic/users?after={}", own.public())).await;
+    admin_request(&format!("PUT {path}")).await;
+    let list = admin_request("GET /admin/v1/mosaic/users").await;
+    assert!(list.contains(&member.public_key().to_string()) && list.contains("added"), "{list}");
+    let after =
+        admin_request(&format!("GET /admin/v1/mosaic/users?after={}", member.public_key())).await;
     assert!(after.contains(r#""users":[]"#), "{after}");
 
-    let (to_own, to_stranger) = (Tag::notify(&own.public()), Tag::notify(&stranger.public()));
+    let (to_member, to_outsider) =
+        (Tag::notify(&member.public_key()), Tag::notify(&outsider.public_key()));
     let connection = node.connect(None).await;
-    let (letter, private) = (Kind(0b0100), Kind(0));
+    let (direct_message, private) = (Kind(0b0100), Kind(0));
     for (author, kind, tags, expected) in [
-        (&own, Kind::MICROBLOG_ROOT, &[][..], Outcome::ACCEPTED),
-        (&own, private, &[], Outcome::ACCEPTED),
-        (&own, letter, &to_stranger, Outcome::UNAUTHORIZED),
-        (&stranger, Kind::MICROBLOG_ROOT, &[], Outcome::UNAUTHORIZED),
-        (&stranger, private, &to_own, Outcome::UNAUTHORIZED),
-        (&stranger, Kind::REPLY_COMMENT, &to_own, Outcome::ACCEPTED),
-        (&stranger, letter, &to_own, Outcome::ACCEPTED),
+        (&member, Kind::MICROBLOG_ROOT, &[][..], ResultCode::ACCEPTED),
+        (&member, private, &[], ResultCode::ACCEPTED),
+        (&member, direct_message, &to_outsider, ResultCode::UNAUTHORIZED),
+        (&outsider, Kind::MICROBLOG_ROOT, &[], ResultCode::UNAUTHORIZED),
+        (&outsider, private, &to_member, ResultCode::UNAUTHORIZED),
+        (&outsider, Kind::REPLY_COMMENT, &to_member, ResultCode::ACCEPTED),
+        (&outsider, direct_message, &to_member, ResultCode::ACCEPTED),
         // It says who signs for them.
-        (&stranger, Kind::KEY_SCHEDULE, &[], Outcome::ACCEPTED),
+        (&outsider, Kind::KEY_SCHEDULE, &[], ResultCode::ACCEPTED),
     ] {
-        let record = Draft { kind, tags, ..draft(author, 5, b"x") }.sign(author).unwrap();
+        let record = RecordDraft { kind, tags, ..draft(author, 5, b"x") }.sign(author).unwrap();
         assert_eq!(submit(&connection, &record).await, expected, "{kind:?}");
     }
-    let blob = Message::BlobSubmission(*blake3::hash(b"x").as_bytes(), b"x"[..].into());
-    for (who, expected) in [
-        (None, Outcome::REQUIRES_AUTHENTICATION),
-        (Some(&stranger), Outcome::UNAUTHORIZED),
-        (Some(&own), Outcome::ACCEPTED),
+    let blob = MosaicMessage::BlobSubmission(*blake3::hash(b"x").as_bytes(), b"x"[..].into());
+    for (client, expected) in [
+        (None, ResultCode::REQUIRES_AUTHENTICATION),
+        (Some(&outsider), ResultCode::UNAUTHORIZED),
+        (Some(&member), ResultCode::ACCEPTED),
     ] {
-        let mut stream = node.connect(who).await.ask(&blob).await.unwrap();
-        let answer = within(stream.next()).await.unwrap();
-        assert!(matches!(answer, Message::BlobSubmissionResult(said, _) if said == expected));
+        let mut stream = node.connect(client).await.request(&blob).await.unwrap();
+        let response = with_timeout(stream.recv()).await.unwrap();
+        assert!(
+            matches!(response, MosaicMessage::BlobSubmissionResult(outcome, _) if outcome == expected)
+        );
     }
 
-    operate(&format!("DELETE {path}")).await;
-    let more = draft(&own, 7, b"more").sign(&own).unwrap();
-    assert_eq!(submit(&connection, &more).await, Outcome::UNAUTHORIZED);
+    admin_request(&format!("DELETE {path}")).await;
+    let more = draft(&member, 7, b"more").sign(&member).unwrap();
+    assert_eq!(submit(&connection, &more).await, ResultCode::UNAUTHORIZED);
 }
 
 #[tokio::test]
-async fn a_server_is_what_its_operator_says() {
-    let roles = [Role::Encryption].into();
-    let node = Node::start_with(|config| Config { roles, ..config }).await;
-    let (author, connection) = (user(1), node.connect(None).await);
-    let tags = Tag::notify(&user(2).public());
+async fn server_accepts_only_records_for_configured_roles() {
+    let roles = [ServerRole::Encryption].into();
+    let node = TestNode::start_with(|config| MosaicConfig { roles, ..config }).await;
+    let (author, connection) = (user_key(1), node.connect(None).await);
+    let tags = Tag::notify(&user_key(2).public_key());
     for (kind, expected) in
-        [(Kind::MICROBLOG_ROOT, Outcome::UNAUTHORIZED), (Kind(0b0100), Outcome::ACCEPTED)]
+        [(Kind::MICROBLOG_ROOT, ResultCode::UNAUTHORIZED), (Kind(0b0100), ResultCode::ACCEPTED)]
     {
-        let record = Draft { kind, tags: &tags, ..draft(&author, 5, b"x") }.sign(&author).unwrap();
+        let record =
+            RecordDraft { kind, tags: &tags, ..draft(&author, 5, b"x") }.sign(&author).unwrap();
         assert_eq!(submit(&connection, &record).await, expected);
     }
 }

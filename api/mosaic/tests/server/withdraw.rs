@@ -1,109 +1,119 @@
 //! What users take back.
 
-use heliograph_mosaic_client::Connection;
+use heliograph_mosaic_client::MosaicConnection;
 use heliograph_mosaic_wire::{
-    Draft, Element, Kind, Outcome, PublicKey, Reference, SecretKey, Tag, Timestamp,
+    FilterElement, Kind, PublicKey, RecordDraft, Reference, ResultCode, SecretKey, Tag, Timestamp,
 };
 
 use crate::{
-    Node,
-    blobs::{PICTURE, bring, gets},
-    draft, get, now, publish, query, submit, user,
+    TestNode,
+    blobs::{PICTURE, can_download_picture, upload_picture},
+    draft, get, now, publish, query, submit, user_key,
 };
 
-async fn withdraw(connection: &Connection, of: &SecretKey, what: &[Reference]) -> Outcome {
-    withdraw_at(connection.server(), connection, of, what).await
+async fn withdraw(
+    connection: &MosaicConnection,
+    author: &SecretKey,
+    references: &[Reference],
+) -> ResultCode {
+    withdraw_at(connection.server_key(), connection, author, references).await
 }
 
 async fn withdraw_at(
     server: PublicKey,
-    connection: &Connection,
-    of: &SecretKey,
-    what: &[Reference],
-) -> Outcome {
+    connection: &MosaicConnection,
+    author: &SecretKey,
+    references: &[Reference],
+) -> ResultCode {
     let payload: Vec<u8> =
-        server.0.into_iter().chain(what.iter().flat_map(|name| name.0)).collect();
-    let request = Draft { timestamp: now(), kind: Kind::WITHDRAWAL, ..draft(of, 0, &payload) };
-    submit(connection, &request.sign(of).unwrap()).await
+        server.0.into_iter().chain(references.iter().flat_map(|reference| reference.0)).collect();
+    let request =
+        RecordDraft { timestamp: now(), kind: Kind::WITHDRAWAL, ..draft(author, 0, &payload) };
+    submit(connection, &request.sign(author).unwrap()).await
 }
 
 #[tokio::test]
-async fn what_its_author_takes_back_is_gone_for_good() {
-    let (node, author, other) = (Node::start().await, user(1), user(2));
+async fn withdrawn_records_are_removed_and_cannot_be_resubmitted() {
+    let (node, author, other) = (TestNode::start().await, user_key(1), user_key(2));
     let connection = node.connect(None).await;
-    let tags = Tag::notify(&other.public());
-    let post = Draft { tags: &tags, ..draft(&author, 1, b"too soon") };
+    let tags = Tag::notify(&other.public_key());
+    let post = RecordDraft { tags: &tags, ..draft(&author, 1, b"too soon") };
     let post = publish(&connection, &post, &author).await;
-    let profile = |at, text| Draft { kind: Kind(0xe), nonce: [9; 8], ..draft(&author, at, text) };
+    let profile =
+        |time, text| RecordDraft { kind: Kind(0xe), nonce: [9; 8], ..draft(&author, time, text) };
     let older = profile(2, b"older").sign(&author).unwrap();
     let newer = publish(&connection, &profile(3, b"newer"), &author).await;
     let large = publish(&connection, &draft(&author, 4, &[7; 50_000]), &author).await;
     let foreign = publish(&connection, &draft(&other, 5, b"not theirs"), &other).await;
 
-    assert_eq!(withdraw(&connection, &author, &[foreign.id()]).await, Outcome::NOT_FOUND);
-    let taken = withdraw(&connection, &author, &[post.id(), newer.address()]).await;
-    assert_eq!(taken, Outcome::ACCEPTED);
-    for gone in [&post, &newer, &older] {
-        assert_eq!(submit(&connection, gone).await, Outcome::UNAUTHORIZED);
+    assert_eq!(withdraw(&connection, &author, &[foreign.id()]).await, ResultCode::NOT_FOUND);
+    let outcome = withdraw(&connection, &author, &[post.id(), newer.address()]).await;
+    assert_eq!(outcome, ResultCode::ACCEPTED);
+    for withdrawn in [&post, &newer, &older] {
+        assert_eq!(submit(&connection, withdrawn).await, ResultCode::UNAUTHORIZED);
     }
-    let left = [Element::Authors(vec![author.public()])];
-    assert_eq!(query(&connection, 0, &left).await, (vec![large.clone()], Outcome::SUCCESS));
-    let inbox = [Element::Included(tags.clone().into())];
+    let by_author = [FilterElement::Authors(vec![author.public_key()])];
+    assert_eq!(query(&connection, 0, &by_author).await, (vec![large.clone()], ResultCode::SUCCESS));
+    let inbox = [FilterElement::IncludedTags(tags.clone().into())];
     while !query(&connection, 0, &inbox).await.0.is_empty() {}
 
     // What another server was told is not for this one.
-    let elsewhere = withdraw_at(other.public(), &connection, &author, &[]).await;
-    assert_eq!(elsewhere, Outcome::UNAUTHORIZED);
-    let ahead = Timestamp(now().0 + 60_000_000_000);
-    let ahead = Draft { timestamp: ahead, ..draft(&author, 0, b"by a clock that is ahead") };
-    let ahead = publish(&connection, &ahead, &author).await;
+    let wrong_server = withdraw_at(other.public_key(), &connection, &author, &[]).await;
+    assert_eq!(wrong_server, ResultCode::UNAUTHORIZED);
+    let future_dated = Timestamp(now().0 + 60_000_000_000);
+    let future_dated =
+        RecordDraft { timestamp: future_dated, ..draft(&author, 0, b"by a clock that is ahead") };
+    let future_dated = publish(&connection, &future_dated, &author).await;
     // More than are removed at once.
-    for at in 10..80 {
-        publish(&connection, &draft(&author, at, b"one of many"), &author).await;
+    for time in 10..80 {
+        publish(&connection, &draft(&author, time, b"one of many"), &author).await;
     }
-    assert_eq!(withdraw(&connection, &author, &[]).await, Outcome::ACCEPTED);
-    assert_eq!(query(&connection, 0, &left).await, (vec![ahead.clone()], Outcome::SUCCESS));
-    assert_eq!(withdraw(&connection, &author, &[ahead.id()]).await, Outcome::ACCEPTED);
-    assert_eq!(query(&connection, 0, &left).await, (vec![], Outcome::SUCCESS));
-    assert_eq!(submit(&connection, &large).await, Outcome::UNAUTHORIZED);
-    assert_eq!(get(&connection, &[foreign.id()]).await, (vec![foreign], Outcome::SUCCESS));
+    assert_eq!(withdraw(&connection, &author, &[]).await, ResultCode::ACCEPTED);
+    assert_eq!(
+        query(&connection, 0, &by_author).await,
+        (vec![future_dated.clone()], ResultCode::SUCCESS)
+    );
+    assert_eq!(withdraw(&connection, &author, &[future_dated.id()]).await, ResultCode::ACCEPTED);
+    assert_eq!(query(&connection, 0, &by_author).await, (vec![], ResultCode::SUCCESS));
+    assert_eq!(submit(&connection, &large).await, ResultCode::UNAUTHORIZED);
+    assert_eq!(get(&connection, &[foreign.id()]).await, (vec![foreign], ResultCode::SUCCESS));
     // What they write from then on is there.
-    let later = Draft { timestamp: now(), ..draft(&author, 0, b"a new beginning") };
+    let later = RecordDraft { timestamp: now(), ..draft(&author, 0, b"a new beginning") };
     publish(&connection, &later, &author).await;
-    let nobody = user(3);
-    assert_eq!(withdraw(&connection, &nobody, &[]).await, Outcome::NOT_FOUND);
+    let unknown = user_key(3);
+    assert_eq!(withdraw(&connection, &unknown, &[]).await, ResultCode::NOT_FOUND);
 }
 
 #[tokio::test]
-async fn a_key_signs_for_nobody_once_they_took_back_what_vouched_for_it() {
-    let (node, author, stolen) = (Node::start().await, user(1), user(2));
+async fn withdrawing_key_schedule_deauthorizes_subkey() {
+    let (node, author, stolen) = (TestNode::start().await, user_key(1), user_key(2));
     let connection = node.connect(None).await;
-    let tags = Tag::subkey(&stolen.public());
-    let schedule = Draft { kind: Kind::KEY_SCHEDULE, tags: &tags, ..draft(&author, 1, b"") };
+    let tags = Tag::subkey(&stolen.public_key());
+    let schedule = RecordDraft { kind: Kind::KEY_SCHEDULE, tags: &tags, ..draft(&author, 1, b"") };
     let schedule = publish(&connection, &schedule, &author).await;
     publish(&connection, &draft(&author, 2, b"by the other key"), &stolen).await;
-    assert_eq!(withdraw(&connection, &author, &[schedule.id()]).await, Outcome::ACCEPTED);
+    assert_eq!(withdraw(&connection, &author, &[schedule.id()]).await, ResultCode::ACCEPTED);
     let forged = draft(&author, 3, b"not by them").sign(&stolen).unwrap();
-    assert_eq!(submit(&connection, &forged).await, Outcome::UNAUTHORIZED);
-    assert_eq!(submit(&connection, &schedule).await, Outcome::UNAUTHORIZED);
+    assert_eq!(submit(&connection, &forged).await, ResultCode::UNAUTHORIZED);
+    assert_eq!(submit(&connection, &schedule).await, ResultCode::UNAUTHORIZED);
 }
 
 #[tokio::test]
-async fn a_blob_goes_with_the_last_who_brought_it_and_their_records_stay() {
-    let (node, author) = (Node::start().await, user(1));
+async fn last_owner_withdrawal_removes_blob_but_not_records() {
+    let (node, author) = (TestNode::start().await, user_key(1));
     let connection = node.connect(None).await;
     let post = publish(&connection, &draft(&author, 1, b"a post"), &author).await;
-    assert_eq!(bring(&node, Some(1), PICTURE).await, Outcome::ACCEPTED);
-    assert_eq!(bring(&node, Some(2), PICTURE).await, Outcome::DUPLICATE);
-    let picture = [Reference::of_blob(blake3::hash(PICTURE).as_bytes())];
-    for (who, outcome, stays) in [
-        (3, Outcome::NOT_FOUND, true),
-        (1, Outcome::ACCEPTED, true),
-        (1, Outcome::NOT_FOUND, true),
-        (2, Outcome::ACCEPTED, false),
+    assert_eq!(upload_picture(&node, Some(1), PICTURE).await, ResultCode::ACCEPTED);
+    assert_eq!(upload_picture(&node, Some(2), PICTURE).await, ResultCode::DUPLICATE);
+    let picture = [Reference::from_blob_hash(blake3::hash(PICTURE).as_bytes())];
+    for (seed, outcome, is_retained) in [
+        (3, ResultCode::NOT_FOUND, true),
+        (1, ResultCode::ACCEPTED, true),
+        (1, ResultCode::NOT_FOUND, true),
+        (2, ResultCode::ACCEPTED, false),
     ] {
-        assert_eq!(withdraw(&connection, &user(who), &picture).await, outcome);
-        assert_eq!(gets(&node, None).await, stays);
+        assert_eq!(withdraw(&connection, &user_key(seed), &picture).await, outcome);
+        assert_eq!(can_download_picture(&node, None).await, is_retained);
     }
     assert_eq!(get(&connection, &[post.id()]).await.0, [post]);
 }

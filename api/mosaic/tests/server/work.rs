@@ -1,28 +1,28 @@
 //! Queries and subscriptions are charged for the work that they cause.
 
-use heliograph_mosaic_client::Connection;
-use heliograph_mosaic_wire::{Draft, Element, Filter, Kind, Message, Outcome};
+use heliograph_mosaic_client::MosaicConnection;
+use heliograph_mosaic_wire::{Filter, FilterElement, Kind, MosaicMessage, RecordDraft, ResultCode};
 
-use crate::{Node, draft, publish, query, user, within};
+use crate::{TestNode, draft, publish, query, user_key, with_timeout};
 
 /// Fewer than the 5,000 reads that an address may make in a burst.
 const QUERIES: usize = 1_000;
 
 /// Returns a filter of 64 KB that matches nothing. The burst allowance pays for about 80 of them.
-fn large_filter() -> Vec<Element> {
+fn large_filter() -> Vec<FilterElement> {
     let tag = [&2_000_u16.to_le_bytes()[..], &[1; 1_998]].concat();
-    let mut elements = vec![Element::Excluded(tag.into()); 32];
-    elements.push(Element::Authors(vec![user(9).public()]));
+    let mut elements = vec![FilterElement::ExcludedTags(tag.into()); 32];
+    elements.push(FilterElement::Authors(vec![user_key(9).public_key()]));
     elements
 }
 
 /// Repeats a query that matches nothing, and returns whether the server rate-limited it.
-async fn is_rate_limited(connection: &Connection, elements: &[Element]) -> bool {
+async fn is_rate_limited(connection: &MosaicConnection, elements: &[FilterElement]) -> bool {
     for _ in 0..QUERIES {
         match query(connection, 0, elements).await {
-            (found, Outcome::SUCCESS) => assert_eq!(found, []),
+            (found, ResultCode::SUCCESS) => assert_eq!(found, []),
             (_, outcome) => {
-                assert_eq!(outcome, Outcome::TOO_FAST);
+                assert_eq!(outcome, ResultCode::TOO_FAST);
                 return true;
             }
         }
@@ -31,51 +31,59 @@ async fn is_rate_limited(connection: &Connection, elements: &[Element]) -> bool 
 }
 
 #[tokio::test]
-async fn query_pays_for_records_that_it_reads_but_does_not_return() {
-    let (node, author) = (Node::start().await, user(1));
+async fn query_is_charged_for_records_read_but_not_returned() {
+    let (node, author) = (TestNode::start().await, user_key(1));
     let connection = node.connect(None).await;
     for time in 0..63 {
-        let record = Draft { kind: Kind(0), ..draft(&author, time, &[7; 16_000]) };
+        let record = RecordDraft { kind: Kind(0), ..draft(&author, time, &[7; 16_000]) };
         publish(&connection, &record, &author).await;
     }
-    assert!(!is_rate_limited(&connection, &[Element::Authors(vec![user(2).public()])]).await);
-    assert!(is_rate_limited(&connection, &[Element::Authors(vec![author.public()])]).await);
+    assert!(
+        !is_rate_limited(&connection, &[FilterElement::Authors(vec![user_key(2).public_key()])])
+            .await
+    );
+    assert!(
+        is_rate_limited(&connection, &[FilterElement::Authors(vec![author.public_key()])]).await
+    );
 }
 
 #[tokio::test]
-async fn query_pays_for_the_size_of_its_filter() {
-    let node = Node::start().await;
+async fn query_is_charged_for_filter_size() {
+    let node = TestNode::start().await;
     assert!(is_rate_limited(&node.connect(None).await, &large_filter()).await);
 }
 
 #[tokio::test]
-async fn subscriptions_pay_for_new_records_and_miss_none_when_rate_limited() {
+async fn rate_limited_subscription_misses_no_records() {
     const SUBSCRIPTIONS: u8 = 64;
-    let (node, author) = (Node::start().await, user(1));
+    let (node, author) = (TestNode::start().await, user_key(1));
     let connection = node.connect(None).await;
-    let filter = Filter::new(&[Element::Authors(vec![author.public()])]).unwrap();
-    let mut stream = connection.ask(&Message::Hello(0, Vec::new())).await.unwrap();
-    within(stream.next()).await.unwrap();
+    let filter = Filter::new(&[FilterElement::Authors(vec![author.public_key()])]).unwrap();
+    let mut stream = connection.request(&MosaicMessage::Hello(0, Vec::new())).await.unwrap();
+    with_timeout(stream.recv()).await.unwrap();
     for id in 0..SUBSCRIPTIONS {
-        stream.say(&Message::Subscribe([id, 1], 0, filter.clone())).await.unwrap();
-        assert_eq!(within(stream.next()).await.unwrap(), Message::LocallyComplete([id, 1]));
+        stream.send(&MosaicMessage::Subscribe([id, 1], 0, filter.clone())).await.unwrap();
+        assert_eq!(
+            with_timeout(stream.recv()).await.unwrap(),
+            MosaicMessage::LocallyComplete([id, 1])
+        );
     }
     // The subscriptions read 64 MB for each record, and may deliver none of them.
     let mut is_limited = false;
     for time in 0..25 {
-        let record = Draft { kind: Kind(0), ..draft(&author, time, &[7; 1_000_000]) };
+        let record = RecordDraft { kind: Kind(0), ..draft(&author, time, &[7; 1_000_000]) };
         publish(&connection, &record, &author).await;
-        is_limited = query(&connection, 0, &large_filter()).await.1 == Outcome::TOO_FAST;
+        is_limited = query(&connection, 0, &large_filter()).await.1 == ResultCode::TOO_FAST;
         if is_limited {
             break;
         }
     }
     assert!(is_limited);
     for id in 1..SUBSCRIPTIONS {
-        stream.say(&Message::Unsubscribe([id, 1])).await.unwrap();
-        within(stream.next()).await.unwrap();
+        stream.send(&MosaicMessage::Unsubscribe([id, 1])).await.unwrap();
+        with_timeout(stream.recv()).await.unwrap();
     }
     let post = publish(&connection, &draft(&author, 100, b"public"), &author).await;
-    let delivered = Message::Record([0, 1], post.bytes().clone());
-    assert_eq!(within(stream.next()).await.unwrap(), delivered);
+    let delivered = MosaicMessage::Record([0, 1], post.bytes().clone());
+    assert_eq!(with_timeout(stream.recv()).await.unwrap(), delivered);
 }

@@ -7,25 +7,26 @@ use x509_parser::{certificate::X509Certificate, oid_registry::OID_SIG_ED25519, p
 use crate::{PublicKey, SecretKey};
 
 /// The one name that certificates have.
-const NAME: &str = "mosaic";
+const SUBJECT_NAME: &str = "mosaic";
 /// An Ed25519 key in PKCS#8 is these bytes and the secret (RFC 8410).
-const PKCS8: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
+const PKCS8_PREFIX: [u8; 16] =
+    [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
 
 /// The certificate that a key makes for itself, and the key as TLS takes it.
 ///
 /// # Panics
 /// When the operating system has no randomness.
-pub fn certificate(key: &SecretKey) -> (CertificateDer<'static>, PrivatePkcs8KeyDer<'static>) {
-    let secret = PrivatePkcs8KeyDer::from([&PKCS8[..], &*key.bytes()].concat());
+pub fn self_signed_cert(key: &SecretKey) -> (CertificateDer<'static>, PrivatePkcs8KeyDer<'static>) {
+    let secret = PrivatePkcs8KeyDer::from([&PKCS8_PREFIX[..], &*key.to_bytes()].concat());
     let pair = KeyPair::from_pkcs8_der_and_sign_algo(&secret, &PKCS_ED25519);
     let pair = pair.expect("any 32 bytes are a key");
-    let named = CertificateParams::new([NAME.to_owned()]).expect("it is a name");
-    let certificate = named.self_signed(&pair).expect("a key signs its own certificate");
+    let params = CertificateParams::new([SUBJECT_NAME.to_owned()]).expect("it is a name");
+    let certificate = params.self_signed(&pair).expect("a key signs its own certificate");
     (certificate.der().clone(), secret)
 }
 
 /// The key that a certificate is for; `None` where it is of another kind.
-pub fn key_of(certificate: &CertificateDer<'_>) -> Option<PublicKey> {
+pub fn cert_public_key(certificate: &CertificateDer<'_>) -> Option<PublicKey> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let key = certificate.public_key();
     let bytes = key.subject_public_key.data.as_ref().try_into().ok()?;
@@ -37,11 +38,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_says_whose_it_is() {
+    fn public_key_is_extracted_only_from_ed25519_certificate() {
         let key = SecretKey::new(&[7; 32]);
-        assert_eq!(key_of(&certificate(&key).0), Some(key.public()));
-        let other = rcgen::generate_simple_self_signed([NAME.to_owned()]).unwrap();
-        assert_eq!(key_of(other.cert.der()), None, "another kind of key");
-        assert_eq!(key_of(&CertificateDer::from(vec![1, 2, 3])), None);
+        assert_eq!(cert_public_key(&self_signed_cert(&key).0), Some(key.public_key()));
+        let other = rcgen::generate_simple_self_signed([SUBJECT_NAME.to_owned()]).unwrap();
+        assert_eq!(cert_public_key(other.cert.der()), None, "another kind of key");
+        assert_eq!(cert_public_key(&CertificateDer::from(vec![1, 2, 3])), None);
     }
 }

@@ -6,20 +6,20 @@ use std::sync::LazyLock;
 use bytes::{Bytes, BytesMut};
 
 use crate::{
-    Bootstrap, Draft, HEAD_BYTES, Head, Kind, Message, Record, SecretKey, Tag, Timestamp, Used,
-    part, read_places, subkeys,
+    Bootstrap, HEADER_BYTES, Kind, MessageHeader, MosaicMessage, Record, RecordDraft, SecretKey,
+    ServerUsage, Tag, Timestamp, array_at, parse_server_urls, subkeys,
 };
 
 /// One that filters look at.
 static RECORD: LazyLock<Record> = LazyLock::new(|| {
     let key = SecretKey::new(&[1; 32]);
-    let draft = Draft {
+    let draft = RecordDraft {
         kind: Kind::MICROBLOG_ROOT,
         nonce: [0; 8],
-        author: key.public(),
+        author: key.public_key(),
         timestamp: Timestamp(1),
         is_from_author: false,
-        tags: &Tag::notify(&key.public()),
+        tags: &Tag::notify(&key.public_key()),
         payload: b"hello",
     };
     draft.sign(&key).expect("it is a record")
@@ -28,38 +28,41 @@ static RECORD: LazyLock<Record> = LazyLock::new(|| {
 /// Whatever is read is written so that it is read again, and nothing that comes does harm.
 pub fn messages(input: &[u8]) {
     let mut rest = Bytes::copy_from_slice(input);
-    while rest.len() >= HEAD_BYTES {
-        let head = Head::read(part(&rest.split_to(HEAD_BYTES), 0));
-        let Ok(length) = head.body_bytes() else { return };
+    while rest.len() >= HEADER_BYTES {
+        let header = MessageHeader::parse(array_at(&rest.split_to(HEADER_BYTES), 0));
+        let Ok(length) = header.body_len() else { return };
         if length > rest.len() {
             return;
         }
-        let Ok(message) = Message::read(head, rest.split_to(length)) else { continue };
+        let Ok(message) = MosaicMessage::parse(header, rest.split_to(length)) else { continue };
         let mut written = BytesMut::new();
-        message.write(&mut written);
-        let again = Head::read(part(&written.split_to(HEAD_BYTES), 0));
-        assert_eq!(Message::read(again, written.freeze()), Ok(message.clone()));
-        look_at(&message);
+        message.encode(&mut written);
+        let reparsed = MessageHeader::parse(array_at(&written.split_to(HEADER_BYTES), 0));
+        assert_eq!(MosaicMessage::parse(reparsed, written.freeze()), Ok(message.clone()));
+        exercise(&message);
     }
 }
 
-fn look_at(message: &Message) {
+fn exercise(message: &MosaicMessage) {
     // Nobody gets past the signature by chance.
-    let read = |bytes: &Bytes| Record::read(bytes.clone()).ok();
-    if let Message::Submission(record) = message
-        && let Some(record) = read(record)
+    let parse = |bytes: &Bytes| Record::parse(bytes.clone()).ok();
+    if let MosaicMessage::Submission(record) = message
+        && let Some(record) = parse(record)
     {
-        let _ =
-            (Record::verify(record.bytes().clone()), subkeys(&record), crate::attested(&record, 1));
-        let _ = Bootstrap::read(record.author(), record.payload());
-        let _ = (record.payload(), record.tags().filter_map(Tag::notified).count());
+        let _ = (
+            Record::verify(record.bytes().clone()),
+            subkeys(&record),
+            crate::attested_subkeys(&record, 1),
+        );
+        let _ = Bootstrap::from_payload(record.author(), record.payload());
+        let _ = (record.payload(), record.tags().filter_map(Tag::as_notify).count());
     }
-    if let Message::DhtResponse(_, text) = message
+    if let MosaicMessage::DhtResponse(_, text) = message
         && let Ok(text) = str::from_utf8(text)
     {
-        let _ = (Used::read(text), read_places(text));
+        let _ = (ServerUsage::parse_list(text), parse_server_urls(text));
     }
-    if let Message::Query(_, _, filter) = message {
+    if let MosaicMessage::Query(_, _, filter) = message {
         let _ = filter.matches(&RECORD, Timestamp::default());
     }
 }
@@ -73,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn corpus_of_mosaic_passes() {
+    fn mosaic_corpus_passes() {
         corpus::run("mosaic", messages);
     }
 }

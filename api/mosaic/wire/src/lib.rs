@@ -30,45 +30,49 @@ mod timestamp;
 #[cfg(test)]
 mod vectors_test;
 
-pub use bootstrap::{About, BOOTSTRAP_BYTES_MAX, Bootstrap, Role, Used, read_places, write_places};
-pub use certificate::{certificate, key_of};
-pub use filter::{Element, FILTER_BYTES_MAX, Filter, Matcher};
-pub use key::{LastSigner, PublicKey, SecretKey};
-pub use kind::{Duty, Kind, Readers};
-pub use message::{
-    BLOB_BYTES_MAX, HEAD_BYTES, Head, Message, Outcome, QueryId, REFERENCES_MAX, VERSION,
+pub use bootstrap::{
+    Bootstrap, BootstrapKind, MAX_BOOTSTRAP_BYTES, ServerRole, ServerUsage, format_server_urls,
+    parse_server_urls,
 };
-pub use printable::NotPrintable;
-pub use record::{Draft, Invalid, RECORD_BYTES_MAX, Record};
-pub use reference::{Address, Reference};
-pub use schedule::{attested, subkeys};
+pub use certificate::{cert_public_key, self_signed_cert};
+pub use filter::{Filter, FilterElement, FilterMatcher, MAX_FILTER_BYTES};
+pub use key::{PublicKey, SecretKey, VerifyingKeyCache};
+pub use kind::{DuplicateHandling, Kind, ReadAccess};
+pub use message::{
+    HEADER_BYTES, MAX_BLOB_BYTES, MAX_REFERENCES, MessageHeader, MosaicMessage, QueryId,
+    ResultCode, VERSION,
+};
+pub use printable::ParsePrintableError;
+pub use record::{InvalidRecord, MAX_RECORD_BYTES, Record, RecordDraft};
+pub use reference::{RecordAddress, Reference};
+pub use schedule::{attested_subkeys, subkeys};
 pub use tag::{Tag, Tags};
 pub use timestamp::Timestamp;
 
 /// Bytes that are not what they should be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("these bytes are no message of Mosaic")]
-pub struct Malformed;
+pub struct MalformedMessage;
 
 /// What follows is at a multiple of eight bytes.
-const fn padded(bytes: usize) -> usize {
-    bytes.next_multiple_of(8)
+const fn padded_len(len: usize) -> usize {
+    len.next_multiple_of(8)
 }
 
 /// The bytes at `from..from + N` of something whose length was looked at.
-fn part<const N: usize>(bytes: &[u8], from: usize) -> [u8; N] {
-    bytes[from..from + N].try_into().expect("it is as long as it says")
+fn array_at<const N: usize>(bytes: &[u8], offset: usize) -> [u8; N] {
+    bytes[offset..offset + N].try_into().expect("it is as long as it says")
 }
 
-/// Values of `N` bytes, back to back.
-fn values<const N: usize, T>(
+/// Values of `NORMAL` bytes, back to back.
+fn parse_items<const N: usize, T>(
     bytes: &[u8],
-    read: impl Fn([u8; N]) -> T,
-) -> Result<Vec<T>, Malformed> {
-    let (values, rest) = bytes.as_chunks();
+    parse: impl Fn([u8; N]) -> T,
+) -> Result<Vec<T>, MalformedMessage> {
+    let (chunks, rest) = bytes.as_chunks();
     if rest.is_empty() {
-        Ok(values.iter().map(|value| read(*value)).collect())
+        Ok(chunks.iter().map(|value| parse(*value)).collect())
     } else {
-        Err(Malformed)
+        Err(MalformedMessage)
     }
 }

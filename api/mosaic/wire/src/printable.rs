@@ -13,19 +13,19 @@ static Z_BASE_32: LazyLock<Encoding> = LazyLock::new(|| {
 /// A text that is no key or reference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("it must begin with `{0}` and be whole")]
-pub struct NotPrintable(pub &'static str);
+pub struct ParsePrintableError(pub &'static str);
 
-pub(crate) fn write(prefix: &str, bytes: &[u8]) -> String {
+pub(crate) fn encode(prefix: &str, bytes: &[u8]) -> String {
     let mut text = prefix.to_owned();
     Z_BASE_32.encode_append(bytes, &mut text);
     text
 }
 
-pub(crate) fn read<const N: usize>(
+pub(crate) fn decode<const N: usize>(
     prefix: &'static str,
     text: &str,
-) -> Result<[u8; N], NotPrintable> {
-    let digits = text.strip_prefix(prefix).ok_or(NotPrintable(prefix))?;
-    let bytes = Z_BASE_32.decode(digits.as_bytes()).map_err(|_| NotPrintable(prefix))?;
-    bytes.try_into().map_err(|_| NotPrintable(prefix))
+) -> Result<[u8; N], ParsePrintableError> {
+    let digits = text.strip_prefix(prefix).ok_or(ParsePrintableError(prefix))?;
+    let bytes = Z_BASE_32.decode(digits.as_bytes()).map_err(|_| ParsePrintableError(prefix))?;
+    bytes.try_into().map_err(|_| ParsePrintableError(prefix))
 }

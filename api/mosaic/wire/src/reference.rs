@@ -2,7 +2,7 @@
 
 use std::{fmt, str::FromStr};
 
-use crate::{Kind, NotPrintable, PublicKey, Timestamp, part, printable};
+use crate::{Kind, ParsePrintableError, PublicKey, Timestamp, array_at, printable};
 
 const PREFIX: &str = "moref0";
 
@@ -13,7 +13,7 @@ pub struct Reference(pub [u8; 48]);
 
 /// An address, taken apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Address {
+pub struct RecordAddress {
     /// What its author chose. The first bit is 1.
     pub nonce: [u8; 8],
     /// The kind of what is there.
@@ -24,35 +24,35 @@ pub struct Address {
 
 impl Reference {
     /// The address; `None` where it is an id.
-    pub fn address(&self) -> Option<Address> {
-        (self.0[0] & 0x80 != 0).then(|| Address {
-            nonce: part(&self.0, 0),
-            kind: Kind(u64::from_be_bytes(part(&self.0, 8))),
-            author: PublicKey(part(&self.0, 16)),
+    pub fn as_address(&self) -> Option<RecordAddress> {
+        (self.0[0] & 0x80 != 0).then(|| RecordAddress {
+            nonce: array_at(&self.0, 0),
+            kind: Kind(u64::from_be_bytes(array_at(&self.0, 8))),
+            author: PublicKey(array_at(&self.0, 16)),
         })
     }
 
     /// What names a blob in a [`Kind::WITHDRAWAL`], and nowhere else: 16 bytes `ff`, and its hash.
-    pub fn of_blob(hash: &[u8; 32]) -> Self {
+    pub fn from_blob_hash(hash: &[u8; 32]) -> Self {
         let mut bytes = [0xff; 48];
         bytes[16..].copy_from_slice(hash);
         Self(bytes)
     }
 
     /// The hash, where it is such a name.
-    pub fn blob(&self) -> Option<[u8; 32]> {
-        (self.0[..16] == [0xff; 16]).then(|| part(&self.0, 16))
+    pub fn as_blob_hash(&self) -> Option<[u8; 32]> {
+        (self.0[..16] == [0xff; 16]).then(|| array_at(&self.0, 16))
     }
 
     /// When the record was made that this id names.
     pub fn timestamp(&self) -> Timestamp {
-        Timestamp(u64::from_be_bytes(part(&self.0, 0)))
+        Timestamp(u64::from_be_bytes(array_at(&self.0, 0)))
     }
 }
 
 impl fmt::Display for Reference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&printable::write(PREFIX, &self.0))
+        f.write_str(&printable::encode(PREFIX, &self.0))
     }
 }
 
@@ -64,9 +64,9 @@ impl fmt::Debug for Reference {
 }
 
 impl FromStr for Reference {
-    type Err = NotPrintable;
+    type Err = ParsePrintableError;
 
-    fn from_str(text: &str) -> Result<Self, NotPrintable> {
-        printable::read(PREFIX, text).map(Self)
+    fn from_str(text: &str) -> Result<Self, ParsePrintableError> {
+        printable::decode(PREFIX, text).map(Self)
     }
 }

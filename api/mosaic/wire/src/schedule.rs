@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 
 use ed25519_dalek::Signature;
 
-use crate::{PublicKey, Record, Tag, Timestamp, part};
+use crate::{PublicKey, Record, Tag, Timestamp, array_at};
 
 /// Before what an entry is about: its kind (1), a zero, its length (2), a marker (2), two zeros, a time (8).
-const ENTRY_HEAD_BYTES: usize = 16;
+const ENTRY_HEADER_BYTES: usize = 16;
 /// Where an attestation has the key that it is about, and how much of it has to be there.
-const KEY_AT: usize = ENTRY_HEAD_BYTES + 8;
+const KEY_OFFSET: usize = ENTRY_HEADER_BYTES + 8;
 /// The kind of an entry that is about a key that signs.
 const ATTESTATION: u8 = 1;
 /// How an attestation by a key of Ed25519 begins; then come that key, the master key, and a signature of all three.
-const ATTESTS: [u8; 8] = [0x2c, 0x28, 0x98, 0xf5, 0x8b, 0, 64, 0];
+const ATTESTATION_PREFIX: [u8; 8] = [0x2c, 0x28, 0x98, 0xf5, 0x8b, 0, 64, 0];
 /// Markers: of a key that was revoked for all time, …
 const REVOKED: u8 = 0x40;
 /// … from the entry's time on, …
@@ -25,62 +25,63 @@ const OUT_OF_USE: u8 = 0x4f;
 /// that it lists and does not revoke, 0 for those that never did. None where another key than the author's own signed it,
 /// or where it cannot be read what is revoked.
 pub fn subkeys(schedule: &Record) -> BTreeMap<PublicKey, Timestamp> {
-    let is_own = schedule.signer() == schedule.author() && !schedule.is_compressed();
-    is_own.then(|| read(schedule)).flatten().unwrap_or_default()
+    let is_self_signed = schedule.signer() == schedule.author() && !schedule.is_compressed();
+    is_self_signed.then(|| parse_subkeys(schedule)).flatten().unwrap_or_default()
 }
 
 /// `None` where an entry cannot be read.
-fn read(schedule: &Record) -> Option<BTreeMap<PublicKey, Timestamp>> {
-    let listed = schedule.tags().filter_map(Tag::listed);
+fn parse_subkeys(schedule: &Record) -> Option<BTreeMap<PublicKey, Timestamp>> {
+    let listed = schedule.tags().filter_map(Tag::as_subkey);
     let mut keys: BTreeMap<_, _> = listed.map(|key| (key, Timestamp::MAX)).collect();
-    for entry in entries(schedule.payload())? {
+    for entry in split_entries(schedule.payload())? {
         // Nobody says which byte of the marker comes first.
-        let until = match (entry[0], entry[4] | entry[5]) {
+        let valid_until = match (entry[0], entry[4] | entry[5]) {
             (ATTESTATION, REVOKED) => Timestamp(0),
-            (ATTESTATION, REVOKED_SINCE) => Timestamp(u64::from_be_bytes(part(entry, 8))),
+            (ATTESTATION, REVOKED_SINCE) => Timestamp(u64::from_be_bytes(array_at(entry, 8))),
             (ATTESTATION, OUT_OF_USE) => schedule.timestamp(),
             _ => continue,
         };
         // One that is not listed signs nothing more, whatever time is named.
-        let key = PublicKey(*entry.get(KEY_AT..)?.first_chunk()?);
-        let known = keys.entry(key).or_insert(schedule.timestamp());
-        *known = until.min(*known);
+        let key = PublicKey(*entry.get(KEY_OFFSET..)?.first_chunk()?);
+        let current = keys.entry(key).or_insert(schedule.timestamp());
+        *current = valid_until.min(*current);
     }
     Some(keys)
 }
 
 /// Of the first so many keys that a schedule does not revoke for good, those that say themselves that they are its
 /// author's: anybody can list a key. Takes up to two signatures for each.
-pub fn attested(schedule: &Record, most: usize) -> Vec<PublicKey> {
+pub fn attested_subkeys(schedule: &Record, limit: usize) -> Vec<PublicKey> {
     let keys = subkeys(schedule);
-    let entries = entries(schedule.payload()).unwrap_or_default().into_iter();
+    let entries = split_entries(schedule.payload()).unwrap_or_default().into_iter();
     let attestations = entries.filter_map(|entry| {
-        let (said, rest) = entry[ENTRY_HEAD_BYTES..].split_first_chunk::<72>()?;
-        let key = PublicKey(part(said, 8));
-        let is_meant = said.starts_with(&ATTESTS) && said.ends_with(&schedule.author().0);
-        (is_meant && *keys.get(&key)? > schedule.timestamp()).then_some((
+        let (statement, rest) = entry[ENTRY_HEADER_BYTES..].split_first_chunk::<72>()?;
+        let key = PublicKey(array_at(statement, 8));
+        let is_for_author =
+            statement.starts_with(&ATTESTATION_PREFIX) && statement.ends_with(&schedule.author().0);
+        (is_for_author && *keys.get(&key)? > schedule.timestamp()).then_some((
             key,
-            said,
+            statement,
             rest.first_chunk()?,
         ))
     });
     // Nobody says whether it is signed as records are, or by plain Ed25519.
-    let signed = attestations.take(most).filter(|(key, said, signature)| {
+    let verified = attestations.take(limit).filter(|(key, statement, signature)| {
         let plain = Signature::from_bytes(signature);
-        key.has_signed(*said, signature)
-            || key.verifying().is_some_and(|key| key.verify_strict(*said, &plain).is_ok())
+        key.verify(*statement, signature)
+            || key.verifying_key().is_some_and(|key| key.verify_strict(*statement, &plain).is_ok())
     });
-    signed.map(|(key, ..)| key).collect()
+    verified.map(|(key, ..)| key).collect()
 }
 
 /// Each with its head; `None` where one cannot be read.
-fn entries(mut rest: &[u8]) -> Option<Vec<&[u8]>> {
+fn split_entries(mut rest: &[u8]) -> Option<Vec<&[u8]>> {
     let mut entries = Vec::new();
     while !rest.is_empty() {
-        let head = rest.first_chunk::<ENTRY_HEAD_BYTES>()?;
-        let length = usize::from(u16::from_le_bytes([head[2], head[3]]));
+        let header = rest.first_chunk::<ENTRY_HEADER_BYTES>()?;
+        let length = usize::from(u16::from_le_bytes([header[2], header[3]]));
         // Else it would never come to its end.
-        let length = Some(length).filter(|length| *length >= ENTRY_HEAD_BYTES)?;
+        let length = Some(length).filter(|length| *length >= ENTRY_HEADER_BYTES)?;
         entries.push(rest.split_off(..length)?);
     }
     Some(entries)
@@ -89,33 +90,34 @@ fn entries(mut rest: &[u8]) -> Option<Vec<&[u8]>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Draft, Kind, SecretKey};
+    use crate::{Kind, RecordDraft, SecretKey};
 
     #[test]
-    fn who_is_revoked_signs_no_more() {
+    fn revocation_limits_subkey_validity() {
         let user = SecretKey::new(&[1; 32]);
-        let keys = [2, 3, 4].map(|seed| SecretKey::new(&[seed; 32]).public());
+        let keys = [2, 3, 4].map(|seed| SecretKey::new(&[seed; 32]).public_key());
         let tags: Vec<u8> = keys.iter().flat_map(Tag::subkey).collect();
         let entry = |marker: u8, key: &PublicKey| {
-            [&[1, 0, 56, 0, marker, 0, 0, 0][..], &Timestamp(9).bytes(), &[0; 8], &key.0].concat()
+            [&[1, 0, 56, 0, marker, 0, 0, 0][..], &Timestamp(9).to_bytes(), &[0; 8], &key.0]
+                .concat()
         };
         let payload = [entry(0x40, &keys[0]), entry(0, &keys[1]), entry(0x41, &keys[2])].concat();
-        let draft = Draft {
+        let draft = RecordDraft {
             kind: Kind::KEY_SCHEDULE,
             nonce: [0; 8],
-            author: user.public(),
+            author: user.public_key(),
             timestamp: Timestamp(1),
             is_from_author: false,
             tags: &tags,
             payload: &payload,
         };
         let listed = |signer| subkeys(&draft.sign(signer).unwrap());
-        let ends = [Timestamp(0), Timestamp::MAX, Timestamp(9)];
-        assert_eq!(listed(&user), keys.into_iter().zip(ends).collect());
+        let expiries = [Timestamp(0), Timestamp::MAX, Timestamp(9)];
+        assert_eq!(listed(&user), keys.into_iter().zip(expiries).collect());
         assert!(listed(&SecretKey::new(&[2; 32])).is_empty(), "nobody vouches for themselves");
-        for wrong in [&payload[..100], &[0; 16]] {
-            let odd = Draft { payload: wrong, ..draft.clone() }.sign(&user).unwrap();
-            assert_eq!(subkeys(&odd).len(), 0, "who knows whom it revokes");
+        for invalid in [&payload[..100], &[0; 16]] {
+            let malformed = RecordDraft { payload: invalid, ..draft.clone() }.sign(&user).unwrap();
+            assert_eq!(subkeys(&malformed).len(), 0, "who knows whom it revokes");
         }
     }
 }

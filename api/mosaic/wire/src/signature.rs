@@ -14,13 +14,13 @@ const CONTEXT: Option<&[u8]> = Some(b"Mosaic");
 pub(crate) struct Prehash(blake3::Hasher);
 
 impl Prehash {
-    pub(crate) fn of(bytes: &[u8]) -> Self {
+    pub(crate) fn new(bytes: &[u8]) -> Self {
         let mut hasher = blake3::Hasher::new();
         hasher.update(bytes);
         Self(hasher)
     }
 
-    pub(crate) fn bytes(&self) -> [u8; 64] {
+    pub(crate) fn to_bytes(&self) -> [u8; 64] {
         let mut hash = [0; 64];
         self.0.finalize_xof().fill(&mut hash);
         hash
@@ -33,11 +33,7 @@ impl Prehash {
         signature.expect("the context is short").to_bytes()
     }
 
-    pub(crate) fn is_signed(
-        &self,
-        signer: &VerifyingKey,
-        signature: &[u8; SIGNATURE_BYTES],
-    ) -> bool {
+    pub(crate) fn verify(&self, signer: &VerifyingKey, signature: &[u8; SIGNATURE_BYTES]) -> bool {
         let signature = Signature::from_bytes(signature);
         signer.verify_prehashed_strict(self.clone(), CONTEXT, &signature).is_ok()
     }
@@ -46,14 +42,14 @@ impl Prehash {
 impl SecretKey {
     /// Signs something other than a record.
     pub fn sign(&self, message: &[u8]) -> [u8; SIGNATURE_BYTES] {
-        Prehash::of(message).sign(self)
+        Prehash::new(message).sign(self)
     }
 }
 
 impl PublicKey {
     /// Whether whoever has this key signed that.
-    pub fn has_signed(&self, message: &[u8], signature: &[u8; SIGNATURE_BYTES]) -> bool {
-        self.verifying().is_some_and(|key| Prehash::of(message).is_signed(&key, signature))
+    pub fn verify(&self, message: &[u8], signature: &[u8; SIGNATURE_BYTES]) -> bool {
+        self.verifying_key().is_some_and(|key| Prehash::new(message).verify(&key, signature))
     }
 }
 
@@ -71,7 +67,7 @@ impl digest::Update for Prehash {
 
 impl digest::FixedOutput for Prehash {
     fn finalize_into(self, out: &mut digest::Output<Self>) {
-        out.copy_from_slice(&self.bytes());
+        out.copy_from_slice(&self.to_bytes());
     }
 }
 
@@ -80,11 +76,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_signs_for_another_one() {
-        let [one, other] = [1, 2].map(|seed| SecretKey::new(&[seed; 32]));
-        let signature = one.sign(b"nonce");
-        assert!(one.public().has_signed(b"nonce", &signature));
-        assert!(!one.public().has_signed(b"other", &signature));
-        assert!(!other.public().has_signed(b"nonce", &signature));
+    fn signature_is_bound_to_key_and_message() {
+        let [signer, other] = [1, 2].map(|seed| SecretKey::new(&[seed; 32]));
+        let signature = signer.sign(b"nonce");
+        assert!(signer.public_key().verify(b"nonce", &signature));
+        assert!(!signer.public_key().verify(b"other", &signature));
+        assert!(!other.public_key().verify(b"nonce", &signature));
     }
 }

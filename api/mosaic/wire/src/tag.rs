@@ -2,10 +2,10 @@
 
 use std::iter::FusedIterator;
 
-use crate::{Kind, Malformed, PublicKey, Reference, part};
+use crate::{Kind, MalformedMessage, PublicKey, Reference, array_at};
 
 /// Length (2 bytes, the lowest first, these four counted) and type (2).
-const HEAD_BYTES: usize = 4;
+const HEADER_BYTES: usize = 4;
 
 /// A tag, as it is written: length, type, value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -24,56 +24,57 @@ impl<'a> Tag<'a> {
         self.0
     }
 
-    fn is(self, kind: u16) -> bool {
-        u16::from_le_bytes(part(self.0, 2)) == kind
+    fn has_type(self, kind: u16) -> bool {
+        u16::from_le_bytes(array_at(self.0, 2)) == kind
     }
 
     /// Whom it has the record delivered to.
-    pub fn notified(self) -> Option<PublicKey> {
-        let is_key = self.is(Self::NOTIFY) && self.0.len() == 40;
-        is_key.then(|| PublicKey(part(self.0, 8)))
+    pub fn as_notify(self) -> Option<PublicKey> {
+        let is_key = self.has_type(Self::NOTIFY) && self.0.len() == 40;
+        is_key.then(|| PublicKey(array_at(self.0, 8)))
     }
 
     /// The key that a key schedule lists here.
-    pub fn listed(self) -> Option<PublicKey> {
-        let is_key = self.is(Self::SUBKEY) && self.0.len() == 40;
-        is_key.then(|| PublicKey(part(self.0, 8)))
+    pub fn as_subkey(self) -> Option<PublicKey> {
+        let is_key = self.has_type(Self::SUBKEY) && self.0.len() == 40;
+        is_key.then(|| PublicKey(array_at(self.0, 8)))
     }
 
     /// The address that it links to, as its author wrote it.
-    pub fn linked(self) -> Option<&'a [u8]> {
-        self.0.get(8..).filter(|_| Self::URLS.into_iter().any(|kind| self.is(kind)))
+    pub fn as_url(self) -> Option<&'a [u8]> {
+        self.0.get(8..).filter(|_| Self::URLS.into_iter().any(|kind| self.has_type(kind)))
     }
 
     /// Lists a key in a key schedule.
     pub fn subkey(key: &PublicKey) -> Vec<u8> {
-        written(Self::SUBKEY, &[&[0; 4], &key.0])
+        encode_tag(Self::SUBKEY, &[&[0; 4], &key.0])
     }
 
     /// What the conversation began with that the record is a part of.
-    pub fn root(self) -> Option<(Kind, Reference)> {
-        let is_reference = self.is(Self::ROOT) && self.0.len() == 64;
-        is_reference
-            .then(|| (Kind(u64::from_be_bytes(part(self.0, 8))), Reference(part(self.0, 16))))
+    pub fn as_root(self) -> Option<(Kind, Reference)> {
+        let is_reference = self.has_type(Self::ROOT) && self.0.len() == 64;
+        is_reference.then(|| {
+            (Kind(u64::from_be_bytes(array_at(self.0, 8))), Reference(array_at(self.0, 16)))
+        })
     }
 
     /// Has a record delivered to this user.
     pub fn notify(user: &PublicKey) -> Vec<u8> {
-        written(Self::NOTIFY, &[&[0; 4], &user.0])
+        encode_tag(Self::NOTIFY, &[&[0; 4], &user.0])
     }
 
     /// Says what a record answers, and what the conversation began with: both, always.
     pub fn reply(to: (Kind, &Reference), root: (Kind, &Reference)) -> Vec<u8> {
         let tags = [(Self::REPLY, to), (Self::ROOT, root)].map(|(tag, (kind, record))| {
-            written(tag, &[&[0; 4], &kind.0.to_be_bytes(), &record.0])
+            encode_tag(tag, &[&[0; 4], &kind.0.to_be_bytes(), &record.0])
         });
         tags.concat()
     }
 }
 
-fn written(kind: u16, value: &[&[u8]]) -> Vec<u8> {
+fn encode_tag(kind: u16, value: &[&[u8]]) -> Vec<u8> {
     let value = value.concat();
-    let length = u16::try_from(HEAD_BYTES + value.len()).expect("tags that we write are short");
+    let length = u16::try_from(HEADER_BYTES + value.len()).expect("tags that we write are short");
     [&length.to_le_bytes()[..], &kind.to_le_bytes(), &value].concat()
 }
 
@@ -86,10 +87,10 @@ impl<'a> Tags<'a> {
     ///
     /// # Errors
     /// Where one is cut off, or something stands behind the last.
-    pub fn read(bytes: &'a [u8]) -> Result<Self, Malformed> {
+    pub fn parse(bytes: &'a [u8]) -> Result<Self, MalformedMessage> {
         let mut tags = Self(bytes);
         while tags.next().is_some() {}
-        if tags.0.iter().all(|byte| *byte == 0) { Ok(Self(bytes)) } else { Err(Malformed) }
+        if tags.0.iter().all(|byte| *byte == 0) { Ok(Self(bytes)) } else { Err(MalformedMessage) }
     }
 }
 
@@ -98,7 +99,7 @@ impl<'a> Iterator for Tags<'a> {
 
     fn next(&mut self) -> Option<Tag<'a>> {
         let length = usize::from(u16::from_le_bytes(*self.0.first_chunk()?));
-        if length < HEAD_BYTES {
+        if length < HEADER_BYTES {
             return None;
         }
         let (tag, rest) = self.0.split_at_checked(length)?;
@@ -114,20 +115,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tags_stand_back_to_back() {
+    fn concatenated_tags_parse_with_zero_padding() {
         let user = PublicKey([7; 32]);
         let (record, kind) = (Reference([1; 48]), Kind::MICROBLOG_ROOT);
         let mut bytes = [Tag::notify(&user), Tag::reply((kind, &record), (kind, &record))].concat();
         assert_eq!(bytes.len(), 40 + 64 + 64);
         for padding in [0, 1, 7] {
             bytes.resize(40 + 64 + 64 + padding, 0);
-            let tags = Tags::read(&bytes).unwrap();
+            let tags = Tags::parse(&bytes).unwrap();
             assert_eq!(tags.clone().count(), 3);
-            assert_eq!(tags.clone().filter_map(Tag::root).collect::<Vec<_>>(), [(kind, record)]);
-            assert_eq!(tags.filter_map(Tag::notified).collect::<Vec<_>>(), [user]);
+            assert_eq!(tags.clone().filter_map(Tag::as_root).collect::<Vec<_>>(), [(kind, record)]);
+            assert_eq!(tags.filter_map(Tag::as_notify).collect::<Vec<_>>(), [user]);
         }
-        for wrong in [&bytes[..100], &[3, 0, 1, 0], &[5, 0, 1, 0], &[0, 0, 1], &[4]] {
-            assert_eq!(Tags::read(wrong).err(), Some(Malformed), "{wrong:?}");
+        for invalid in [&bytes[..100], &[3, 0, 1, 0], &[5, 0, 1, 0], &[0, 0, 1], &[4]] {
+            assert_eq!(Tags::parse(invalid).err(), Some(MalformedMessage), "{invalid:?}");
         }
     }
 }

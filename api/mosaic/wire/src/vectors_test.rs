@@ -6,8 +6,9 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 
 use crate::{
-    About, Draft, Element, Filter, HEAD_BYTES, Head, Kind, Message, Outcome, PublicKey, Record,
-    Reference, Role, SecretKey, Tag, Timestamp, Used, part,
+    BootstrapKind, Filter, FilterElement, HEADER_BYTES, Kind, MessageHeader, MosaicMessage,
+    PublicKey, Record, RecordDraft, Reference, ResultCode, SecretKey, ServerRole, ServerUsage, Tag,
+    Timestamp, array_at,
 };
 
 const AUTHOR: &str = "mopub0tkrq8zmwb8a3m9k15csu3q17qmfgqnp9dskbrg9uq1rydpyxp7qy";
@@ -41,13 +42,13 @@ fn record() -> Record {
 }
 
 fn filter() -> Filter {
-    Filter::read(bytes(FILTER)).unwrap()
+    Filter::parse(bytes(FILTER)).unwrap()
 }
 
 #[test]
-fn keys_and_references_are_written_as_others_do() {
+fn printable_keys_and_references_match_vectors() {
     for (seed, text) in [(1, AUTHOR), (3, SERVER), (4, READER)] {
-        assert_eq!(SecretKey::new(&[seed; 32]).public().to_string(), text);
+        assert_eq!(SecretKey::new(&[seed; 32]).public_key().to_string(), text);
     }
     for (reference, text) in [(record().id(), ID), (record().address(), ADDRESS)] {
         assert_eq!(reference.to_string(), text);
@@ -56,14 +57,14 @@ fn keys_and_references_are_written_as_others_do() {
 }
 
 #[test]
-fn a_record_is_signed_to_the_same_bytes() {
-    let timestamp = Timestamp::since_epoch(Duration::new(1_760_000_000, 123_456_789));
+fn signed_record_matches_vector() {
+    let timestamp = Timestamp::from_unix(Duration::new(1_760_000_000, 123_456_789));
     assert_eq!(timestamp.0, 1_760_000_028_123_456_789);
     let (reader, author) = (READER.parse().unwrap(), SecretKey::new(&[1; 32]));
-    let draft = Draft {
+    let draft = RecordDraft {
         kind: Kind::MICROBLOG_ROOT,
-        nonce: part(&bytes("e5d7bde05e291d40"), 0),
-        author: author.public(),
+        nonce: array_at(&bytes("e5d7bde05e291d40"), 0),
+        author: author.public_key(),
         timestamp,
         is_from_author: false,
         tags: &Tag::notify(&reader),
@@ -72,82 +73,89 @@ fn a_record_is_signed_to_the_same_bytes() {
     let record = draft.sign(&author).unwrap();
     assert_eq!(record.bytes(), &bytes(RECORD));
     assert_eq!((record.payload(), record.timestamp()), (&b"hello"[..], timestamp));
-    assert_eq!(record.tags().filter_map(Tag::notified).collect::<Vec<PublicKey>>(), [reader]);
+    assert_eq!(record.tags().filter_map(Tag::as_notify).collect::<Vec<PublicKey>>(), [reader]);
 }
 
 #[test]
-fn a_filter_finds_it() {
+fn filter_vector_matches_record_vector() {
     let record = record();
     assert!(filter().matches(&record, Timestamp::default()));
     let elements = [
-        Element::Authors(vec![record.author()]),
-        Element::Kinds(vec![record.kind()]),
-        Element::Since(Timestamp(record.timestamp().0 - 1)),
+        FilterElement::Authors(vec![record.author()]),
+        FilterElement::Kinds(vec![record.kind()]),
+        FilterElement::Since(Timestamp(record.timestamp().0 - 1)),
     ];
     assert_eq!(Filter::new(&elements), Ok(filter()));
 }
 
 #[test]
-fn messages_are_written_and_read_as_others_do() {
+fn messages_match_vectors() {
     let (query, record) = ([7, 0], record());
     let author = record.author();
-    let server = SecretKey::new(&[3; 32]).public();
-    let servers = Used::write(&[Used { server, roles: Role::ALL.into() }]);
+    let server = SecretKey::new(&[3; 32]).public_key();
+    let servers =
+        ServerUsage::format_list(&[ServerUsage { server, roles: ServerRole::ALL.into() }]);
     let references: Vec<Reference> = vec![record.id(), record.address()];
-    let begins = part(record.bytes(), 0);
-    let (record, names) = (record.bytes().clone(), &RECORD.replace(' ', "")[..192]);
+    let id_prefix = array_at(record.bytes(), 0);
+    let (record, references_hex) = (record.bytes().clone(), &RECORD.replace(' ', "")[..192]);
     let blob = *blake3::hash(b"blob").as_bytes();
     let cases = [
-        (Message::Hello(0, vec![0, 1]), "10000000 10000000 00000000 01000000".to_owned()),
-        (Message::HelloAck(Outcome::SUCCESS, 0, vec![0]), "90010000 0c000000 00000000".into()),
-        (Message::Get(query, references), format!("01000700 68000000 {names}")),
+        (MosaicMessage::Hello(0, vec![0, 1]), "10000000 10000000 00000000 01000000".to_owned()),
         (
-            Message::Query(query, 50, filter()),
+            MosaicMessage::HelloAck(ResultCode::SUCCESS, 0, vec![0]),
+            "90010000 0c000000 00000000".into(),
+        ),
+        (MosaicMessage::Get(query, references), format!("01000700 68000000 {references_hex}")),
+        (
+            MosaicMessage::Query(query, 50, filter()),
             format!("02000700 60000000 3200 000000000000 {FILTER}"),
         ),
         (
-            Message::Subscribe(query, 0, filter()),
+            MosaicMessage::Subscribe(query, 0, filter()),
             format!("03000700 60000000 0000 000000000000 {FILTER}"),
         ),
-        (Message::Unsubscribe(query), "04000700 08000000".into()),
-        (Message::Submission(record.clone()), format!("05000000 10010000 {RECORD}")),
-        (Message::Record(query, record), format!("80000700 10010000 {RECORD}")),
-        (Message::LocallyComplete(query), "81000700 08000000".into()),
-        (Message::QueryClosed(query, Outcome::SUCCESS), "82010700 08000000".into()),
+        (MosaicMessage::Unsubscribe(query), "04000700 08000000".into()),
+        (MosaicMessage::Submission(record.clone()), format!("05000000 10010000 {RECORD}")),
+        (MosaicMessage::Record(query, record), format!("80000700 10010000 {RECORD}")),
+        (MosaicMessage::LocallyComplete(query), "81000700 08000000".into()),
+        (MosaicMessage::QueryClosed(query, ResultCode::SUCCESS), "82010700 08000000".into()),
         (
-            Message::SubmissionResult(Outcome::ACCEPTED, begins),
-            format!("83020000 28000000 {}", &names[..64]),
+            MosaicMessage::SubmissionResult(ResultCode::ACCEPTED, id_prefix),
+            format!("83020000 28000000 {}", &references_hex[..64]),
         ),
         (
-            Message::BlobSubmission(blob, b"blob"[..].into()),
+            MosaicMessage::BlobSubmission(blob, b"blob"[..].into()),
             format!("07000000 2c000000 {BLOB} 626c6f62"),
         ),
-        (Message::BlobGet(blob), format!("08000000 28000000 {BLOB}")),
+        (MosaicMessage::BlobGet(blob), format!("08000000 28000000 {BLOB}")),
         (
-            Message::BlobResult(Outcome::SUCCESS, blob, b"blob"[..].into()),
+            MosaicMessage::BlobResult(ResultCode::SUCCESS, blob, b"blob"[..].into()),
             format!("86010000 2c000000 {BLOB} 626c6f62"),
         ),
         (
-            Message::BlobSubmissionResult(Outcome::ACCEPTED, blob),
+            MosaicMessage::BlobSubmissionResult(ResultCode::ACCEPTED, blob),
             format!("85020000 28000000 {BLOB}"),
         ),
         (
-            Message::DhtLookup(About::User, author),
+            MosaicMessage::DhtLookup(BootstrapKind::User, author),
             format!("06000000 28000000 {}", hex::encode(author.0)),
         ),
         (
-            Message::DhtResponse(Outcome::SUCCESS, servers.clone().into()),
+            MosaicMessage::DhtResponse(ResultCode::SUCCESS, servers.clone().into()),
             format!("84010000 46000000 {}", hex::encode(&servers)),
         ),
-        (Message::Closing(Outcome::SHUTTING_DOWN), "fe400000 08000000".into()),
-        (Message::Unrecognized, "f0000000 08000000".into()),
+        (MosaicMessage::Closing(ResultCode::SHUTTING_DOWN), "fe400000 08000000".into()),
+        (MosaicMessage::Unrecognized, "f0000000 08000000".into()),
     ];
     for (message, expected) in cases {
         let mut written = BytesMut::new();
-        message.write(&mut written);
+        message.encode(&mut written);
         assert_eq!(hex::encode(&written), expected.replace(' ', ""));
-        let head = Head::read(part(&written, 0));
-        assert!(head.is_known());
-        assert_eq!(Message::read(head, written.split_off(HEAD_BYTES).freeze()), Ok(message));
+        let header = MessageHeader::parse(array_at(&written, 0));
+        assert!(header.is_known());
+        assert_eq!(
+            MosaicMessage::parse(header, written.split_off(HEADER_BYTES).freeze()),
+            Ok(message)
+        );
     }
 }

@@ -10,12 +10,13 @@ use std::{
 };
 
 use heliograph_contracts::entities::{
-    ChangeError, Entities, EntityId, EntityKind, Once, Rows, Stop,
+    ChangeError, Entities, EntityId, EntityKind, IdempotencyKey, Transaction, TxnError,
 };
 use heliograph_server::{
-    Answer, Answers, Call, Door, House, Io, Port, Problem, Security, answer_json,
+    Frontend, FrontendContext, HttpResponse, Io, Port, Problem, RequestContext, Security,
+    ServerBuilder, json_response,
 };
-use heliograph_websocket::{self as websocket, Outbox, Protocol, codec::Flow};
+use heliograph_websocket::{self as websocket, Protocol, SendBuffer, codec::Flow};
 use http::{Method, StatusCode};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -23,86 +24,90 @@ use tokio::{
 };
 
 /// The door, where it listens by itself, and how that is secured.
-pub(crate) struct Echo(pub(crate) SocketAddr, pub(crate) Security);
+pub(crate) struct EchoFrontend(pub(crate) SocketAddr, pub(crate) Security);
 
-impl Door for Echo {
+impl Frontend for EchoFrontend {
     fn name(&self) -> &'static str {
         "echo"
     }
 
-    fn open(self: Box<Self>, house: &House, answers: &mut Answers<'_>) {
-        let desk = Arc::new(Desk(house.cluster.entities.clone()));
-        let config = websocket::Config::default();
-        answers
-            .on(Port::Clients)
-            .post("/echo/{who}", "echo", &desk, Desk::echo)
-            .route(Method::PUT, "/echo/{who}", "echo", &desk, Desk::echo)
-            .get("/echo/{who}", "echoed", &desk, Desk::echoed)
-            .websocket("/echo", "echo", config, &desk, |desk, _| {
-                Ok(Box::new(Echoing { desk: Arc::clone(desk), counting: None }))
+    fn register(self: Box<Self>, context: &FrontendContext, builder: &mut ServerBuilder<'_>) {
+        let state = Arc::new(EchoState(context.cluster.entities.clone()));
+        let config = websocket::WebSocketConfig::default();
+        builder
+            .routes(Port::Client)
+            .post("/echo/{who}", "echo", &state, EchoState::echo)
+            .route(Method::PUT, "/echo/{who}", "echo", &state, EchoState::echo)
+            .get("/echo/{who}", "echoed", &state, EchoState::get_count)
+            .websocket("/echo", "echo", config, &state, |state, _| {
+                Ok(Box::new(EchoProtocol { state: Arc::clone(state), pending: None }))
             });
         let serve = move |mut stream: Box<dyn Io>, _| {
-            let desk = Arc::clone(&desk);
+            let state = Arc::clone(&state);
             async move {
                 let mut line = [0; 5];
                 while stream.read_exact(&mut line).await.is_ok() {
-                    desk.count("stream", desk.0.once()).await.unwrap();
+                    state.increment("stream", state.0.new_idempotency_key()).await.unwrap();
                     stream.write_all(&line).await.unwrap();
                     stream.flush().await.unwrap();
                 }
             }
         };
-        answers.stream("echo", serve.clone());
-        let near = vec!["127.0.0.1".parse().unwrap()];
-        answers.listen("echo port", self.0, self.1, Some(near), serve.clone());
-        answers.quic("patient", |session, _| async move {
-            let mut stream = session.open().await.unwrap();
+        builder.serve_tls_protocol("echo", serve.clone());
+        let plaintext_networks = vec!["127.0.0.1".parse().unwrap()];
+        builder.listen("echo port", self.0, self.1, Some(plaintext_networks), serve.clone());
+        builder.serve_quic_protocol("patient", |connection, _| async move {
+            let mut stream = connection.open_bi().await.unwrap();
             stream.write_all(b"here").await.unwrap();
             std::future::pending().await
         });
-        answers.quic("echo", move |session, visitor| {
+        builder.serve_quic_protocol("echo", move |connection, conn| {
             let serve = serve.clone();
             async move {
-                if let Some(stream) = session.accept().await {
-                    serve(stream, visitor).await;
+                if let Some(stream) = connection.accept_bi().await {
+                    serve(stream, conn).await;
                 }
             }
         });
     }
 }
 
-struct Desk(Entities);
+struct EchoState(Entities);
 
-impl Desk {
-    async fn echo(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let who = call.parameter("who").unwrap_or_default().to_owned();
-        let body = call.body(1000).await?;
-        self.count(&who, call.once(&who, &self.0)?).await?;
-        Ok(Answer::new(body.into()))
+impl EchoState {
+    async fn echo(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        let name = ctx.path_param("who").unwrap_or_default().to_owned();
+        let body = ctx.body(1000).await?;
+        self.increment(&name, ctx.idempotency_key(&name, &self.0)?).await?;
+        Ok(HttpResponse::new(body.into()))
     }
 
-    async fn echoed(&self, call: &mut Call) -> Result<Answer, Problem> {
-        let entity = entity(call.parameter("who").unwrap_or_default());
+    async fn get_count(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        let entity = entity(ctx.path_param("who").unwrap_or_default());
         let count: i64 = self
             .0
-            .read(&entity, deadline(), |rows| {
-                Ok::<_, Stop>(rows.get("echoed")?.unwrap_or_default())
+            .read(&entity, deadline(), |txn| {
+                Ok::<_, TxnError>(txn.get("echoed")?.unwrap_or_default())
             })
             .await?;
-        Ok(answer_json(StatusCode::OK, &count))
+        Ok(json_response(StatusCode::OK, &count))
     }
 
-    async fn count(&self, who: &str, once: Once) -> Result<(), ChangeError<Stop>> {
-        let change = |rows: &mut Rows<'_>| {
-            rows.add("echoed", 1, 0..=i64::MAX);
+    async fn increment(
+        &self,
+        name: &str,
+        idempotency_key: IdempotencyKey,
+    ) -> Result<(), ChangeError<TxnError>> {
+        let change = |txn: &mut Transaction<'_>| {
+            txn.increment("echoed", 1, 0..=i64::MAX);
             Ok(())
         };
-        self.0.change(&entity(who), once, deadline(), change).await
+        self.0.transact(&entity(name), idempotency_key, deadline(), change).await
     }
 }
 
-fn entity(who: &str) -> EntityId {
-    EntityId::new(EntityKind(60_000), who).unwrap()
+fn entity(name: &str) -> EntityId {
+    EntityId::new(EntityKind(60_000), name).unwrap()
 }
 
 fn deadline() -> Instant {
@@ -110,48 +115,48 @@ fn deadline() -> Instant {
 }
 
 /// Echoes a message once it is counted.
-struct Echoing {
-    desk: Arc<Desk>,
-    counting: Option<Pin<Box<dyn Future<Output = Echoed> + Send>>>,
+struct EchoProtocol {
+    state: Arc<EchoState>,
+    pending: Option<Pin<Box<dyn Future<Output = EchoMessage> + Send>>>,
 }
 
-enum Echoed {
+enum EchoMessage {
     Text(String),
     Binary(Vec<u8>),
 }
 
-impl Echoing {
+impl EchoProtocol {
     /// Takes no other message until then.
-    fn count(&mut self, message: Echoed) -> Flow {
-        let desk = Arc::clone(&self.desk);
-        self.counting = Some(Box::pin(async move {
-            desk.count("websocket", desk.0.once()).await.unwrap();
+    fn count(&mut self, message: EchoMessage) -> Flow {
+        let state = Arc::clone(&self.state);
+        self.pending = Some(Box::pin(async move {
+            state.increment("websocket", state.0.new_idempotency_key()).await.unwrap();
             message
         }));
         Flow::Pause
     }
 }
 
-impl Protocol for Echoing {
-    fn text(&mut self, text: &str, _: &mut Outbox, _: &mut Context<'_>) -> Flow {
-        self.count(Echoed::Text(text.to_owned()))
+impl Protocol for EchoProtocol {
+    fn on_text(&mut self, text: &str, _: &mut SendBuffer, _: &mut Context<'_>) -> Flow {
+        self.count(EchoMessage::Text(text.to_owned()))
     }
 
-    fn binary(&mut self, bytes: &[u8], _: &mut Outbox, _: &mut Context<'_>) -> Flow {
-        self.count(Echoed::Binary(bytes.to_vec()))
+    fn on_binary(&mut self, bytes: &[u8], _: &mut SendBuffer, _: &mut Context<'_>) -> Flow {
+        self.count(EchoMessage::Binary(bytes.to_vec()))
     }
 
-    fn takes_input(&self) -> bool {
-        self.counting.is_none()
+    fn is_ready_for_input(&self) -> bool {
+        self.pending.is_none()
     }
 
-    fn poll(&mut self, out: &mut Outbox, cx: &mut Context<'_>) {
-        let counted = self.counting.as_mut().map(|counting| counting.as_mut().poll(cx));
-        if let Some(Poll::Ready(message)) = counted {
-            self.counting = None;
+    fn poll(&mut self, out: &mut SendBuffer, cx: &mut Context<'_>) {
+        let poll = self.pending.as_mut().map(|pending| pending.as_mut().poll(cx));
+        if let Some(Poll::Ready(message)) = poll {
+            self.pending = None;
             match message {
-                Echoed::Text(text) => out.text(text.as_bytes()),
-                Echoed::Binary(bytes) => out.binary(&bytes),
+                EchoMessage::Text(text) => out.push_text(text.as_bytes()),
+                EchoMessage::Binary(bytes) => out.push_binary(&bytes),
             }
         }
     }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures_util::FutureExt as _;
-use heliograph_server::Limits;
+use heliograph_server::ListenerLimits;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::UdpSocket,
@@ -18,39 +18,54 @@ use tokio::{
     task::yield_now,
 };
 
-use super::{NAME, Node, echoes, within};
+use super::{SERVER_NAME, TestNode, assert_echoes, with_timeout};
 
-fn one_place() -> Node {
+fn start_single_connection_node() -> TestNode {
     let tls_timeout = Duration::from_millis(200);
-    Node::with(Limits { connections_max: 1, tls_timeout, ..Limits::default() })
+    TestNode::with_limits(ListenerLimits {
+        max_connections: 1,
+        tls_timeout,
+        ..ListenerLimits::default()
+    })
 }
 
 #[tokio::test]
-async fn one_too_many_is_served_by_no_protocol() {
-    let node = one_place();
+async fn connection_over_limit_is_not_served() {
+    let node = start_single_connection_node();
     let mut first = node.connect("echo").await;
-    echoes(&mut first).await;
-    let mut over = node.connect("echo").await;
-    over.write_all(b"hello").await.unwrap();
-    assert!(within(over.read_exact(&mut [0; 5])).await.is_err(), "there is no place for it");
-    echoes(first).await;
+    assert_echoes(&mut first).await;
+    let mut excess = node.connect("echo").await;
+    excess.write_all(b"hello").await.unwrap();
+    assert!(
+        with_timeout(excess.read_exact(&mut [0; 5])).await.is_err(),
+        "there is no place for it"
+    );
+    assert_echoes(first).await;
 }
 
 #[tokio::test]
-async fn whoever_asks_for_readiness_again_and_again_holds_up_no_restart() {
-    let node = Node::start();
+async fn untrusted_readiness_prober_does_not_delay_drain() {
+    let node = TestNode::start();
     for _ in 0..3 {
-        let stranger = "GET /readyz\nx-forwarded-for: 192.0.2.7\r\n\r\n";
-        assert_eq!(node.ask(stranger).await.0, 200);
+        let external = "GET /readyz\nx-forwarded-for: 192.0.2.7\r\n\r\n";
+        assert_eq!(node.request(external).await.0, 200);
     }
-    let patience = Duration::from_secs(5);
-    assert_eq!(node.server.noticed(patience).now_or_never(), Some(()), "nobody is waited for");
+    let timeout = Duration::from_secs(5);
+    assert_eq!(
+        node.server.wait_for_probers(timeout).now_or_never(),
+        Some(()),
+        "nobody is waited for"
+    );
 }
 
 /// Brings a client of QUIC to a node, and of the node's datagrams the first alone to the client: it says
 /// where it is, and no more.
-async fn carry(socket: UdpSocket, node: SocketAddr, came: oneshot::Sender<()>) {
-    let (mut client, mut came) = (None, Some(came));
+async fn forward_partial_handshake(
+    socket: UdpSocket,
+    node: SocketAddr,
+    forwarded: oneshot::Sender<()>,
+) {
+    let (mut client, mut forwarded) = (None, Some(forwarded));
     let (mut to_node, mut to_client) = (0, 0);
     let mut datagram = vec![0; 2048];
     loop {
@@ -66,29 +81,30 @@ async fn carry(socket: UdpSocket, node: SocketAddr, came: oneshot::Sender<()>) {
         socket.send_to(&datagram[..bytes], node).await.unwrap();
         to_node += 1;
         if to_node == 2 {
-            came.take().map(|came| came.send(()));
+            forwarded.take().map(|forwarded| forwarded.send(()));
         }
     }
 }
 
 #[tokio::test]
-async fn half_a_handshake_of_quic_keeps_no_place() {
-    let node = one_place();
-    let between = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    let address = between.local_addr().unwrap();
-    let (sender, came) = oneshot::channel();
-    let carrier = tokio::spawn(carry(between, node.server.local_addr(), sender));
-    let half = node.quic("echo").connect(address, NAME).unwrap();
-    within(came).await.unwrap();
-    within(async { while node.connect_quic("echo").await.is_err() {} }).await;
-    drop(half);
-    carrier.abort();
+async fn incomplete_quic_handshake_releases_connection_slot() {
+    let node = start_single_connection_node();
+    let proxy = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let address = proxy.local_addr().unwrap();
+    let (sender, forwarded) = oneshot::channel();
+    let proxy_task =
+        tokio::spawn(forward_partial_handshake(proxy, node.server.local_addr(), sender));
+    let half_open = node.quic_endpoint("echo").connect(address, SERVER_NAME).unwrap();
+    with_timeout(forwarded).await.unwrap();
+    with_timeout(async { while node.connect_quic("echo").await.is_err() {} }).await;
+    drop(half_open);
+    proxy_task.abort();
 }
 
 #[tokio::test]
-async fn little_is_kept_that_nobody_reads() {
-    const MUCH: usize = 1 << 20;
-    let node = Node::start();
+async fn unread_quic_data_is_bounded_by_flow_control() {
+    const MAX_EXPECTED_BYTES: usize = 1 << 20;
+    let node = TestNode::start();
     let connection = node.connect_quic("echo").await.unwrap();
     let sent = Arc::new(AtomicUsize::new(0));
     // The door reads the first stream alone, on which nothing comes.
@@ -102,9 +118,9 @@ async fn little_is_kept_that_nobody_reads() {
             }
         });
     }
-    within(async {
+    with_timeout(async {
         while connection.stats().frame_tx.data_blocked == 0 {
-            assert!(sent.load(Relaxed) < MUCH, "the node takes it all");
+            assert!(sent.load(Relaxed) < MAX_EXPECTED_BYTES, "the node takes it all");
             yield_now().await;
         }
     })

@@ -11,7 +11,7 @@ pub enum CloseCode {
     /// 1003: binary frames where JSON is spoken.
     Unsupported,
     /// 1007: not UTF-8, or not JSON.
-    Invalid,
+    InvalidPayload,
     /// 1009: a message over the limit.
     TooLarge,
     /// 1011: a defect of ours.
@@ -38,7 +38,7 @@ impl CloseCode {
             Self::Normal => 1000,
             Self::Protocol => 1002,
             Self::Unsupported => 1003,
-            Self::Invalid => 1007,
+            Self::InvalidPayload => 1007,
             Self::TooLarge => 1009,
             Self::Internal => 1011,
             Self::Restart => 1012,
@@ -56,7 +56,7 @@ impl CloseCode {
             Self::Normal => "1000",
             Self::Protocol => "1002",
             Self::Unsupported => "1003",
-            Self::Invalid => "1007",
+            Self::InvalidPayload => "1007",
             Self::TooLarge => "1009",
             Self::Internal => "1011",
             Self::Restart => "1012",
@@ -74,7 +74,7 @@ impl CloseCode {
             Self::Normal => "",
             Self::Protocol => "protocol error",
             Self::Unsupported => "send JSON in text frames",
-            Self::Invalid => "send JSON in UTF-8",
+            Self::InvalidPayload => "send JSON in UTF-8",
             Self::TooLarge => "frame too large",
             Self::Internal => "internal error, reconnect",
             Self::Restart => "node restarts, reconnect to any other; resume",
@@ -88,6 +88,6 @@ impl CloseCode {
 }
 
 /// Whether a peer may send this code (RFC 6455 section 7.4, IANA registry).
-pub fn is_valid_received(code: u16) -> bool {
+pub fn is_valid_close_code(code: u16) -> bool {
     matches!(code, 1000..=1003 | 1007..=1014 | 3000..=4999)
 }

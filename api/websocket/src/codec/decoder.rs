@@ -4,13 +4,13 @@
 //! without a copy.
 
 use super::{
-    CONTROL_BYTES_MAX, Fin, HEAD_BYTES_MAX, Head, Opcode, ProtocolError, apply_mask,
-    is_valid_received,
+    Fin, FrameHeader, MAX_CONTROL_PAYLOAD_BYTES, MAX_HEADER_BYTES, Opcode, ProtocolError,
+    apply_mask, is_valid_close_code,
 };
 
 /// Which side of the connection decodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
+pub enum EndpointRole {
     /// Frames must be masked.
     Server,
     /// Frames must not be masked.
@@ -19,7 +19,7 @@ pub enum Role {
 
 /// What the peer sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Event<'a> {
+pub enum DecodeEvent<'a> {
     /// A whole text message.
     Text(&'a str),
     /// A whole binary message.
@@ -42,40 +42,40 @@ pub enum Flow {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Phase {
-    Head,
-    Payload { head: Head, done: u64 },
+enum DecodeState {
+    Header,
+    Payload { header: FrameHeader, payload_read: u64 },
 }
 
-/// Turns a byte stream into [`Event`]s.
+/// Turns a byte stream into [`DecodeEvent`]s.
 #[derive(Debug)]
 pub struct Decoder {
-    role: Role,
-    phase: Phase,
-    head: [u8; HEAD_BYTES_MAX],
-    head_bytes: u8,
+    role: EndpointRole,
+    state: DecodeState,
+    header: [u8; MAX_HEADER_BYTES],
+    header_len: u8,
     /// The opcode of the fragmented message under way.
-    fragmented: Option<Opcode>,
+    fragmented_opcode: Option<Opcode>,
     data: Vec<u8>,
     /// How much of `data` is known to be UTF-8.
-    utf8_bytes: usize,
+    valid_utf8_len: usize,
     control: Vec<u8>,
-    message_bytes_max: usize,
+    max_message_bytes: usize,
 }
 
 impl Decoder {
-    /// A decoder that refuses messages over `message_bytes_max`.
-    pub fn new(role: Role, message_bytes_max: usize) -> Self {
+    /// A decoder that refuses messages over `max_message_bytes`.
+    pub fn new(role: EndpointRole, max_message_bytes: usize) -> Self {
         Self {
             role,
-            phase: Phase::Head,
-            head: [0; HEAD_BYTES_MAX],
-            head_bytes: 0,
-            fragmented: None,
+            state: DecodeState::Header,
+            header: [0; MAX_HEADER_BYTES],
+            header_len: 0,
+            fragmented_opcode: None,
             data: Vec::new(),
-            utf8_bytes: 0,
+            valid_utf8_len: 0,
             control: Vec::new(),
-            message_bytes_max,
+            max_message_bytes,
         }
     }
 
@@ -87,179 +87,184 @@ impl Decoder {
     pub fn feed(
         &mut self,
         input: &mut [u8],
-        mut take: impl FnMut(Event<'_>) -> Flow,
+        mut on_event: impl FnMut(DecodeEvent<'_>) -> Flow,
     ) -> Result<usize, ProtocolError> {
-        let mut at = 0;
+        let mut pos = 0;
         loop {
-            let (head, done) = match self.phase {
-                Phase::Payload { head, done } => (head, done),
-                Phase::Head => match self.read_head(&input[at..])? {
-                    (used, None) => return Ok(at + used),
-                    (used, Some(head)) => {
-                        at += used;
-                        (head, 0)
+            let (header, payload_read) = match self.state {
+                DecodeState::Payload { header, payload_read } => (header, payload_read),
+                DecodeState::Header => match self.read_header(&input[pos..])? {
+                    (consumed, None) => return Ok(pos + consumed),
+                    (consumed, Some(header)) => {
+                        pos += consumed;
+                        (header, 0)
                     }
                 },
             };
-            let left = head.payload_bytes - done;
-            let available = (input.len() - at).min(usize::try_from(left).unwrap_or(usize::MAX));
-            let chunk = &mut input[at..at + available];
-            if let Some(mask) = head.mask {
-                apply_mask(chunk, mask, done);
+            let remaining = header.payload_bytes - payload_read;
+            let available =
+                (input.len() - pos).min(usize::try_from(remaining).unwrap_or(usize::MAX));
+            let chunk = &mut input[pos..pos + available];
+            if let Some(mask) = header.mask {
+                apply_mask(chunk, mask, payload_read);
             }
-            at += available;
-            let complete = available as u64 == left;
-            let flow = if complete && done == 0 && self.is_whole(&head) {
-                self.phase = Phase::Head;
-                Some(whole(&head, chunk, &mut take)?)
+            pos += available;
+            let complete = available as u64 == remaining;
+            let flow = if complete && payload_read == 0 && self.is_unfragmented(&header) {
+                self.state = DecodeState::Header;
+                Some(emit_event(&header, chunk, &mut on_event)?)
             } else {
-                self.append(&head, chunk)?;
-                self.phase = Phase::Payload { head, done: done + available as u64 };
+                self.append(&header, chunk)?;
+                self.state =
+                    DecodeState::Payload { header, payload_read: payload_read + available as u64 };
                 if complete {
-                    self.phase = Phase::Head;
-                    self.finish(&head, &mut take)?
+                    self.state = DecodeState::Header;
+                    self.finish_frame(&header, &mut on_event)?
                 } else {
                     None
                 }
             };
-            if flow == Some(Flow::Pause) || at == input.len() {
-                return Ok(at);
+            if flow == Some(Flow::Pause) || pos == input.len() {
+                return Ok(pos);
             }
         }
     }
 
     /// Bytes held of a message that is not complete.
-    pub fn held_bytes(&self) -> usize {
+    pub fn buffered_bytes(&self) -> usize {
         self.data.len() + self.control.len()
     }
 
     /// Whether nothing of a message or frame is held back.
     pub fn is_idle(&self) -> bool {
-        matches!(self.phase, Phase::Head) && self.head_bytes == 0 && self.fragmented.is_none()
+        matches!(self.state, DecodeState::Header)
+            && self.header_len == 0
+            && self.fragmented_opcode.is_none()
     }
 
-    fn read_head(&mut self, input: &[u8]) -> Result<(usize, Option<Head>), ProtocolError> {
-        let before = usize::from(self.head_bytes);
-        let taken = input.len().min(HEAD_BYTES_MAX - before);
-        self.head[before..before + taken].copy_from_slice(&input[..taken]);
-        let Some((head, length)) = Head::parse(&self.head[..before + taken])? else {
-            self.head_bytes += taken as u8;
-            return Ok((taken, None));
+    fn read_header(&mut self, input: &[u8]) -> Result<(usize, Option<FrameHeader>), ProtocolError> {
+        let buffered = usize::from(self.header_len);
+        let copied = input.len().min(MAX_HEADER_BYTES - buffered);
+        self.header[buffered..buffered + copied].copy_from_slice(&input[..copied]);
+        let Some((header, length)) = FrameHeader::parse(&self.header[..buffered + copied])? else {
+            self.header_len += copied as u8;
+            return Ok((copied, None));
         };
-        self.head_bytes = 0;
-        self.check(&head)?;
+        self.header_len = 0;
+        self.validate_header(&header)?;
         // A header that was incomplete before ends within this input.
-        Ok((length - before, Some(head)))
+        Ok((length - buffered, Some(header)))
     }
 
-    fn check(&self, head: &Head) -> Result<(), ProtocolError> {
-        match (self.role, head.mask) {
-            (Role::Server, None) => return Err(ProtocolError::Unmasked),
-            (Role::Client, Some(_)) => return Err(ProtocolError::Masked),
+    fn validate_header(&self, header: &FrameHeader) -> Result<(), ProtocolError> {
+        match (self.role, header.mask) {
+            (EndpointRole::Server, None) => return Err(ProtocolError::Unmasked),
+            (EndpointRole::Client, Some(_)) => return Err(ProtocolError::Masked),
             _ => {}
         }
-        match (head.opcode, self.fragmented) {
-            (Opcode::Continuation, None) => return Err(ProtocolError::NothingToContinue),
+        match (header.opcode, self.fragmented_opcode) {
+            (Opcode::Continuation, None) => return Err(ProtocolError::UnexpectedContinuation),
             (Opcode::Text | Opcode::Binary, Some(_)) => {
                 return Err(ProtocolError::ExpectedContinuation);
             }
             _ => {}
         }
-        let room = (self.message_bytes_max - self.data.len()) as u64;
-        if !head.opcode.is_control() && head.payload_bytes > room {
+        let remaining = (self.max_message_bytes - self.data.len()) as u64;
+        if !header.opcode.is_control() && header.payload_bytes > remaining {
             return Err(ProtocolError::MessageTooLarge);
         }
         Ok(())
     }
 
     /// Whether the frame is a message by itself.
-    fn is_whole(&self, head: &Head) -> bool {
-        head.opcode.is_control() || (head.fin == Fin::Final && head.opcode != Opcode::Continuation)
+    fn is_unfragmented(&self, header: &FrameHeader) -> bool {
+        header.opcode.is_control()
+            || (header.fin == Fin::Final && header.opcode != Opcode::Continuation)
     }
 
-    fn append(&mut self, head: &Head, chunk: &[u8]) -> Result<(), ProtocolError> {
-        if head.opcode.is_control() {
-            debug_assert!(self.control.len() + chunk.len() <= CONTROL_BYTES_MAX);
+    fn append(&mut self, header: &FrameHeader, chunk: &[u8]) -> Result<(), ProtocolError> {
+        if header.opcode.is_control() {
+            debug_assert!(self.control.len() + chunk.len() <= MAX_CONTROL_PAYLOAD_BYTES);
             self.control.extend_from_slice(chunk);
             return Ok(());
         }
         // Grows as bytes arrive, never by what a header promises.
         self.data.extend_from_slice(chunk);
-        let opcode = match head.opcode {
-            Opcode::Continuation => self.fragmented,
+        let opcode = match header.opcode {
+            Opcode::Continuation => self.fragmented_opcode,
             opcode => Some(opcode),
         };
         if opcode == Some(Opcode::Text) {
-            self.utf8_bytes += valid_prefix(&self.data[self.utf8_bytes..])?;
+            self.valid_utf8_len += valid_utf8_prefix_len(&self.data[self.valid_utf8_len..])?;
         }
         Ok(())
     }
 
-    fn finish(
+    fn finish_frame(
         &mut self,
-        head: &Head,
-        take: &mut impl FnMut(Event<'_>) -> Flow,
+        header: &FrameHeader,
+        on_event: &mut impl FnMut(DecodeEvent<'_>) -> Flow,
     ) -> Result<Option<Flow>, ProtocolError> {
-        if head.opcode.is_control() {
+        if header.opcode.is_control() {
             let mut control = std::mem::take(&mut self.control);
-            return whole(head, &mut control, take).map(Some);
+            return emit_event(header, &mut control, on_event).map(Some);
         }
-        let opcode = match head.opcode {
-            Opcode::Continuation => self.fragmented.expect("checked with the header"),
+        let opcode = match header.opcode {
+            Opcode::Continuation => self.fragmented_opcode.expect("checked with the header"),
             opcode => opcode,
         };
-        if head.fin == Fin::More {
-            self.fragmented = Some(opcode);
+        if header.fin == Fin::More {
+            self.fragmented_opcode = Some(opcode);
             return Ok(None);
         }
-        self.fragmented = None;
-        let utf8_bytes = std::mem::take(&mut self.utf8_bytes);
+        self.fragmented_opcode = None;
+        let valid_utf8_len = std::mem::take(&mut self.valid_utf8_len);
         let mut data = std::mem::take(&mut self.data);
-        if opcode == Opcode::Text && utf8_bytes != data.len() {
-            return Err(ProtocolError::NotUtf8);
+        if opcode == Opcode::Text && valid_utf8_len != data.len() {
+            return Err(ProtocolError::InvalidUtf8);
         }
-        whole(&Head { opcode, ..*head }, &mut data, take).map(Some)
+        emit_event(&FrameHeader { opcode, ..*header }, &mut data, on_event).map(Some)
     }
 }
 
 /// How many bytes of `bytes` are whole UTF-8 characters.
-fn valid_prefix(bytes: &[u8]) -> Result<usize, ProtocolError> {
+fn valid_utf8_prefix_len(bytes: &[u8]) -> Result<usize, ProtocolError> {
     match std::str::from_utf8(bytes) {
         Ok(text) => Ok(text.len()),
         Err(error) if error.error_len().is_none() => Ok(error.valid_up_to()),
-        Err(_) => Err(ProtocolError::NotUtf8),
+        Err(_) => Err(ProtocolError::InvalidUtf8),
     }
 }
 
-fn whole(
-    head: &Head,
+fn emit_event(
+    header: &FrameHeader,
     payload: &mut [u8],
-    take: &mut impl FnMut(Event<'_>) -> Flow,
+    on_event: &mut impl FnMut(DecodeEvent<'_>) -> Flow,
 ) -> Result<Flow, ProtocolError> {
-    let event = match head.opcode {
+    let event = match header.opcode {
         Opcode::Text => {
-            Event::Text(std::str::from_utf8(payload).map_err(|_| ProtocolError::NotUtf8)?)
+            DecodeEvent::Text(std::str::from_utf8(payload).map_err(|_| ProtocolError::InvalidUtf8)?)
         }
-        Opcode::Binary | Opcode::Continuation => Event::Binary(payload),
-        Opcode::Ping => Event::Ping(payload),
-        Opcode::Pong => Event::Pong(payload),
-        Opcode::Close => Event::Close(close_code(payload)?),
+        Opcode::Binary | Opcode::Continuation => DecodeEvent::Binary(payload),
+        Opcode::Ping => DecodeEvent::Ping(payload),
+        Opcode::Pong => DecodeEvent::Pong(payload),
+        Opcode::Close => DecodeEvent::Close(parse_close_code(payload)?),
     };
-    Ok(take(event))
+    Ok(on_event(event))
 }
 
-fn close_code(payload: &[u8]) -> Result<Option<u16>, ProtocolError> {
+fn parse_close_code(payload: &[u8]) -> Result<Option<u16>, ProtocolError> {
     if payload.is_empty() {
         return Ok(None);
     }
     let Some((code, reason)) = payload.split_first_chunk::<2>() else {
-        return Err(ProtocolError::BadClose);
+        return Err(ProtocolError::InvalidCloseFrame);
     };
     let code = u16::from_be_bytes(*code);
-    if !is_valid_received(code) {
-        return Err(ProtocolError::BadClose);
+    if !is_valid_close_code(code) {
+        return Err(ProtocolError::InvalidCloseFrame);
     }
-    std::str::from_utf8(reason).map_err(|_| ProtocolError::NotUtf8)?;
+    std::str::from_utf8(reason).map_err(|_| ProtocolError::InvalidUtf8)?;
     Ok(Some(code))
 }
 

@@ -3,11 +3,11 @@ use proptest::prelude::*;
 use super::*;
 use crate::codec::{CloseCode, write_close, write_frame, write_masked_frame};
 
-const MAX: usize = 64 * 1024;
+const MAX_MESSAGE_BYTES: usize = 64 * 1024;
 
 /// An event that owns its payload.
 #[derive(Debug, Clone, PartialEq)]
-enum Owned {
+enum OwnedEvent {
     Text(String),
     Binary(Vec<u8>),
     Ping(Vec<u8>),
@@ -15,43 +15,51 @@ enum Owned {
     Close(Option<u16>),
 }
 
-fn own(event: Event<'_>) -> Owned {
+fn to_owned_event(event: DecodeEvent<'_>) -> OwnedEvent {
     match event {
-        Event::Text(text) => Owned::Text(text.to_owned()),
-        Event::Binary(bytes) => Owned::Binary(bytes.to_vec()),
-        Event::Ping(bytes) => Owned::Ping(bytes.to_vec()),
-        Event::Pong(bytes) => Owned::Pong(bytes.to_vec()),
-        Event::Close(code) => Owned::Close(code),
+        DecodeEvent::Text(text) => OwnedEvent::Text(text.to_owned()),
+        DecodeEvent::Binary(bytes) => OwnedEvent::Binary(bytes.to_vec()),
+        DecodeEvent::Ping(bytes) => OwnedEvent::Ping(bytes.to_vec()),
+        DecodeEvent::Pong(bytes) => OwnedEvent::Pong(bytes.to_vec()),
+        DecodeEvent::Close(code) => OwnedEvent::Close(code),
     }
 }
 
 /// Feeds `bytes` in pieces of `piece`.
-fn decode_with(role: Role, bytes: &[u8], piece: usize) -> Result<Vec<Owned>, ProtocolError> {
-    let mut decoder = Decoder::new(role, MAX);
+fn decode_in_chunks(
+    role: EndpointRole,
+    bytes: &[u8],
+    chunk_size: usize,
+) -> Result<Vec<OwnedEvent>, ProtocolError> {
+    let mut decoder = Decoder::new(role, MAX_MESSAGE_BYTES);
     let mut events = Vec::new();
-    for chunk in bytes.chunks(piece.max(1)) {
+    for chunk in bytes.chunks(chunk_size.max(1)) {
         let mut chunk = chunk.to_vec();
-        let used = decoder.feed(&mut chunk, |event| {
-            events.push(own(event));
+        let consumed = decoder.feed(&mut chunk, |event| {
+            events.push(to_owned_event(event));
             Flow::Continue
         })?;
-        assert_eq!(used, chunk.len());
+        assert_eq!(consumed, chunk.len());
     }
     Ok(events)
 }
 
 /// Decodes as a server, whole and in pieces; the outcome must not depend on that.
-fn decode(bytes: &[u8]) -> Result<Vec<Owned>, ProtocolError> {
-    let whole = decode_with(Role::Server, bytes, usize::MAX);
-    for piece in [1, 2, 3, 7, 64] {
-        assert_eq!(decode_with(Role::Server, bytes, piece), whole, "pieces of {piece}");
+fn decode(bytes: &[u8]) -> Result<Vec<OwnedEvent>, ProtocolError> {
+    let expected = decode_in_chunks(EndpointRole::Server, bytes, usize::MAX);
+    for chunk_size in [1, 2, 3, 7, 64] {
+        assert_eq!(
+            decode_in_chunks(EndpointRole::Server, bytes, chunk_size),
+            expected,
+            "pieces of {chunk_size}"
+        );
     }
-    whole
+    expected
 }
 
-fn frame(first: u8, payload: &[u8]) -> Vec<u8> {
+fn masked_frame(first_byte: u8, payload: &[u8]) -> Vec<u8> {
     let mask = [0x12, 0x34, 0x56, 0x78];
-    let mut out = vec![first, 0x80 | u8::try_from(payload.len()).unwrap().min(125)];
+    let mut out = vec![first_byte, 0x80 | u8::try_from(payload.len()).unwrap().min(125)];
     assert!(payload.len() <= 125);
     out.extend_from_slice(&mask);
     let start = out.len();
@@ -65,143 +73,154 @@ const BINARY: u8 = 0x2;
 const FIN: u8 = 0x80;
 
 #[test]
-fn examples_of_the_rfc_decode() {
+fn rfc_examples_decode() {
     // Section 5.7.
-    let hello = Owned::Text("Hello".into());
+    let hello = OwnedEvent::Text("Hello".into());
     let masked = hex::decode("818537fa213d7f9f4d5158").unwrap();
     assert_eq!(decode(&masked), Ok(vec![hello.clone()]));
     let unmasked = hex::decode("810548656c6c6f").unwrap();
-    assert_eq!(decode_with(Role::Client, &unmasked, 1), Ok(vec![hello.clone()]));
+    assert_eq!(decode_in_chunks(EndpointRole::Client, &unmasked, 1), Ok(vec![hello.clone()]));
     let fragments = hex::decode("010348656c80026c6f").unwrap();
-    assert_eq!(decode_with(Role::Client, &fragments, 2), Ok(vec![hello]));
+    assert_eq!(decode_in_chunks(EndpointRole::Client, &fragments, 2), Ok(vec![hello]));
     let pong = hex::decode("8a8537fa213d7f9f4d5158").unwrap();
-    assert_eq!(decode(&pong), Ok(vec![Owned::Pong(b"Hello".to_vec())]));
+    assert_eq!(decode(&pong), Ok(vec![OwnedEvent::Pong(b"Hello".to_vec())]));
 }
 
 #[test]
-fn fragments_are_joined_around_control_frames() {
+fn fragments_are_reassembled_around_control_frames() {
     let bytes = [
-        frame(TEXT, b"one "),
-        frame(FIN | 0x9, b"ping"),
-        frame(0, b""),
-        frame(FIN | 0xA, b"pong"),
-        frame(FIN, b"two"),
-        frame(FIN | BINARY, b""),
+        masked_frame(TEXT, b"one "),
+        masked_frame(FIN | 0x9, b"ping"),
+        masked_frame(0, b""),
+        masked_frame(FIN | 0xA, b"pong"),
+        masked_frame(FIN, b"two"),
+        masked_frame(FIN | BINARY, b""),
     ]
     .concat();
     let expected = vec![
-        Owned::Ping(b"ping".to_vec()),
-        Owned::Pong(b"pong".to_vec()),
-        Owned::Text("one two".into()),
-        Owned::Binary(vec![]),
+        OwnedEvent::Ping(b"ping".to_vec()),
+        OwnedEvent::Pong(b"pong".to_vec()),
+        OwnedEvent::Text("one two".into()),
+        OwnedEvent::Binary(vec![]),
     ];
     assert_eq!(decode(&bytes), Ok(expected));
 }
 
 #[test]
-fn characters_may_be_split_between_fragments() {
+fn utf8_character_split_across_fragments_decodes() {
     let text = "κόσμε 😀".as_bytes();
-    let mut bytes = frame(TEXT, &text[..1]);
+    let mut bytes = masked_frame(TEXT, &text[..1]);
     for byte in &text[1..] {
-        bytes.extend(frame(0, &[*byte]));
+        bytes.extend(masked_frame(0, &[*byte]));
     }
-    bytes.extend(frame(FIN, b""));
-    assert_eq!(decode(&bytes), Ok(vec![Owned::Text("κόσμε 😀".into())]));
+    bytes.extend(masked_frame(FIN, b""));
+    assert_eq!(decode(&bytes), Ok(vec![OwnedEvent::Text("κόσμε 😀".into())]));
 }
 
 #[test]
-fn broken_frames_are_refused() {
+fn malformed_frames_are_rejected() {
     use ProtocolError as E;
     let long_control = [vec![FIN | 0x9, 0xFE, 0, 126, 0, 0, 0, 0], vec![0; 126]].concat();
     let cases: Vec<(Vec<u8>, ProtocolError)> = vec![
-        (frame(FIN | 0x40 | TEXT, b"x"), E::ReservedBits),
-        (frame(FIN | 0x20 | TEXT, b"x"), E::ReservedBits),
-        (frame(FIN | 0x10 | 0x9, b"x"), E::ReservedBits),
-        (frame(FIN | 0x3, b""), E::UnknownOpcode),
-        (frame(FIN | 0x7, b""), E::UnknownOpcode),
-        (frame(FIN | 0xB, b""), E::UnknownOpcode),
-        (frame(FIN | 0xF, b""), E::UnknownOpcode),
-        (frame(0x9, b"x"), E::FragmentedControl),
-        (frame(0x8, b""), E::FragmentedControl),
+        (masked_frame(FIN | 0x40 | TEXT, b"x"), E::ReservedBits),
+        (masked_frame(FIN | 0x20 | TEXT, b"x"), E::ReservedBits),
+        (masked_frame(FIN | 0x10 | 0x9, b"x"), E::ReservedBits),
+        (masked_frame(FIN | 0x3, b""), E::UnknownOpcode),
+        (masked_frame(FIN | 0x7, b""), E::UnknownOpcode),
+        (masked_frame(FIN | 0xB, b""), E::UnknownOpcode),
+        (masked_frame(FIN | 0xF, b""), E::UnknownOpcode),
+        (masked_frame(0x9, b"x"), E::FragmentedControl),
+        (masked_frame(0x8, b""), E::FragmentedControl),
         (long_control, E::ControlTooLong),
         (vec![FIN | TEXT, 0x01, b'x'], E::Unmasked),
-        (frame(FIN, b"x"), E::NothingToContinue),
-        (frame(0, b"x"), E::NothingToContinue),
-        ([frame(TEXT, b"a"), frame(FIN | TEXT, b"b")].concat(), E::ExpectedContinuation),
-        ([frame(TEXT, b"a"), frame(BINARY, b"b")].concat(), E::ExpectedContinuation),
-        (vec![FIN | TEXT, 0xFE, 0, 5, 0, 0, 0, 0], E::LengthNotShortest),
-        (vec![FIN | TEXT, 0xFF, 0, 0, 0, 0, 0, 0, 0xFF, 0xFF], E::LengthNotShortest),
-        (vec![FIN | TEXT, 0xFF, 0x80, 0, 0, 0, 0, 0, 0, 0], E::LengthNotShortest),
-        (frame(FIN | TEXT, b"\xC0\x80"), E::NotUtf8),
-        (frame(FIN | TEXT, b"\xED\xA0\x80"), E::NotUtf8),
-        (frame(FIN | TEXT, b"abc\xE2\x82"), E::NotUtf8),
-        ([frame(TEXT, b"a\xE2"), frame(FIN, b"")].concat(), E::NotUtf8),
+        (masked_frame(FIN, b"x"), E::UnexpectedContinuation),
+        (masked_frame(0, b"x"), E::UnexpectedContinuation),
+        (
+            [masked_frame(TEXT, b"a"), masked_frame(FIN | TEXT, b"b")].concat(),
+            E::ExpectedContinuation,
+        ),
+        ([masked_frame(TEXT, b"a"), masked_frame(BINARY, b"b")].concat(), E::ExpectedContinuation),
+        (vec![FIN | TEXT, 0xFE, 0, 5, 0, 0, 0, 0], E::NonMinimalLength),
+        (vec![FIN | TEXT, 0xFF, 0, 0, 0, 0, 0, 0, 0xFF, 0xFF], E::NonMinimalLength),
+        (vec![FIN | TEXT, 0xFF, 0x80, 0, 0, 0, 0, 0, 0, 0], E::NonMinimalLength),
+        (masked_frame(FIN | TEXT, b"\xC0\x80"), E::InvalidUtf8),
+        (masked_frame(FIN | TEXT, b"\xED\xA0\x80"), E::InvalidUtf8),
+        (masked_frame(FIN | TEXT, b"abc\xE2\x82"), E::InvalidUtf8),
+        ([masked_frame(TEXT, b"a\xE2"), masked_frame(FIN, b"")].concat(), E::InvalidUtf8),
         // Invalid before the message ends: refused at once.
-        ([frame(TEXT, b"a\xFF")].concat(), E::NotUtf8),
+        ([masked_frame(TEXT, b"a\xFF")].concat(), E::InvalidUtf8),
     ];
     for (bytes, error) in cases {
         assert_eq!(decode(&bytes), Err(error), "{}", hex::encode(&bytes));
     }
-    let masked = frame(FIN | TEXT, b"x");
-    assert_eq!(decode_with(Role::Client, &masked, 1), Err(E::Masked));
+    let masked = masked_frame(FIN | TEXT, b"x");
+    assert_eq!(decode_in_chunks(EndpointRole::Client, &masked, 1), Err(E::Masked));
 }
 
 #[test]
-fn close_codes_are_judged() {
-    let close = |payload: &[u8]| decode(&frame(FIN | 0x8, payload));
-    assert_eq!(close(b""), Ok(vec![Owned::Close(None)]));
+fn close_codes_are_validated() {
+    let close = |payload: &[u8]| decode(&masked_frame(FIN | 0x8, payload));
+    assert_eq!(close(b""), Ok(vec![OwnedEvent::Close(None)]));
     for code in [1000u16, 1001, 1003, 1007, 1011, 1012, 1013, 1014, 3000, 3999, 4000, 4999] {
-        assert_eq!(close(&code.to_be_bytes()), Ok(vec![Owned::Close(Some(code))]), "{code}");
+        assert_eq!(close(&code.to_be_bytes()), Ok(vec![OwnedEvent::Close(Some(code))]), "{code}");
     }
     for code in [0u16, 999, 1004, 1005, 1006, 1015, 1016, 1100, 2000, 2999, 5000, 65535] {
-        assert_eq!(close(&code.to_be_bytes()), Err(ProtocolError::BadClose), "{code}");
+        assert_eq!(close(&code.to_be_bytes()), Err(ProtocolError::InvalidCloseFrame), "{code}");
     }
-    assert_eq!(close(&[3]), Err(ProtocolError::BadClose));
-    assert_eq!(close(b"\x03\xE8\xFF"), Err(ProtocolError::NotUtf8));
+    assert_eq!(close(&[3]), Err(ProtocolError::InvalidCloseFrame));
+    assert_eq!(close(b"\x03\xE8\xFF"), Err(ProtocolError::InvalidUtf8));
     let longest = [&[0x03, 0xE8][..], &[b'x'; 123]].concat();
-    assert_eq!(close(&longest), Ok(vec![Owned::Close(Some(1000))]));
+    assert_eq!(close(&longest), Ok(vec![OwnedEvent::Close(Some(1000))]));
 }
 
 #[test]
-fn too_large_is_refused_by_its_header() {
-    let mut head = vec![FIN | TEXT, 0xFF];
-    head.extend_from_slice(&(1u64 << 40).to_be_bytes());
-    head.extend_from_slice(&[0; 4]);
-    assert_eq!(decode(&head), Err(ProtocolError::MessageTooLarge));
-    let fragment = |first| {
+fn oversized_message_is_rejected_from_frame_header() {
+    let mut header = vec![FIN | TEXT, 0xFF];
+    header.extend_from_slice(&(1u64 << 40).to_be_bytes());
+    header.extend_from_slice(&[0; 4]);
+    assert_eq!(decode(&header), Err(ProtocolError::MessageTooLarge));
+    let fragment = |first_byte| {
         let mut out = vec![];
-        write_masked_frame(&mut out, Opcode::Binary, &vec![0; MAX / 2 + 1], [1, 2, 3, 4]);
-        out[0] = first;
+        write_masked_frame(
+            &mut out,
+            Opcode::Binary,
+            &vec![0; MAX_MESSAGE_BYTES / 2 + 1],
+            [1, 2, 3, 4],
+        );
+        out[0] = first_byte;
         out
     };
     let bytes = [fragment(BINARY), fragment(FIN)].concat();
-    assert_eq!(decode_with(Role::Server, &bytes, 4096), Err(ProtocolError::MessageTooLarge));
+    assert_eq!(
+        decode_in_chunks(EndpointRole::Server, &bytes, 4096),
+        Err(ProtocolError::MessageTooLarge)
+    );
 }
 
 #[test]
-fn pause_leaves_the_rest() {
-    let mut bytes = [frame(FIN | TEXT, b"a"), frame(FIN | TEXT, b"b")].concat();
-    let mut decoder = Decoder::new(Role::Server, MAX);
-    let mut seen = Vec::new();
-    let used = decoder
+fn pause_leaves_remaining_input_unconsumed() {
+    let mut bytes = [masked_frame(FIN | TEXT, b"a"), masked_frame(FIN | TEXT, b"b")].concat();
+    let mut decoder = Decoder::new(EndpointRole::Server, MAX_MESSAGE_BYTES);
+    let mut events = Vec::new();
+    let consumed = decoder
         .feed(&mut bytes, |event| {
-            seen.push(own(event));
+            events.push(to_owned_event(event));
             Flow::Pause
         })
         .unwrap();
-    assert_eq!(used, bytes.len() / 2);
-    let rest = decoder.feed(&mut bytes[used..], |event| {
-        seen.push(own(event));
+    assert_eq!(consumed, bytes.len() / 2);
+    let result = decoder.feed(&mut bytes[consumed..], |event| {
+        events.push(to_owned_event(event));
         Flow::Continue
     });
-    assert_eq!(rest, Ok(used));
-    assert_eq!(seen, [Owned::Text("a".into()), Owned::Text("b".into())]);
+    assert_eq!(result, Ok(consumed));
+    assert_eq!(events, [OwnedEvent::Text("a".into()), OwnedEvent::Text("b".into())]);
     assert!(decoder.is_idle());
 }
 
 #[test]
-fn idle_decoder_holds_no_heap() {
-    let mut decoder = Decoder::new(Role::Server, MAX);
+fn idle_decoder_holds_no_heap_memory() {
+    let mut decoder = Decoder::new(EndpointRole::Server, MAX_MESSAGE_BYTES);
     let mut bytes = Vec::new();
     write_masked_frame(&mut bytes, Opcode::Text, "x".repeat(5000).as_bytes(), [9, 8, 7, 6]);
     for chunk in bytes.chunks_mut(1000) {
@@ -212,25 +231,25 @@ fn idle_decoder_holds_no_heap() {
 }
 
 #[test]
-fn close_frames_of_ours_decode() {
+fn encoded_close_frames_decode() {
     let codes = [CloseCode::Restart, CloseCode::KeyRevoked, CloseCode::TooSlow];
     for code in codes {
         let mut out = Vec::new();
         write_close(&mut out, code.code(), code.reason(), None);
-        let events = decode_with(Role::Client, &out, 3);
-        assert_eq!(events, Ok(vec![Owned::Close(Some(code.code()))]));
+        let events = decode_in_chunks(EndpointRole::Client, &out, 3);
+        assert_eq!(events, Ok(vec![OwnedEvent::Close(Some(code.code()))]));
     }
 }
 
 /// Pseudo-random bytes must never panic, loop, or hold more than the limit.
 #[test]
-fn garbage_is_harmless() {
-    let mut entropy = 0x2545_F491_4F6C_DD1D_u64;
+fn random_input_does_not_panic_or_exceed_limits() {
+    let mut state = 0x2545_F491_4F6C_DD1D_u64;
     let mut next = || {
-        entropy ^= entropy << 13;
-        entropy ^= entropy >> 7;
-        entropy ^= entropy << 17;
-        entropy
+        state ^= state << 13;
+        state ^= state >> 7;
+        state ^= state << 17;
+        state
     };
     for _ in 0..20_000 {
         let length = (next() % 200) as usize;
@@ -240,23 +259,23 @@ fn garbage_is_harmless() {
             bytes[0] = FIN | (next() % 3) as u8;
             bytes[1] = 0x80 | (next() % 126) as u8;
         }
-        let mut decoder = Decoder::new(Role::Server, 1024);
+        let mut decoder = Decoder::new(EndpointRole::Server, 1024);
         for chunk in bytes.chunks_mut(1 + (next() % 50) as usize) {
             if decoder.feed(chunk, |_| Flow::Continue).is_err() {
                 break;
             }
         }
-        assert!(decoder.data.len() <= 1024 && decoder.control.len() <= CONTROL_BYTES_MAX);
+        assert!(decoder.data.len() <= 1024 && decoder.control.len() <= MAX_CONTROL_PAYLOAD_BYTES);
     }
 }
 
-fn messages() -> impl Strategy<Value = Vec<Owned>> {
+fn messages() -> impl Strategy<Value = Vec<OwnedEvent>> {
     let control = || proptest::collection::vec(any::<u8>(), 0..=125);
     let message = prop_oneof![
-        ".{0,300}".prop_map(Owned::Text),
-        proptest::collection::vec(any::<u8>(), 0..70_000 / 2).prop_map(Owned::Binary),
-        control().prop_map(Owned::Ping),
-        control().prop_map(Owned::Pong),
+        ".{0,300}".prop_map(OwnedEvent::Text),
+        proptest::collection::vec(any::<u8>(), 0..70_000 / 2).prop_map(OwnedEvent::Binary),
+        control().prop_map(OwnedEvent::Ping),
+        control().prop_map(OwnedEvent::Pong),
     ];
     proptest::collection::vec(message, 0..6)
 }
@@ -265,40 +284,40 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn what_is_written_is_read(
+    fn encoded_messages_round_trip(
         messages in messages(),
         mask in any::<[u8; 4]>(),
-        piece in 1usize..5000,
+        chunk_size in 1usize..5000,
     ) {
         let mut masked = Vec::new();
-        let mut plain = Vec::new();
+        let mut unmasked = Vec::new();
         for message in &messages {
             let (opcode, payload) = match message {
-                Owned::Text(text) => (Opcode::Text, text.as_bytes()),
-                Owned::Binary(bytes) => (Opcode::Binary, bytes.as_slice()),
-                Owned::Ping(bytes) => (Opcode::Ping, bytes.as_slice()),
-                Owned::Pong(bytes) => (Opcode::Pong, bytes.as_slice()),
-                Owned::Close(_) => unreachable!("none is made"),
+                OwnedEvent::Text(text) => (Opcode::Text, text.as_bytes()),
+                OwnedEvent::Binary(bytes) => (Opcode::Binary, bytes.as_slice()),
+                OwnedEvent::Ping(bytes) => (Opcode::Ping, bytes.as_slice()),
+                OwnedEvent::Pong(bytes) => (Opcode::Pong, bytes.as_slice()),
+                OwnedEvent::Close(_) => unreachable!("none is made"),
             };
             write_masked_frame(&mut masked, opcode, payload, mask);
-            write_frame(&mut plain, opcode, payload);
+            write_frame(&mut unmasked, opcode, payload);
         }
-        prop_assert_eq!(decode_with(Role::Server, &masked, piece).unwrap(), messages.clone());
-        prop_assert_eq!(decode_with(Role::Client, &plain, piece).unwrap(), messages);
+        prop_assert_eq!(decode_in_chunks(EndpointRole::Server, &masked, chunk_size).unwrap(), messages.clone());
+        prop_assert_eq!(decode_in_chunks(EndpointRole::Client, &unmasked, chunk_size).unwrap(), messages);
     }
 
     #[test]
-    fn masking_twice_is_nothing(
+    fn masking_twice_restores_input(
         mut bytes in proptest::collection::vec(any::<u8>(), 0..200),
         mask in any::<[u8; 4]>(),
-        cut in 0usize..200,
+        split_at in 0usize..200,
     ) {
-        let before = bytes.clone();
-        let cut = cut.min(bytes.len());
+        let original = bytes.clone();
+        let split_at = split_at.min(bytes.len());
         apply_mask(&mut bytes, mask, 0);
-        let (left, right) = bytes.split_at_mut(cut);
+        let (left, right) = bytes.split_at_mut(split_at);
         apply_mask(left, mask, 0);
-        apply_mask(right, mask, cut as u64);
-        prop_assert_eq!(bytes, before);
+        apply_mask(right, mask, split_at as u64);
+        prop_assert_eq!(bytes, original);
     }
 }

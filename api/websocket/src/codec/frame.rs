@@ -3,9 +3,9 @@
 use super::ProtocolError;
 
 /// The longest header: 2 bytes, 8 of extended length, 4 of mask.
-pub const HEAD_BYTES_MAX: usize = 14;
+pub const MAX_HEADER_BYTES: usize = 14;
 /// The longest payload of a control frame (RFC 6455 section 5.5).
-pub const CONTROL_BYTES_MAX: usize = 125;
+pub const MAX_CONTROL_PAYLOAD_BYTES: usize = 125;
 
 /// What a frame is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +65,7 @@ pub enum Fin {
 
 /// A decoded frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Head {
+pub struct FrameHeader {
     /// Whether the message ends here.
     pub fin: Fin,
     /// What the frame is for.
@@ -76,7 +76,7 @@ pub struct Head {
     pub payload_bytes: u64,
 }
 
-impl Head {
+impl FrameHeader {
     /// Reads a header from the front of `bytes`: the header and its length, or `None` when more
     /// bytes are needed.
     ///
@@ -91,21 +91,21 @@ impl Head {
         let opcode = Opcode::from_bits(first & 0x0F)?;
         let fin = if first & 0x80 == 0 { Fin::More } else { Fin::Final };
         let [second, rest @ ..] = rest else { return Ok(None) };
-        let short = second & 0x7F;
+        let short_len = second & 0x7F;
         if opcode.is_control() {
             if fin == Fin::More {
                 return Err(ProtocolError::FragmentedControl);
             }
-            if usize::from(short) > CONTROL_BYTES_MAX {
+            if usize::from(short_len) > MAX_CONTROL_PAYLOAD_BYTES {
                 return Err(ProtocolError::ControlTooLong);
             }
         }
-        let (payload_bytes, rest) = match short {
+        let (payload_bytes, rest) = match short_len {
             126 => {
                 let Some((length, rest)) = rest.split_first_chunk::<2>() else { return Ok(None) };
                 let length = u64::from(u16::from_be_bytes(*length));
                 if length < 126 {
-                    return Err(ProtocolError::LengthNotShortest);
+                    return Err(ProtocolError::NonMinimalLength);
                 }
                 (length, rest)
             }
@@ -113,11 +113,11 @@ impl Head {
                 let Some((length, rest)) = rest.split_first_chunk::<8>() else { return Ok(None) };
                 let length = u64::from_be_bytes(*length);
                 if length <= u64::from(u16::MAX) || length >> 63 != 0 {
-                    return Err(ProtocolError::LengthNotShortest);
+                    return Err(ProtocolError::NonMinimalLength);
                 }
                 (length, rest)
             }
-            short => (u64::from(short), rest),
+            short_len => (u64::from(short_len), rest),
         };
         let (mask, rest) = if second & 0x80 == 0 {
             (None, rest)
@@ -125,8 +125,8 @@ impl Head {
             let Some((mask, rest)) = rest.split_first_chunk::<4>() else { return Ok(None) };
             (Some(*mask), rest)
         };
-        let head = Self { fin, opcode, mask, payload_bytes };
-        Ok(Some((head, bytes.len() - rest.len())))
+        let header = Self { fin, opcode, mask, payload_bytes };
+        Ok(Some((header, bytes.len() - rest.len())))
     }
 
     /// Appends the header to `out`.
@@ -155,12 +155,13 @@ impl Head {
 pub fn apply_mask(payload: &mut [u8], mask: [u8; 4], offset: u64) {
     let mut key = mask;
     key.rotate_left((offset % 4) as usize);
-    let wide = u64::from_ne_bytes([key[0], key[1], key[2], key[3], key[0], key[1], key[2], key[3]]);
+    let wide_key =
+        u64::from_ne_bytes([key[0], key[1], key[2], key[3], key[0], key[1], key[2], key[3]]);
     let mut chunks = payload.chunks_exact_mut(8);
     for chunk in &mut chunks {
         let mut word = [0; 8];
         word.copy_from_slice(chunk);
-        chunk.copy_from_slice(&(u64::from_ne_bytes(word) ^ wide).to_ne_bytes());
+        chunk.copy_from_slice(&(u64::from_ne_bytes(word) ^ wide_key).to_ne_bytes());
     }
     for (byte, key) in chunks.into_remainder().iter_mut().zip(key.iter().cycle()) {
         *byte ^= key;
@@ -170,7 +171,7 @@ pub fn apply_mask(payload: &mut [u8], mask: [u8; 4], offset: u64) {
 /// Appends a whole unmasked frame: what a server sends.
 pub fn write_frame(out: &mut Vec<u8>, opcode: Opcode, payload: &[u8]) {
     let payload_bytes = payload.len() as u64;
-    Head { fin: Fin::Final, opcode, mask: None, payload_bytes }.write(out);
+    FrameHeader { fin: Fin::Final, opcode, mask: None, payload_bytes }.write(out);
     out.extend_from_slice(payload);
 }
 
@@ -178,7 +179,7 @@ pub fn write_frame(out: &mut Vec<u8>, opcode: Opcode, payload: &[u8]) {
 /// (RFC 6455 section 10.3).
 pub fn write_masked_frame(out: &mut Vec<u8>, opcode: Opcode, payload: &[u8], mask: [u8; 4]) {
     let payload_bytes = payload.len() as u64;
-    Head { fin: Fin::Final, opcode, mask: Some(mask), payload_bytes }.write(out);
+    FrameHeader { fin: Fin::Final, opcode, mask: Some(mask), payload_bytes }.write(out);
     let start = out.len();
     out.extend_from_slice(payload);
     apply_mask(&mut out[start..], mask, 0);

@@ -4,10 +4,10 @@ mod close;
 mod decoder;
 mod frame;
 
-pub use close::{CloseCode, is_valid_received};
-pub use decoder::{Decoder, Event, Flow, Role};
+pub use close::{CloseCode, is_valid_close_code};
+pub use decoder::{DecodeEvent, Decoder, EndpointRole, Flow};
 pub use frame::{
-    CONTROL_BYTES_MAX, Fin, HEAD_BYTES_MAX, Head, Opcode, apply_mask, write_frame,
+    Fin, FrameHeader, MAX_CONTROL_PAYLOAD_BYTES, MAX_HEADER_BYTES, Opcode, apply_mask, write_frame,
     write_masked_frame,
 };
 
@@ -23,11 +23,11 @@ pub enum ProtocolError {
     UnknownOpcode,
     /// A length in a longer form than it needs, or over 2⁶³.
     #[error("the length is not in its shortest form")]
-    LengthNotShortest,
+    NonMinimalLength,
     /// A control frame without FIN.
     #[error("a control frame is fragmented")]
     FragmentedControl,
-    /// A control frame over [`CONTROL_BYTES_MAX`].
+    /// A control frame over [`MAX_CONTROL_PAYLOAD_BYTES`].
     #[error("a control frame is too long")]
     ControlTooLong,
     /// A client must mask.
@@ -38,16 +38,16 @@ pub enum ProtocolError {
     Masked,
     /// A continuation without a message.
     #[error("there is no message to continue")]
-    NothingToContinue,
+    UnexpectedContinuation,
     /// A new message within a fragmented one.
     #[error("a fragmented message was not continued")]
     ExpectedContinuation,
     /// A close frame with half a code, or a code that must not be sent.
     #[error("the close frame is not valid")]
-    BadClose,
+    InvalidCloseFrame,
     /// Text that is not UTF-8.
     #[error("the text is not UTF-8")]
-    NotUtf8,
+    InvalidUtf8,
     /// A message over the limit.
     #[error("the message is too large")]
     MessageTooLarge,
@@ -57,7 +57,7 @@ impl ProtocolError {
     /// The code to close with.
     pub fn close_code(self) -> CloseCode {
         match self {
-            Self::NotUtf8 => CloseCode::Invalid,
+            Self::InvalidUtf8 => CloseCode::InvalidPayload,
             Self::MessageTooLarge => CloseCode::TooLarge,
             _ => CloseCode::Protocol,
         }
@@ -68,7 +68,7 @@ impl ProtocolError {
 pub fn write_close(out: &mut Vec<u8>, code: u16, reason: &str, mask: Option<[u8; 4]>) {
     let mut payload = code.to_be_bytes().to_vec();
     payload.extend_from_slice(reason.as_bytes());
-    payload.truncate(CONTROL_BYTES_MAX);
+    payload.truncate(MAX_CONTROL_PAYLOAD_BYTES);
     match mask {
         None => write_frame(out, Opcode::Close, &payload),
         Some(mask) => write_masked_frame(out, Opcode::Close, &payload, mask),

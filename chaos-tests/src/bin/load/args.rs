@@ -4,17 +4,17 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Parser, Subcommand, value_parser};
 use heliograph_chaos_tests::{
-    cluster::ClientPort,
+    cluster::ClientProtocol,
     load::{
-        bars::Part,
+        bars::SuitePart,
         cold,
-        crowd::{At, Who},
+        crowd::{ClientKind, Distribution},
         kill, suite,
-        target::Fresh,
+        target::ClusterSpec,
     },
 };
 
-use super::flags::{ClosedFlags, ColdFlags, KillFlags, Rates, Traffic};
+use super::flags::{ClosedLoopFlags, ColdStartFlags, FailoverFlags, RateFlags, TrafficFlags};
 
 /// Measure a cluster: throughput, latency, memory, failovers. Prints JSON.
 #[derive(Debug, Parser)]
@@ -31,8 +31,8 @@ pub(crate) struct Cli {
     #[arg(long, global = true)]
     shards: Option<u16>,
     /// What the fresh cluster speaks with clients
-    #[arg(long, global = true, value_enum, default_value_t = ClientPort::Plain)]
-    client: ClientPort,
+    #[arg(long, global = true, value_enum, default_value_t = ClientProtocol::Plain)]
+    client: ClientProtocol,
     /// How long a datagram takes from one node of the fresh cluster to another, in milliseconds: zones that are far apart
     #[arg(long, global = true, default_value_t = 0, value_name = "MS")]
     apart: u32,
@@ -42,14 +42,14 @@ pub(crate) struct Cli {
 
 impl Cli {
     /// The fresh cluster.
-    pub(crate) fn fresh(&self) -> Fresh {
+    pub(crate) fn cluster_spec(&self) -> ClusterSpec {
         let shards = self.shards.unwrap_or(self.nodes.max(3));
         let radios = matches!(
             self.command,
-            Command::Idle { who: Who::Radios, .. } | Command::Entities { .. }
+            Command::Idle { who: ClientKind::Radios, .. } | Command::Entities { .. }
         );
         let Self { nodes, client, apart, .. } = *self;
-        Fresh { nodes, shards, client, radios, apart_ms: apart }
+        ClusterSpec { nodes, shards, client, radios, link_delay_ms: apart }
     }
 }
 
@@ -58,7 +58,7 @@ pub(crate) enum Command {
     /// Keep a number of messages in flight: throughput
     Closed {
         #[command(flatten)]
-        closed: ClosedFlags,
+        closed: ClosedLoopFlags,
         /// Connections beside that do nothing
         #[arg(long, default_value_t = 0)]
         idle_connections: u32,
@@ -69,17 +69,17 @@ pub(crate) enum Command {
         #[arg(long, default_value_t = 500)]
         rate: u32,
         #[command(flatten)]
-        traffic: Traffic,
+        traffic: TrafficFlags,
     },
     /// Send at rising rates until one cannot be kept: latency against rate
     Sweep {
         #[command(flatten)]
-        rates: Rates,
+        rates: RateFlags,
         /// Where to draw it, as SVG
         #[arg(long, value_name = "FILE")]
         plot: Option<PathBuf>,
         #[command(flatten)]
-        traffic: Traffic,
+        traffic: TrafficFlags,
     },
     /// Hold connections that do nothing: memory
     Idle {
@@ -87,11 +87,11 @@ pub(crate) enum Command {
         #[arg(long, default_value_t = 10_000)]
         connections: u32,
         /// Who
-        #[arg(long, value_enum, default_value_t = Who::Devices)]
-        who: Who,
+        #[arg(long, value_enum, default_value_t = ClientKind::Devices)]
+        who: ClientKind,
         /// Where to
-        #[arg(long, value_enum, default_value_t = At::First)]
-        at: At,
+        #[arg(long, value_enum, default_value_t = Distribution::First)]
+        at: Distribution,
         /// For how long; a connection has a Ping every 25 to 45 s, those of radios every 15
         #[arg(long, default_value_t = 60)]
         seconds: u64,
@@ -129,7 +129,7 @@ pub(crate) enum Command {
     /// Kill leaders' nodes with SIGKILL under a steady load: how long until mailboxes accept again
     Kill {
         #[command(flatten)]
-        kill: KillFlags,
+        kill: FailoverFlags,
     },
     /// Let messages wait: memory, and a closed loop beside a few of them and beside all
     Stored {
@@ -149,7 +149,7 @@ pub(crate) enum Command {
         #[arg(long, default_value_t = 3)]
         runs: u32,
         #[command(flatten)]
-        closed: ClosedFlags,
+        closed: ClosedLoopFlags,
     },
     /// A closed loop beside idle connections and without them, in turns
     Beside {
@@ -160,7 +160,7 @@ pub(crate) enum Command {
         #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
         runs: u32,
         #[command(flatten)]
-        closed: ClosedFlags,
+        closed: ClosedLoopFlags,
     },
     /// Measure what one fdatasync takes
     Disk {
@@ -177,7 +177,7 @@ pub(crate) enum Command {
     /// Fill a fresh cluster and start one of its nodes again and again: cold starts
     Cold {
         #[command(flatten)]
-        cold: ColdFlags,
+        cold: ColdStartFlags,
     },
     /// Change entities beside messages, one at a time and many at once; and keep a million of each: memory and starts
     Entities {
@@ -213,19 +213,19 @@ pub(crate) enum Command {
     ///
     /// Takes half an hour to three quarters. It is shorter with fewer parts (`--parts`), `--runs 1`,
     /// `--kills 5`, `--cold-mib 128`, `--stored 100000`.
-    Suite(Suite),
+    Suite(SuiteArgs),
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Suite {
+pub(crate) struct SuiteArgs {
     /// Which parts, separated by commas
-    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Part::ALL)]
-    parts: Vec<Part>,
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = SuitePart::ALL)]
+    parts: Vec<SuitePart>,
     /// Runs of each load; the median is what counts
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
     runs: u32,
     #[command(flatten)]
-    traffic: Traffic,
+    traffic: TrafficFlags,
     /// Seconds of the load in which bytes and processor time a message are measured
     #[arg(long, default_value_t = 60, value_parser = value_parser!(u64).range(1..))]
     long: u64,
@@ -236,29 +236,29 @@ pub(crate) struct Suite {
     #[arg(long, default_value_t = 60, value_parser = value_parser!(u64).range(1..))]
     idle_seconds: u64,
     /// Kills
-    #[arg(long, default_value_t = kill::Plan::USUAL.kills, value_parser = value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = kill::Params::DEFAULT.kills, value_parser = value_parser!(u32).range(1..))]
     kills: u32,
     /// Content that waits before cold starts, in MiB
-    #[arg(long, default_value_t = cold::Plan::USUAL.stored_bytes >> 20)]
+    #[arg(long, default_value_t = cold::Params::DEFAULT.stored_bytes >> 20)]
     cold_mib: u64,
     /// Messages that wait where the rate beside them is measured
     #[arg(long, default_value_t = 1_000_000)]
     stored: u64,
 }
 
-impl Suite {
-    pub(crate) fn plan(self, fresh: Fresh) -> suite::Plan {
-        suite::Plan {
-            fresh,
+impl SuiteArgs {
+    pub(crate) fn into_params(self, cluster: ClusterSpec) -> suite::Params {
+        suite::Params {
+            cluster,
             parts: self.parts,
             runs: self.runs,
-            traffic: self.traffic.plan(),
-            long: Duration::from_secs(self.long),
+            traffic: self.traffic.into_config(),
+            long_run_duration: Duration::from_secs(self.long),
             connections: self.connections,
-            idle: Duration::from_secs(self.idle_seconds),
-            kill: kill::Plan { kills: self.kills, ..kill::Plan::USUAL },
-            cold: cold::Plan { stored_bytes: self.cold_mib << 20, ..cold::Plan::USUAL },
-            stored: self.stored,
+            idle_duration: Duration::from_secs(self.idle_seconds),
+            failover: kill::Params { kills: self.kills, ..kill::Params::DEFAULT },
+            cold_start: cold::Params { stored_bytes: self.cold_mib << 20, ..cold::Params::DEFAULT },
+            stored_messages: self.stored,
         }
     }
 }
@@ -270,16 +270,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_sound() {
+    fn cli_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn rates_are_a_list_or_steps() {
+    fn sweep_accepts_rate_list_or_range_but_not_both() {
         let rates = |args: &[&str]| {
-            let all = ["load", "sweep"].iter().chain(args);
-            match Cli::try_parse_from(all).map(|cli| cli.command) {
-                Ok(Command::Sweep { rates, .. }) => Some(rates.list()),
+            let argv = ["load", "sweep"].iter().chain(args);
+            match Cli::try_parse_from(argv).map(|cli| cli.command) {
+                Ok(Command::Sweep { rates, .. }) => Some(rates.into_rates()),
                 _ => None,
             }
         };

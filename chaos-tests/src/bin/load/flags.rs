@@ -6,10 +6,10 @@ use clap::{Args, value_parser};
 use heliograph_chaos_tests::load::{closed, cold, kill, sweep, traffic};
 
 #[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct Traffic {
+pub(crate) struct TrafficFlags {
     /// By which of the relay's two ways
-    #[arg(long, value_enum, default_value_t = traffic::Over::Ws)]
-    over: traffic::Over,
+    #[arg(long, value_enum, default_value_t = traffic::ClientTransport::Ws)]
+    over: traffic::ClientTransport,
     /// Mailboxes that messages go to, in turn
     #[arg(long, default_value_t = 100, value_parser = value_parser!(u32).range(1..))]
     mailboxes: u32,
@@ -24,40 +24,40 @@ pub(crate) struct Traffic {
     seconds: u64,
 }
 
-impl Traffic {
-    pub(crate) fn plan(self) -> traffic::Traffic {
-        traffic::Traffic {
-            over: self.over,
+impl TrafficFlags {
+    pub(crate) fn into_config(self) -> traffic::TrafficConfig {
+        traffic::TrafficConfig {
+            transport: self.over,
             mailboxes: self.mailboxes,
             content_bytes: self.content_bytes,
             warm_up: Duration::from_secs(self.warm_up),
-            time: Duration::from_secs(self.seconds),
+            duration: Duration::from_secs(self.seconds),
         }
     }
 }
 
 #[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct ClosedFlags {
+pub(crate) struct ClosedLoopFlags {
     /// Messages in flight
     #[arg(long, default_value_t = 128, value_parser = value_parser!(u32).range(1..))]
     in_flight: u32,
     /// Sending devices that share them. Over WebSocket each has one connection, on which the relay
     /// takes up 1,024 messages at a time; over REST one for each message in flight
-    #[arg(long, default_value_t = closed::SENDERS, value_parser = value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = closed::DEFAULT_SENDERS, value_parser = value_parser!(u32).range(1..))]
     connections: u32,
     #[command(flatten)]
-    traffic: Traffic,
+    traffic: TrafficFlags,
 }
 
-impl ClosedFlags {
-    pub(crate) fn plan(self) -> closed::Plan {
+impl ClosedLoopFlags {
+    pub(crate) fn into_params(self) -> closed::Params {
         let Self { in_flight, connections, traffic } = self;
-        closed::Plan { in_flight, senders: connections, traffic: traffic.plan() }
+        closed::Params { in_flight, senders: connections, traffic: traffic.into_config() }
     }
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Rates {
+pub(crate) struct RateFlags {
     /// Messages a second, rising, separated by commas
     #[arg(long, value_delimiter = ',', conflicts_with_all = ["from", "to", "steps"])]
     rates: Vec<u32>,
@@ -72,10 +72,10 @@ pub(crate) struct Rates {
     steps: u32,
 }
 
-impl Rates {
-    pub(crate) fn list(self) -> Vec<u32> {
+impl RateFlags {
+    pub(crate) fn into_rates(self) -> Vec<u32> {
         if self.rates.is_empty() {
-            sweep::rates(self.from, self.to, self.steps)
+            sweep::geometric_rates(self.from, self.to, self.steps)
         } else {
             self.rates
         }
@@ -83,44 +83,44 @@ impl Rates {
 }
 
 #[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct KillFlags {
+pub(crate) struct FailoverFlags {
     /// How many, the nodes in turn; each takes some fifteen seconds
-    #[arg(long, default_value_t = kill::Plan::USUAL.kills, value_parser = value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = kill::Params::DEFAULT.kills, value_parser = value_parser!(u32).range(1..))]
     kills: u32,
     /// Messages a second, of 96 senders to 48 mailboxes
-    #[arg(long, default_value_t = kill::Plan::USUAL.rate, value_parser = value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = kill::Params::DEFAULT.rate, value_parser = value_parser!(u32).range(1..))]
     rate: u32,
     /// Seconds of load before each kill, in which nobody is to be given up
-    #[arg(long, default_value_t = kill::Plan::USUAL.calm.as_secs())]
+    #[arg(long, default_value_t = kill::Params::DEFAULT.steady_period.as_secs())]
     calm: u64,
 }
 
-impl KillFlags {
-    pub(crate) fn plan(self) -> kill::Plan {
-        let calm = Duration::from_secs(self.calm);
-        kill::Plan { kills: self.kills, rate: self.rate, calm }
+impl FailoverFlags {
+    pub(crate) fn into_params(self) -> kill::Params {
+        let steady_period = Duration::from_secs(self.calm);
+        kill::Params { kills: self.kills, rate: self.rate, steady_period }
     }
 }
 
 #[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct ColdFlags {
+pub(crate) struct ColdStartFlags {
     /// Content that waits in mailboxes, in MiB
-    #[arg(long, default_value_t = cold::Plan::USUAL.stored_bytes >> 20)]
+    #[arg(long, default_value_t = cold::Params::DEFAULT.stored_bytes >> 20)]
     mib: u64,
     /// Content of a message, before Base64
-    #[arg(long, default_value_t = cold::Plan::USUAL.content_bytes)]
+    #[arg(long, default_value_t = cold::Params::DEFAULT.content_bytes)]
     content_bytes: usize,
     /// Mailboxes that messages go to, in turn
-    #[arg(long, default_value_t = cold::Plan::USUAL.mailboxes, value_parser = value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = cold::Params::DEFAULT.mailboxes, value_parser = value_parser!(u32).range(1..))]
     mailboxes: u32,
     /// Starts of each kind
-    #[arg(long, default_value_t = cold::Plan::USUAL.starts)]
+    #[arg(long, default_value_t = cold::Params::DEFAULT.starts)]
     starts: u32,
 }
 
-impl ColdFlags {
-    pub(crate) fn plan(self) -> cold::Plan {
-        cold::Plan {
+impl ColdStartFlags {
+    pub(crate) fn into_params(self) -> cold::Params {
+        cold::Params {
             stored_bytes: self.mib << 20,
             content_bytes: self.content_bytes,
             mailboxes: self.mailboxes,

@@ -10,8 +10,8 @@ use clap::Parser as _;
 use heliograph_chaos_tests::{
     descriptors,
     load::{
-        beside, calls, closed, cold, crowd::Crowd, disk, entities, file, idle, idle_cpu, kill,
-        open, records, stalls, stored, suite, sweep, target::Target,
+        beside, calls, closed, cold, crowd::IdleClients, disk, entities, file, idle, idle_cpu,
+        kill, open, records, stalls, stored, suite, sweep, target::TargetCluster,
     },
 };
 use serde::Serialize;
@@ -25,7 +25,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> Result<()> {
     // The nodes inherit it.
-    descriptors::take_all();
+    descriptors::raise_to_max();
     // One thread: the cores are for the nodes, and a second one would cost wake-ups between both.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let json = runtime.block_on(run(Cli::parse()))?;
@@ -34,84 +34,102 @@ fn main() -> Result<()> {
 }
 
 async fn run(cli: Cli) -> Result<String> {
-    let fresh = cli.fresh();
+    let spec = cli.cluster_spec();
     match cli.command {
-        Command::Disk { writes } => pretty(&disk::here(writes).await?),
-        Command::Stalls { seconds } => pretty(&stalls::here(Duration::from_secs(seconds)).await?),
-        Command::Cold { cold } => pretty(&cold::run(&fresh, cold.plan()).await?),
-        Command::Kill { kill } => pretty(&kill::run(&fresh, kill.plan()).await?),
-        Command::Entities { at_once, seconds, kept, starts } => {
-            let (warm_up, time) = (Duration::from_secs(3), Duration::from_secs(seconds));
-            let plan = entities::Plan { at_once, warm_up, time, kept, starts };
-            pretty(&entities::run(&fresh, plan).await?)
+        Command::Disk { writes } => to_pretty_json(&disk::run(writes).await?),
+        Command::Stalls { seconds } => {
+            to_pretty_json(&stalls::run(Duration::from_secs(seconds)).await?)
+        }
+        Command::Cold { cold } => to_pretty_json(&cold::run(&spec, cold.into_params()).await?),
+        Command::Kill { kill } => to_pretty_json(&kill::run(&spec, kill.into_params()).await?),
+        Command::Entities { at_once: concurrency, seconds, kept: stored_count, starts } => {
+            let (warm_up, duration) = (Duration::from_secs(3), Duration::from_secs(seconds));
+            let params = entities::Params { concurrency, warm_up, duration, stored_count, starts };
+            to_pretty_json(&entities::run(&spec, params).await?)
         }
         Command::Records { in_flight, records, seconds, settle } => {
-            let [time, settle] = [seconds, settle].map(Duration::from_secs);
-            pretty(&records::run(&fresh, records::Plan { in_flight, records, time, settle }).await?)
+            let [duration, settle_delay] = [seconds, settle].map(Duration::from_secs);
+            to_pretty_json(
+                &records::run(
+                    &spec,
+                    records::Params { in_flight, records, duration, settle_delay },
+                )
+                .await?,
+            )
         }
         Command::Suite(suite) => {
             ensure!(cli.cluster.is_none(), "the suite has clusters of its own");
-            pretty(&suite::run(&suite.plan(fresh)).await)
+            to_pretty_json(&suite::run(&suite.into_params(spec)).await)
         }
-        _ => on_target(cli).await,
+        _ => run_on_target(cli).await,
     }
 }
 
 /// What can be measured on a cluster that runs already, too.
-async fn on_target(cli: Cli) -> Result<String> {
+async fn run_on_target(cli: Cli) -> Result<String> {
     let target = match &cli.cluster {
-        Some(directory) => Target::running(directory)?,
-        None => Target::fresh(&cli.fresh()).await?,
+        Some(directory) => TargetCluster::attach(directory)?,
+        None => TargetCluster::start(&cli.cluster_spec()).await?,
     };
     match cli.command {
         Command::Closed { closed, idle_connections } => {
-            let _crowd = match idle_connections {
+            let _idle_clients = match idle_connections {
                 0 => None,
-                many => Some(Crowd::beside(&target, many).await?),
+                count => Some(IdleClients::register_and_connect(&target, count).await?),
             };
-            pretty(&closed::run(&target, closed.plan()).await?)
+            to_pretty_json(&closed::run(&target, closed.into_params()).await?)
         }
-        Command::Open { rate, traffic } => {
-            pretty(&open::run(&target, open::Plan { rate, traffic: traffic.plan() }).await?)
-        }
+        Command::Open { rate, traffic } => to_pretty_json(
+            &open::run(&target, open::Params { rate, traffic: traffic.into_config() }).await?,
+        ),
         Command::Sweep { rates, plot, traffic } => {
-            let plan = sweep::Plan { rates: rates.list(), traffic: traffic.plan() };
-            let report = sweep::run(&target, plan).await?;
+            let params =
+                sweep::Params { rates: rates.into_rates(), traffic: traffic.into_config() };
+            let report = sweep::run(&target, params).await?;
             if let Some(path) = plot {
                 fs::write(&path, report.plot())
                     .with_context(|| format!("cannot write {}", path.display()))?;
             }
-            pretty(&report)
+            to_pretty_json(&report)
         }
-        Command::Idle { connections, who, at, seconds } => {
-            let hold = Duration::from_secs(seconds);
-            pretty(&idle::run(&target, idle::Plan { connections, who, at, hold }).await?)
+        Command::Idle { connections, who: client_kind, at: distribution, seconds } => {
+            let hold_time = Duration::from_secs(seconds);
+            to_pretty_json(
+                &idle::run(
+                    &target,
+                    idle::Params { connections, client_kind, distribution, hold_time },
+                )
+                .await?,
+            )
         }
         Command::Calls { pairs, rate, bytes, seconds } => {
-            let time = Duration::from_secs(seconds);
-            pretty(&calls::run(&target, calls::Plan { pairs, rate, bytes, time }).await?)
+            let duration = Duration::from_secs(seconds);
+            to_pretty_json(
+                &calls::run(&target, calls::Params { pairs, rate, bytes, duration }).await?,
+            )
         }
         Command::File { mib, at_once } => {
-            pretty(&file::run(&target, file::Plan { mib, at_once }).await?)
+            to_pretty_json(&file::run(&target, file::Params { mib, at_once }).await?)
         }
         Command::IdleCpu { seconds } => {
-            let shards = cli.cluster.is_none().then_some(cli.fresh().shards);
-            pretty(&idle_cpu::run(&target, shards, Duration::from_secs(seconds)).await?)
+            let shards = cli.cluster.is_none().then_some(cli.cluster_spec().shards);
+            to_pretty_json(&idle_cpu::run(&target, shards, Duration::from_secs(seconds)).await?)
         }
         Command::Stored { messages, baseline, stored_in, settle, runs, closed } => {
-            let plan = stored::Plan {
+            let params = stored::Params {
                 baseline,
                 messages,
                 mailboxes: stored_in,
-                settle: Duration::from_secs(settle),
+                settle_delay: Duration::from_secs(settle),
                 runs,
-                load: closed.plan(),
+                load: closed.into_params(),
             };
-            pretty(&stored::run(&target, plan).await?)
+            to_pretty_json(&stored::run(&target, params).await?)
         }
         Command::Beside { idle_connections, runs, closed } => {
-            let plan = beside::Plan { connections: idle_connections, runs, load: closed.plan() };
-            pretty(&beside::run(&target, plan).await?)
+            let params =
+                beside::Params { connections: idle_connections, runs, load: closed.into_params() };
+            to_pretty_json(&beside::run(&target, params).await?)
         }
         Command::Disk { .. }
         | Command::Stalls { .. }
@@ -125,6 +143,6 @@ async fn on_target(cli: Cli) -> Result<String> {
     }
 }
 
-fn pretty(value: &impl Serialize) -> Result<String> {
+fn to_pretty_json(value: &impl Serialize) -> Result<String> {
     serde_json::to_string_pretty(value).context("a report is plain data")
 }

@@ -12,7 +12,7 @@ use tokio::{
 use tokio_rustls::{TlsConnector, rustls::pki_types::ServerName};
 
 use super::pod::Endpoints;
-use crate::wire::Security;
+use crate::wire::TlsMode;
 
 /// Takes clients in until it is dropped.
 #[derive(Debug)]
@@ -29,16 +29,16 @@ impl Drop for Ingress {
 
 impl Ingress {
     /// Begins at this address. Pods have the certificate of `host`, of an authority with this certificate (PEM).
-    pub(super) async fn begin(
-        at: IpAddr,
+    pub(super) async fn start(
+        listen_ip: IpAddr,
         port: u16,
         host: &str,
-        authority: &[u8],
+        ca_pem: &[u8],
         endpoints: &Endpoints,
     ) -> Result<Self> {
-        let listener = TcpListener::bind((at, 0)).await?;
+        let listener = TcpListener::bind((listen_ip, 0)).await?;
         let address = listener.local_addr()?;
-        let Security::Tls(connector) = Security::trusting(authority)? else {
+        let TlsMode::Tls(connector) = TlsMode::from_ca_pem(ca_pem)? else {
             unreachable!("who trusts somebody speaks TLS")
         };
         let name = ServerName::try_from(host.to_owned()).context("no name of a host")?;
@@ -54,16 +54,16 @@ async fn serve(
     name: ServerName<'static>,
     endpoints: watch::Receiver<std::collections::BTreeMap<u16, IpAddr>>,
 ) {
-    for turn in 0.. {
+    for round_robin in 0.. {
         let Ok((mut client, _)) = listener.accept().await else { continue };
         let pod = {
             let ready = endpoints.borrow();
             // Who finds no pod is hung up on.
-            ready.values().nth(turn % ready.len().max(1)).copied()
+            ready.values().nth(round_robin % ready.len().max(1)).copied()
         };
         let (Some(pod), connector, name) = (pod, connector.clone(), name.clone()) else { continue };
         tokio::spawn(async move {
-            let bring = async {
+            let forward = async {
                 let pod = TcpStream::connect((pod, port)).await?;
                 pod.set_nodelay(true)?;
                 client.set_nodelay(true)?;
@@ -71,7 +71,7 @@ async fn serve(
                 copy_bidirectional(&mut client, &mut pod).await
             };
             // However it ends, both sides see that.
-            let _ended: std::io::Result<_> = bring.await;
+            let _result: std::io::Result<_> = forward.await;
         });
     }
 }

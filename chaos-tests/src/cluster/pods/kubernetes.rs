@@ -17,53 +17,57 @@ use tokio::{
 };
 
 use super::{
-    NAMESPACE, Pods, RELEASE,
-    manifest::{PodSpec, filter, program},
+    NAMESPACE, PodCluster, RELEASE_NAME,
+    manifest::{PodSpec, run_with_input, tool_command},
 };
 use crate::history::{Fault, Phase};
 
 /// Between two looks at the pods: each starts a `kubectl`.
-const POLL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// As long as `helm` waits.
-const PATIENCE: Duration = Duration::from_secs(300);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A control plane, and what it was told.
 #[derive(Debug)]
-pub(super) struct Kubernetes {
-    config: PathBuf,
+pub(super) struct ControlPlane {
+    kubeconfig: PathBuf,
     /// Whether a pod was said to be ready.
-    told: BTreeMap<u16, bool>,
+    reported_ready: BTreeMap<u16, bool>,
     /// Pods that were deleted, and are to come back.
-    away: BTreeSet<u16>,
+    restarting: BTreeSet<u16>,
 }
 
-impl Kubernetes {
-    pub(super) fn new(config: &Path) -> Self {
-        Self { config: config.to_owned(), told: BTreeMap::new(), away: BTreeSet::new() }
+impl ControlPlane {
+    pub(super) fn new(kubeconfig: &Path) -> Self {
+        Self {
+            kubeconfig: kubeconfig.to_owned(),
+            reported_ready: BTreeMap::new(),
+            restarting: BTreeSet::new(),
+        }
     }
 
     fn command(&self, name: &str, args: &[&str]) -> Result<Command> {
-        let mut command = program(name)?;
-        command.env("KUBECONFIG", &self.config).args(["--namespace", NAMESPACE]).args(args);
+        let mut command = tool_command(name)?;
+        command.env("KUBECONFIG", &self.kubeconfig).args(["--namespace", NAMESPACE]).args(args);
         Ok(command)
     }
 
     pub(super) fn kubectl(&self, args: &[&str], input: &str) -> Result<Vec<u8>> {
-        filter(&mut self.command("kubectl", args)?, input.as_bytes())
+        run_with_input(&mut self.command("kubectl", args)?, input.as_bytes())
     }
 
-    fn get(&self, what: &str) -> Result<Value> {
-        Ok(serde_json::from_slice(&self.kubectl(&["get", what, "--output=json"], "")?)?)
+    fn get(&self, resource: &str) -> Result<Value> {
+        Ok(serde_json::from_slice(&self.kubectl(&["get", resource, "--output=json"], "")?)?)
     }
 
-    fn tell(&self, pod: &str, phase: &str, is_ready: bool) -> Result<()> {
+    fn patch_pod_status(&self, pod: &str, phase: &str, is_ready: bool) -> Result<()> {
         let ready = json!({ "type": "Ready", "status": if is_ready { "True" } else { "False" } });
         let status = json!({ "status": { "phase": phase, "conditions": [ready] } }).to_string();
         self.kubectl(&["patch", "pod", pod, "--subresource=status", "-p", &status], "").map(drop)
     }
 
     /// Makes a claim that pods on all hosts can read, and its volume.
-    pub(super) fn share(&self, name: &str) -> Result<()> {
+    pub(super) fn create_shared_claim(&self, name: &str) -> Result<()> {
         let (size, modes) = (json!({ "storage": "1Gi" }), ["ReadOnlyMany"]);
         let volume =
             json!({ "accessModes": modes, "capacity": size, "hostPath": { "path": "/shared" } });
@@ -78,36 +82,38 @@ impl Kubernetes {
     }
 }
 
-impl Pods {
+impl PodCluster {
     /// Whether a real control plane decides.
     pub fn has_control_plane(&self) -> bool {
-        self.kubernetes.is_some()
+        self.control_plane.is_some()
     }
 
-    fn plane(&mut self) -> Result<&mut Kubernetes> {
-        self.kubernetes.as_mut().context("there is no control plane")
+    fn control_plane_mut(&mut self) -> Result<&mut ControlPlane> {
+        self.control_plane.as_mut().context("there is no control plane")
     }
 
     /// The zone of the host that the scheduler has given a pod.
     ///
     /// # Errors
     /// When it has none.
-    pub fn zone(&mut self, number: u16) -> Result<String> {
-        let pod = self.plane()?.get(&format!("pod/{RELEASE}-{number}"))?;
-        let host = self.plane()?.get(&format!("node/{}", text(&pod["spec"]["nodeName"])?))?;
-        Ok(text(&host["metadata"]["labels"]["topology.kubernetes.io/zone"])?.to_owned())
+    pub fn zone(&mut self, ordinal: u16) -> Result<String> {
+        let pod = self.control_plane_mut()?.get(&format!("pod/{RELEASE_NAME}-{ordinal}"))?;
+        let host = self
+            .control_plane_mut()?
+            .get(&format!("node/{}", expect_str(&pod["spec"]["nodeName"])?))?;
+        Ok(expect_str(&host["metadata"]["labels"]["topology.kubernetes.io/zone"])?.to_owned())
     }
 
-    /// Asks for a pod's end as `kubectl drain` does; [`Self::settle`] carries it out.
+    /// Asks for a pod's end as `kubectl drain` does; [`Self::wait_for_rollout`] carries it out.
     ///
     /// # Errors
     /// Why it is refused.
-    pub fn evict(&mut self, number: u16) -> Result<()> {
-        let name = self.release.name(number);
+    pub fn evict(&mut self, ordinal: u16) -> Result<()> {
+        let name = self.release.pod_name(ordinal);
         let path = format!("/api/v1/namespaces/{NAMESPACE}/pods/{name}/eviction");
         let body =
             json!({ "apiVersion": "policy/v1", "kind": "Eviction", "metadata": { "name": name } });
-        self.plane()?
+        self.control_plane_mut()?
             .kubectl(&["create", "--raw", &path, "--filename=-"], &body.to_string())
             .map(drop)
     }
@@ -116,92 +122,102 @@ impl Pods {
     ///
     /// # Errors
     /// When that takes too long, or a pod cannot be run.
-    pub async fn settle(&mut self) -> Result<()> {
-        self.follow(|pods| {
-            let wanted = pods.release.numbers().map(|number| (number, true)).collect();
-            pods.kubernetes.as_ref().is_some_and(|plane| plane.told == wanted)
+    pub async fn wait_for_rollout(&mut self) -> Result<()> {
+        self.sync_until(|pods| {
+            let desired = pods.release.ordinals().map(|ordinal| (ordinal, true)).collect();
+            pods.control_plane
+                .as_ref()
+                .is_some_and(|control_plane| control_plane.reported_ready == desired)
         })
         .await
     }
 
     /// Runs `helm` with this input, and does what the control plane says meanwhile.
     pub(super) async fn helm(&mut self, args: &[&str], input: String) -> Result<()> {
-        let mut command = self.plane()?.command("helm", args)?;
-        let helm = spawn_blocking(move || filter(&mut command, input.as_bytes()));
-        self.follow(|_| helm.is_finished()).await?;
+        let mut command = self.control_plane_mut()?.command("helm", args)?;
+        let helm = spawn_blocking(move || run_with_input(&mut command, input.as_bytes()));
+        self.sync_until(|_| helm.is_finished()).await?;
         helm.await?.map(drop)
     }
 
-    pub(super) async fn follow(&mut self, is_done: impl Fn(&Self) -> bool) -> Result<()> {
-        let until = Instant::now() + PATIENCE;
-        while Instant::now() < until {
-            let pods = self.plane()?.get("pods")?;
+    pub(super) async fn sync_until(&mut self, is_done: impl Fn(&Self) -> bool) -> Result<()> {
+        let deadline = Instant::now() + SYNC_TIMEOUT;
+        while Instant::now() < deadline {
+            let pods = self.control_plane_mut()?.get("pods")?;
             for pod in pods["items"].as_array().context("no list of pods")? {
                 if pod["spec"]["nodeName"].is_string() {
-                    self.attend(pod).await?;
+                    self.sync_pod(pod).await?;
                 }
             }
             if is_done(self) {
                 return Ok(());
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
-        let events = self.plane()?.kubectl(&["events", "--types=Warning"], "")?;
-        bail!("pods are not as wanted after {PATIENCE:?}: {}", String::from_utf8_lossy(&events))
+        let events = self.control_plane_mut()?.kubectl(&["events", "--types=Warning"], "")?;
+        bail!("pods are not as wanted after {SYNC_TIMEOUT:?}: {}", String::from_utf8_lossy(&events))
     }
 
     /// Starts or ends a pod, and tells how it does.
-    async fn attend(&mut self, pod: &Value) -> Result<()> {
+    async fn sync_pod(&mut self, pod: &Value) -> Result<()> {
         let (metadata, spec) = (&pod["metadata"], PodSpec::deserialize(&pod["spec"])?);
-        let name = text(&metadata["name"])?;
+        let name = expect_str(&metadata["name"])?;
         let Some(index) = metadata["labels"]["apps.kubernetes.io/pod-index"].as_str() else {
             if pod["status"]["phase"] != "Pending" {
                 return Ok(());
             }
-            let ran = self.run_test(&spec, text(&metadata["uid"])?).await;
-            self.plane()?.tell(name, if ran.is_ok() { "Succeeded" } else { "Failed" }, false)?;
-            return ran;
+            let result = self.run_test_pod(&spec, expect_str(&metadata["uid"])?).await;
+            self.control_plane_mut()?.patch_pod_status(
+                name,
+                if result.is_ok() { "Succeeded" } else { "Failed" },
+                false,
+            )?;
+            return result;
         };
-        let number = index.parse()?;
+        let ordinal = index.parse()?;
         if metadata["deletionTimestamp"].is_string() {
-            if self.running.contains_key(&number) {
-                if self.release.numbers().contains(&number) {
-                    let away = &mut self.plane()?.away;
-                    ensure!(away.is_empty(), "{name} is deleted while {away:?} are away");
-                    away.insert(number);
-                    self.interrupt(number).await?;
-                    self.note(Phase::Invoke, Fault::Restart { nodes: vec![number] });
+            if self.running.contains_key(&ordinal) {
+                if self.release.ordinals().contains(&ordinal) {
+                    let restarting = &mut self.control_plane_mut()?.restarting;
+                    ensure!(
+                        restarting.is_empty(),
+                        "{name} is deleted while {restarting:?} are away"
+                    );
+                    restarting.insert(ordinal);
+                    self.stop_for_restart(ordinal).await?;
+                    self.record_fault(Phase::Invoke, Fault::Restart { nodes: vec![ordinal] });
                 } else {
-                    self.end(&[number]).await?;
+                    self.terminate_pods(&[ordinal]).await?;
                 }
             }
-            let plane = self.plane()?;
-            plane.told.remove(&number);
-            return plane
+            let control_plane = self.control_plane_mut()?;
+            control_plane.reported_ready.remove(&ordinal);
+            return control_plane
                 .kubectl(&["delete", "pod", name, "--force", "--wait=false"], "")
                 .map(drop);
         }
         // Not one that was ended here, and is yet to be deleted.
-        if pod["status"]["phase"] == "Pending" && !self.running.contains_key(&number) {
+        if pod["status"]["phase"] == "Pending" && !self.running.contains_key(&ordinal) {
             for map in spec.volumes.iter().filter_map(|volume| volume.config_map.as_ref()) {
-                let found = self.plane()?.get(&format!("configmap/{}", map.name))?;
-                let files = BTreeMap::deserialize(&found["data"])?;
+                let config_map =
+                    self.control_plane_mut()?.get(&format!("configmap/{}", map.name))?;
+                let files = BTreeMap::deserialize(&config_map["data"])?;
                 self.release.config_maps.insert(map.name.clone(), files);
             }
-            self.create(number, &spec).await?;
+            self.create_pod(ordinal, &spec).await?;
         }
-        let is_ready = self.endpoints.borrow().contains_key(&number);
-        let plane = self.plane()?;
-        if plane.told.insert(number, is_ready) != Some(is_ready) {
-            plane.tell(name, "Running", is_ready)?;
+        let is_ready = self.endpoints.borrow().contains_key(&ordinal);
+        let control_plane = self.control_plane_mut()?;
+        if control_plane.reported_ready.insert(ordinal, is_ready) != Some(is_ready) {
+            control_plane.patch_pod_status(name, "Running", is_ready)?;
         }
-        if is_ready && plane.away.remove(&number) {
-            self.note(Phase::Ok, Fault::Restart { nodes: vec![number] });
+        if is_ready && control_plane.restarting.remove(&ordinal) {
+            self.record_fault(Phase::Ok, Fault::Restart { nodes: vec![ordinal] });
         }
         Ok(())
     }
 }
 
-fn text(value: &Value) -> Result<&str> {
+fn expect_str(value: &Value) -> Result<&str> {
     value.as_str().with_context(|| format!("{value} is no text"))
 }

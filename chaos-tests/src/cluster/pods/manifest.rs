@@ -12,26 +12,26 @@ use anyhow::{Context as _, Result, bail, ensure};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{NAMESPACE, RELEASE};
+use super::{NAMESPACE, RELEASE_NAME};
 
 /// The workspace this program was built from.
-pub(super) const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+pub(super) const WORKSPACE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// The chart in it.
-pub(super) const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../helm/heliograph");
+pub(super) const CHART_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../helm/heliograph");
 /// Where `.ci/run` installs `helm`, and what reads YAML.
-const PACKAGES: &str = "target/strangers/python";
+const PYTHON_PACKAGES_DIR: &str = "target/strangers/python";
 /// YAML documents to one JSON array.
-const CONVERT: &str = "import json, sys, yaml; json.dump([part for part in yaml.safe_load_all(sys.stdin) if part], sys.stdout)";
+const YAML_TO_JSON_SCRIPT: &str = "import json, sys, yaml; json.dump([part for part in yaml.safe_load_all(sys.stdin) if part], sys.stdout)";
 /// The label that Kubernetes gives each pod of a StatefulSet: its number.
-const INDEX: &str = "metadata.labels['apps.kubernetes.io/pod-index']";
+const POD_INDEX_FIELD: &str = "metadata.labels['apps.kubernetes.io/pod-index']";
 
 /// What the chart is to do, and the files that its pods read.
 #[derive(Clone, Debug)]
-pub struct Release {
-    pub(super) set: StatefulSet,
+pub struct HelmRelease {
+    pub(super) stateful_set: StatefulSet,
     pub(super) values: Value,
     /// The pod of `helm test`.
-    pub(super) test: Option<PodSpec>,
+    pub(super) test_pod: Option<PodSpec>,
     pub(super) config_maps: BTreeMap<String, BTreeMap<String, String>>,
 }
 
@@ -49,30 +49,30 @@ enum Manifest {
 
 #[derive(Deserialize)]
 struct ConfigMap {
-    metadata: Named,
+    metadata: ObjectMeta,
     data: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Deserialize)]
-pub(super) struct Named {
+pub(super) struct ObjectMeta {
     pub(super) name: String,
 }
 
 #[derive(Clone, Debug, Deserialize)]
 pub(super) struct StatefulSet {
-    pub(super) metadata: Named,
-    pub(super) spec: SetSpec,
+    pub(super) metadata: ObjectMeta,
+    pub(super) spec: StatefulSetSpec,
 }
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct SetSpec {
+pub(super) struct StatefulSetSpec {
     pub(super) replicas: u16,
     pub(super) ordinals: Ordinals,
     pod_management_policy: String,
     /// As it came: a change of it, whatever it is, means new pods.
     template: Value,
-    pub(super) volume_claim_templates: Vec<Claim>,
+    pub(super) volume_claim_templates: Vec<PersistentVolumeClaim>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -81,17 +81,17 @@ pub(super) struct Ordinals {
 }
 
 #[derive(Clone, Debug, Deserialize)]
-pub(super) struct Claim {
-    pub(super) metadata: Named,
+pub(super) struct PersistentVolumeClaim {
+    pub(super) metadata: ObjectMeta,
 }
 
 /// How a pod runs.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct PodSpec {
-    #[serde(default = "thirty")]
+    #[serde(default = "default_grace_period_seconds")]
     pub(super) termination_grace_period_seconds: u64,
-    pub(super) security_context: PodSecurity,
+    pub(super) security_context: PodSecurityContext,
     #[serde(default)]
     pub(super) init_containers: Vec<Container>,
     pub(super) containers: Vec<Container>,
@@ -101,7 +101,7 @@ pub(super) struct PodSpec {
 
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct PodSecurity {
+pub(super) struct PodSecurityContext {
     pub(super) run_as_user: u32,
     pub(super) run_as_group: u32,
     pub(super) fs_group: u32,
@@ -113,28 +113,28 @@ pub(super) struct Container {
     pub(super) name: String,
     pub(super) args: Vec<String>,
     #[serde(default)]
-    env: Vec<Variable>,
+    env: Vec<EnvVar>,
     #[serde(default)]
-    ports: Vec<Port>,
+    ports: Vec<ContainerPort>,
     pub(super) startup_probe: Option<Probe>,
     pub(super) liveness_probe: Option<Probe>,
     pub(super) readiness_probe: Option<Probe>,
     #[serde(default)]
     pub(super) lifecycle: Lifecycle,
-    pub(super) volume_mounts: Vec<Mount>,
+    pub(super) volume_mounts: Vec<VolumeMount>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Variable {
+struct EnvVar {
     name: String,
     value: Option<String>,
-    value_from: Option<Source>,
+    value_from: Option<EnvVarSource>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct Source {
+struct EnvVarSource {
     field_ref: FieldRef,
 }
 
@@ -146,7 +146,7 @@ struct FieldRef {
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Port {
+struct ContainerPort {
     name: String,
     container_port: u16,
 }
@@ -154,17 +154,17 @@ struct Port {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct Lifecycle {
-    pub(super) pre_stop: Option<Hook>,
+    pub(super) pre_stop: Option<LifecycleHandler>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Hook {
-    pub(super) exec: Exec,
+pub(super) struct LifecycleHandler {
+    pub(super) exec: ExecAction,
 }
 
 #[derive(Clone, Debug, Deserialize)]
-pub(super) struct Exec {
+pub(super) struct ExecAction {
     pub(super) command: Vec<String>,
 }
 
@@ -172,42 +172,42 @@ pub(super) struct Exec {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct Probe {
-    pub(super) http_get: HttpGet,
-    #[serde(default = "ten")]
+    pub(super) http_get: HttpGetAction,
+    #[serde(default = "default_period_seconds")]
     pub(super) period_seconds: u64,
-    #[serde(default = "one")]
+    #[serde(default = "default_one")]
     pub(super) timeout_seconds: u64,
-    #[serde(default = "one")]
+    #[serde(default = "default_one")]
     pub(super) success_threshold: u64,
-    #[serde(default = "three")]
+    #[serde(default = "default_failure_threshold")]
     pub(super) failure_threshold: u32,
 }
 
-const fn thirty() -> u64 {
+const fn default_grace_period_seconds() -> u64 {
     30
 }
 
-const fn ten() -> u64 {
+const fn default_period_seconds() -> u64 {
     10
 }
 
-const fn one() -> u64 {
+const fn default_one() -> u64 {
     1
 }
 
-const fn three() -> u32 {
+const fn default_failure_threshold() -> u32 {
     3
 }
 
 #[derive(Clone, Debug, Deserialize)]
-pub(super) struct HttpGet {
+pub(super) struct HttpGetAction {
     pub(super) path: String,
     pub(super) port: String,
 }
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(super) struct Mount {
+pub(super) struct VolumeMount {
     pub(super) name: String,
     pub(super) mount_path: String,
     sub_path: Option<String>,
@@ -220,88 +220,93 @@ pub(super) struct Mount {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct Volume {
     pub(super) name: String,
-    pub(super) config_map: Option<Named>,
-    pub(super) secret: Option<SecretVolume>,
+    pub(super) config_map: Option<ObjectMeta>,
+    pub(super) secret: Option<SecretVolumeSource>,
     pub(super) empty_dir: Option<Value>,
-    pub(super) persistent_volume_claim: Option<ClaimVolume>,
+    pub(super) persistent_volume_claim: Option<ClaimVolumeSource>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct ClaimVolume {
+pub(super) struct ClaimVolumeSource {
     pub(super) claim_name: String,
 }
 
 #[derive(Clone, Debug, Deserialize)]
-pub(super) struct Item {
+pub(super) struct KeyToPath {
     pub(super) key: String,
     pub(super) path: String,
 }
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(super) struct SecretVolume {
+pub(super) struct SecretVolumeSource {
     pub(super) secret_name: String,
     pub(super) default_mode: u32,
     /// These keys alone.
-    pub(super) items: Option<Vec<Item>>,
+    pub(super) items: Option<Vec<KeyToPath>>,
     #[serde(default)]
     pub(super) optional: bool,
 }
 
-impl Release {
+impl HelmRelease {
     /// Has `helm` make the chart's manifests of these values.
     ///
     /// # Errors
     /// When there is no `helm`, it refuses the values, or a pod wants something that is not known here.
     pub fn render(values: &Value) -> Result<Self> {
-        let mut helm = program("helm")?;
-        helm.args(["template", RELEASE, "--namespace", NAMESPACE, "--values", "-"]).arg(CHART);
+        let mut helm = tool_command("helm")?;
+        helm.args(["template", RELEASE_NAME, "--namespace", NAMESPACE, "--values", "-"])
+            .arg(CHART_DIR);
         // JSON is YAML.
-        let yaml = filter(&mut helm, values.to_string().as_bytes())?;
-        let json = filter(program("python3")?.args(["-c", CONVERT]), &yaml)?;
-        Self::read(&json, values)
+        let yaml = run_with_input(&mut helm, values.to_string().as_bytes())?;
+        let json =
+            run_with_input(tool_command("python3")?.args(["-c", YAML_TO_JSON_SCRIPT]), &yaml)?;
+        Self::from_json(&json, values)
     }
 
-    fn read(json: &[u8], values: &Value) -> Result<Self> {
-        let mut test = None;
+    fn from_json(json: &[u8], values: &Value) -> Result<Self> {
+        let mut test_pod = None;
         let (mut sets, mut config_maps) = (Vec::new(), BTreeMap::new());
         for manifest in serde_json::from_slice::<Vec<Manifest>>(json)? {
             match manifest {
-                Manifest::StatefulSet(set) => sets.push(set),
+                Manifest::StatefulSet(stateful_set) => sets.push(stateful_set),
                 Manifest::ConfigMap(map) => {
                     config_maps.insert(map.metadata.name, map.data);
                 }
-                Manifest::Pod { spec } => test = Some(spec),
+                Manifest::Pod { spec } => test_pod = Some(spec),
                 Manifest::Other => {}
             }
         }
-        let set = sets.pop().context("the chart has no StatefulSet")?;
+        let stateful_set = sets.pop().context("the chart has no StatefulSet")?;
         ensure!(sets.is_empty(), "the chart has several StatefulSets");
-        ensure!(set.spec.pod_management_policy == "Parallel", "only Parallel is known here");
-        Ok(Self { set, values: values.clone(), test, config_maps })
+        ensure!(
+            stateful_set.spec.pod_management_policy == "Parallel",
+            "only Parallel is known here"
+        );
+        Ok(Self { stateful_set, values: values.clone(), test_pod, config_maps })
     }
 
     /// How its pods run.
-    pub(super) fn pod(&self) -> Result<PodSpec> {
-        let spec = self.set.spec.template["spec"].clone();
+    pub(super) fn pod_spec(&self) -> Result<PodSpec> {
+        let spec = self.stateful_set.spec.template["spec"].clone();
         serde_json::from_value(spec).context("a pod of the chart wants what is not known here")
     }
 
     /// Whether pods of this one may go on under the other.
-    pub(super) fn has_template_of(&self, other: &Self) -> bool {
-        self.set.spec.template == other.set.spec.template
+    pub(super) fn has_same_template(&self, other: &Self) -> bool {
+        self.stateful_set.spec.template == other.stateful_set.spec.template
     }
 
     /// The numbers of its pods.
-    pub(super) fn numbers(&self) -> std::ops::Range<u16> {
-        let start = self.set.spec.ordinals.start;
-        start..start + self.set.spec.replicas
+    pub(super) fn ordinals(&self) -> std::ops::Range<u16> {
+        let start = self.stateful_set.spec.ordinals.start;
+        start..start + self.stateful_set.spec.replicas
     }
 
     /// The name of a pod.
-    pub(super) fn name(&self, number: u16) -> String {
-        format!("{}-{number}", self.set.metadata.name)
+    pub(super) fn pod_name(&self, ordinal: u16) -> String {
+        format!("{}-{ordinal}", self.stateful_set.metadata.name)
     }
 }
 
@@ -315,58 +320,60 @@ impl Container {
     /// What the pod of this number and id finds in its environment.
     pub(super) fn environment(
         &self,
-        number: Option<u16>,
+        ordinal: Option<u16>,
         uid: &str,
     ) -> Result<BTreeMap<String, String>> {
-        let mut known = BTreeMap::new();
+        let mut vars = BTreeMap::new();
         for variable in &self.env {
             let value = match (&variable.value, &variable.value_from) {
-                (Some(value), None) => expand(value, &known),
-                (None, Some(source)) if source.field_ref.field_path == INDEX => {
-                    number.context("the pod has no number")?.to_string()
+                (Some(value), None) => expand_vars(value, &vars),
+                (None, Some(source)) if source.field_ref.field_path == POD_INDEX_FIELD => {
+                    ordinal.context("the pod has no number")?.to_string()
                 }
                 (None, Some(source)) if source.field_ref.field_path == "metadata.uid" => {
                     uid.to_owned()
                 }
                 _ => bail!("{variable:?} is not known here"),
             };
-            known.insert(variable.name.clone(), value);
+            vars.insert(variable.name.clone(), value);
         }
-        Ok(known)
+        Ok(vars)
     }
 }
 
-impl Mount {
+impl VolumeMount {
     /// Which file of its volume it is; none for all of it.
-    pub(super) fn file(&self, environment: &BTreeMap<String, String>) -> Option<String> {
-        let expanded = self.sub_path_expr.as_deref().map(|text| expand(text, environment));
+    pub(super) fn resolve_sub_path(
+        &self,
+        environment: &BTreeMap<String, String>,
+    ) -> Option<String> {
+        let expanded = self.sub_path_expr.as_deref().map(|text| expand_vars(text, environment));
         expanded.or_else(|| self.sub_path.clone())
     }
 }
 
 /// Puts in the values of `$(NAME)`, for those that are known.
-pub(super) fn expand(text: &str, known: &BTreeMap<String, String>) -> String {
-    known
-        .iter()
+pub(super) fn expand_vars(text: &str, vars: &BTreeMap<String, String>) -> String {
+    vars.iter()
         .fold(text.to_owned(), |text, (name, value)| text.replace(&format!("$({name})"), value))
 }
 
 /// A program, also one of those that `.ci/run` installs.
-pub(super) fn program(name: &str) -> Result<Command> {
-    let packages = Path::new(SOURCE).join(PACKAGES);
-    let with = |variable: &str, first: PathBuf| {
-        let more = env::var_os(variable).unwrap_or_default();
-        env::join_paths([first].into_iter().chain(env::split_paths(&more)))
+pub(super) fn tool_command(name: &str) -> Result<Command> {
+    let packages = Path::new(WORKSPACE_DIR).join(PYTHON_PACKAGES_DIR);
+    let prepend_path = |variable: &str, first: PathBuf| {
+        let existing = env::var_os(variable).unwrap_or_default();
+        env::join_paths([first].into_iter().chain(env::split_paths(&existing)))
     };
     let mut command = Command::new(name);
     command
-        .env("PATH", with("PATH", packages.join("bin"))?)
-        .env("PYTHONPATH", with("PYTHONPATH", packages)?);
+        .env("PATH", prepend_path("PATH", packages.join("bin"))?)
+        .env("PYTHONPATH", prepend_path("PYTHONPATH", packages)?);
     Ok(command)
 }
 
 /// What a program makes of this.
-pub(super) fn filter(command: &mut Command, input: &[u8]) -> Result<Vec<u8>> {
+pub(super) fn run_with_input(command: &mut Command, input: &[u8]) -> Result<Vec<u8>> {
     let name = command.get_program().to_string_lossy().into_owned();
     let mut child = command
         .stdin(Stdio::piped())
@@ -386,14 +393,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_are_put_into_what_follows_them() {
+    fn env_vars_expand_earlier_vars_and_probes_get_defaults() {
         let container: Container = serde_json::from_value(serde_json::json!({
             "name": "node", "args": [], "ports": [], "volumeMounts": [],
             "startupProbe": { "httpGet": { "path": "/", "port": "health" } },
             "livenessProbe": { "httpGet": { "path": "/", "port": "health" } },
             "readinessProbe": { "httpGet": { "path": "/", "port": "health" }, "periodSeconds": 2 },
             "env": [
-                { "name": "ID", "valueFrom": { "fieldRef": { "fieldPath": INDEX } } },
+                { "name": "ID", "valueFrom": { "fieldRef": { "fieldPath": POD_INDEX_FIELD } } },
                 { "name": "TOKEN", "value": "/join/$(ID) $(NOBODY)" },
             ],
         }))

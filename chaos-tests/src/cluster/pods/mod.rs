@@ -26,42 +26,42 @@ use anyhow::{Context as _, Result, ensure};
 use futures_util::future::try_join_all;
 use tokio::time::{Instant, timeout};
 
-pub use self::manifest::Release;
+pub use self::manifest::HelmRelease;
 use self::{
-    container::{Container, Mounted},
+    container::{BindMount, ContainerInstance},
     ingress::Ingress,
-    kubernetes::Kubernetes,
-    manifest::{CHART, PodSpec, Volume, expand},
-    network::{GATEWAY, Network},
+    kubernetes::ControlPlane,
+    manifest::{CHART_DIR, PodSpec, Volume, expand_vars},
+    network::{GATEWAY, PodNetwork},
     pod::{Endpoints, Pod},
 };
-use super::{READY_WITHIN, carry_out};
-use crate::history::{Fault, OPERATOR, Operation, Phase, Recorder};
+use super::{READY_TIMEOUT, run_checked};
+use crate::history::{Fault, NEMESIS_PROCESS, Operation, Phase, Recorder};
 
 /// What the release of the chart is called, and where it is installed.
-const RELEASE: &str = "heliograph";
+const RELEASE_NAME: &str = "heliograph";
 const NAMESPACE: &str = "relay";
 /// The port at which clients reach a pod.
-const CLIENTS: &str = "https";
+const CLIENT_PORT_NAME: &str = "https";
 
 /// Pods that run, and all that they stand on. They are gone when it is dropped.
 #[derive(Debug)]
-pub struct Pods {
-    release: Release,
+pub struct PodCluster {
+    release: HelmRelease,
     dir: PathBuf,
-    network: Network,
+    network: PodNetwork,
     endpoints: Endpoints,
     running: BTreeMap<u16, Pod>,
     ingress: Option<Ingress>,
     /// The numbers of all pods that there were.
-    numbers: BTreeSet<u16>,
+    ordinals: BTreeSet<u16>,
     /// What is done to nodes is taken down here.
     recorder: Recorder,
     /// Who decides which pods there are, where this program does not.
-    kubernetes: Option<Kubernetes>,
+    control_plane: Option<ControlPlane>,
 }
 
-impl Pods {
+impl PodCluster {
     /// Gets ready to run pods of this build, with all that is kept below `dir`; under the control plane of `kubeconfig`, if any.
     ///
     /// # Errors
@@ -69,27 +69,27 @@ impl Pods {
     pub fn new(
         binary: &Path,
         dir: &Path,
-        release: Release,
+        release: HelmRelease,
         kubeconfig: Option<&Path>,
         recorder: &Recorder,
     ) -> Result<Self> {
-        container::image(binary, &dir.join("image"))?;
+        container::build_image(binary, &dir.join("image"))?;
         Ok(Self {
             release,
             dir: dir.to_owned(),
-            network: Network::new(&dir.join("hosts"))?,
+            network: PodNetwork::new(&dir.join("hosts"))?,
             endpoints: Endpoints::default(),
             running: BTreeMap::new(),
             ingress: None,
-            numbers: BTreeSet::new(),
+            ordinals: BTreeSet::new(),
             recorder: recorder.clone(),
-            kubernetes: kubeconfig.map(Kubernetes::new),
+            control_plane: kubeconfig.map(ControlPlane::new),
         })
     }
 
     /// The full name of a pod, by which others reach it.
-    pub fn host(number: u16) -> String {
-        format!("{RELEASE}-{number}.{RELEASE}-peers.{NAMESPACE}.svc.cluster.local")
+    pub fn hostname(ordinal: u16) -> String {
+        format!("{RELEASE_NAME}-{ordinal}.{RELEASE_NAME}-peers.{NAMESPACE}.svc.cluster.local")
     }
 
     /// Puts a file into a secret, as `kubectl create secret` does; pods find it when they are made.
@@ -106,10 +106,11 @@ impl Pods {
     ///
     /// # Errors
     /// When the certificate is none.
-    pub async fn expose(&mut self, host: &str, authority: &[u8]) -> Result<SocketAddr> {
-        let pod = self.release.pod()?;
-        let port = pod.containers.first().context("a pod has a container")?.port(CLIENTS)?;
-        let ingress = Ingress::begin(GATEWAY, port, host, authority, &self.endpoints).await?;
+    pub async fn expose(&mut self, host: &str, ca_pem: &[u8]) -> Result<SocketAddr> {
+        let pod = self.release.pod_spec()?;
+        let port =
+            pod.containers.first().context("a pod has a container")?.port(CLIENT_PORT_NAME)?;
+        let ingress = Ingress::start(GATEWAY, port, host, ca_pem, &self.endpoints).await?;
         Ok(self.ingress.insert(ingress).address)
     }
 
@@ -117,33 +118,33 @@ impl Pods {
     ///
     /// # Errors
     /// When a pod cannot be made, or is not ready in time.
-    pub async fn apply(&mut self, release: Release) -> Result<()> {
-        let is_new = !self.release.has_template_of(&release);
-        let before = std::mem::replace(&mut self.release, release);
+    pub async fn apply(&mut self, release: HelmRelease) -> Result<()> {
+        let template_changed = !self.release.has_same_template(&release);
+        let previous = std::mem::replace(&mut self.release, release);
         if self.has_control_plane() {
-            let upgrade = ["upgrade", "--install", RELEASE, CHART, "--wait", "--values=-"];
-            let done = self.helm(&upgrade, self.release.values.to_string()).await;
-            done.inspect_err(|_| self.release = before)?;
-            return self.settle().await;
+            let upgrade = ["upgrade", "--install", RELEASE_NAME, CHART_DIR, "--wait", "--values=-"];
+            let result = self.helm(&upgrade, self.release.values.to_string()).await;
+            result.inspect_err(|_| self.release = previous)?;
+            return self.wait_for_rollout().await;
         }
-        let wanted = self.release.numbers();
+        let desired = self.release.ordinals();
         let surplus: Vec<u16> =
-            self.running.keys().copied().filter(|number| !wanted.contains(number)).collect();
+            self.running.keys().copied().filter(|ordinal| !desired.contains(ordinal)).collect();
         let old: Vec<u16> =
-            self.running.keys().copied().filter(|number| wanted.contains(number)).collect();
-        self.end(&surplus).await?;
+            self.running.keys().copied().filter(|ordinal| desired.contains(ordinal)).collect();
+        self.terminate_pods(&surplus).await?;
         // Parallel: none waits for another.
-        for number in wanted.clone() {
-            if !self.running.contains_key(&number) {
-                self.create(number, &self.release.pod()?).await?;
+        for ordinal in desired.clone() {
+            if !self.running.contains_key(&ordinal) {
+                self.create_pod(ordinal, &self.release.pod_spec()?).await?;
             }
         }
         // Where the template changed one after the other, the last one first. It waits for those that it made, and no others.
-        for number in old.into_iter().rev().filter(|_| is_new) {
-            self.ready_from(number + 1).await?;
-            self.replace(number).await?;
+        for ordinal in old.into_iter().rev().filter(|_| template_changed) {
+            self.wait_ready_from(ordinal + 1).await?;
+            self.recreate_pod(ordinal).await?;
         }
-        self.ready_from(0).await
+        self.wait_ready_from(0).await
     }
 
     /// `helm uninstall`, and the nodes' claims are deleted. The history ends here: what follows is another cluster.
@@ -152,17 +153,17 @@ impl Pods {
     /// When a pod does not end, or a claim went with the release.
     pub async fn uninstall(&mut self) -> Result<()> {
         self.recorder = Recorder::new(Instant::now());
-        self.release.set.spec.replicas = 0;
-        self.end(&self.running.keys().copied().collect::<Vec<_>>()).await?;
+        self.release.stateful_set.spec.replicas = 0;
+        self.terminate_pods(&self.running.keys().copied().collect::<Vec<_>>()).await?;
         if self.has_control_plane() {
-            self.helm(&["uninstall", RELEASE], String::new()).await?;
-            self.settle().await?;
+            self.helm(&["uninstall", RELEASE_NAME], String::new()).await?;
+            self.wait_for_rollout().await?;
         }
-        for claim in self.numbers.iter().map(|number| self.data_claim(*number)) {
-            if let Some(plane) = &self.kubernetes {
-                plane.kubectl(&["delete", "pvc", &claim, "--timeout=60s"], "")?;
+        for claim in self.ordinals.iter().map(|ordinal| self.data_claim(*ordinal)) {
+            if let Some(control_plane) = &self.control_plane {
+                control_plane.kubectl(&["delete", "pvc", &claim, "--timeout=60s"], "")?;
             }
-            fs::remove_dir_all(self.claimed(&claim))?;
+            fs::remove_dir_all(self.claim_dir(&claim))?;
         }
         Ok(())
     }
@@ -171,38 +172,40 @@ impl Pods {
     ///
     /// # Errors
     /// When it cannot be taken.
-    pub async fn back_up(&self, claim: &str, folder: &str, secret: &str) -> Result<()> {
+    pub async fn back_up(&self, claim: &str, path: &str, secret: &str) -> Result<()> {
         let [to, keys] =
             ["--to=/var/lib/heliograph/taken", "--keys=/var/lib/heliograph/taken-keys"];
-        self.heliograph(1, &["backup", to, keys]).await?;
-        let data = self.claimed(&self.data_claim(1));
-        fs::create_dir(self.claimed(claim))?;
-        fs::rename(data.join("taken"), self.claimed(claim).join(folder))?;
+        self.exec_heliograph(1, &["backup", to, keys]).await?;
+        let data = self.claim_dir(&self.data_claim(1));
+        fs::create_dir(self.claim_dir(claim))?;
+        fs::rename(data.join("taken"), self.claim_dir(claim).join(path))?;
         fs::rename(data.join("taken-keys"), self.dir.join("secrets").join(secret))?;
-        self.kubernetes.as_ref().map_or(Ok(()), |plane| plane.share(claim))
+        self.control_plane
+            .as_ref()
+            .map_or(Ok(()), |control_plane| control_plane.create_shared_claim(claim))
     }
 
-    fn data_claim(&self, number: u16) -> String {
-        format!("data-{}", self.release.name(number))
+    fn data_claim(&self, ordinal: u16) -> String {
+        format!("data-{}", self.release.pod_name(ordinal))
     }
 
     /// The folder of a claim's volume.
-    fn claimed(&self, claim: &str) -> PathBuf {
+    fn claim_dir(&self, claim: &str) -> PathBuf {
         self.dir.join("volumes").join(claim)
     }
 
     /// Deletes a pod, and waits for the one that the StatefulSet makes in its place.
-    async fn replace(&mut self, number: u16) -> Result<()> {
-        self.interrupt(number).await?;
-        self.create(number, &self.release.pod()?).await?;
-        self.back(number).await
+    async fn recreate_pod(&mut self, ordinal: u16) -> Result<()> {
+        self.stop_for_restart(ordinal).await?;
+        self.create_pod(ordinal, &self.release.pod_spec()?).await?;
+        self.wait_restarted(ordinal).await
     }
 
     /// Ends a pod that is to come back.
-    async fn interrupt(&mut self, number: u16) -> Result<()> {
-        self.note(Phase::Invoke, Fault::Stop { node: number });
-        self.end(&[number]).await?;
-        self.note(Phase::Ok, Fault::Stop { node: number });
+    async fn stop_for_restart(&mut self, ordinal: u16) -> Result<()> {
+        self.record_fault(Phase::Invoke, Fault::Stop { node: ordinal });
+        self.terminate_pods(&[ordinal]).await?;
+        self.record_fault(Phase::Ok, Fault::Stop { node: ordinal });
         Ok(())
     }
 
@@ -210,47 +213,48 @@ impl Pods {
     ///
     /// # Errors
     /// When it does not run, or does not come back in time.
-    pub async fn kill(&self, number: u16) -> Result<()> {
-        self.note(Phase::Invoke, Fault::Kill { nodes: vec![number] });
-        self.pod(number)?.kill()?;
+    pub async fn kill(&self, ordinal: u16) -> Result<()> {
+        self.record_fault(Phase::Invoke, Fault::Kill { nodes: vec![ordinal] });
+        self.pod(ordinal)?.kill()?;
         let mut endpoints = self.endpoints.subscribe();
-        let gone = endpoints.wait_for(|ready| !ready.contains_key(&number));
-        timeout(READY_WITHIN, gone).await.context("nobody noticed")??;
-        self.note(Phase::Ok, Fault::Kill { nodes: vec![number] });
-        self.back(number).await
+        let removed = endpoints.wait_for(|ready| !ready.contains_key(&ordinal));
+        timeout(READY_TIMEOUT, removed).await.context("nobody noticed")??;
+        self.record_fault(Phase::Ok, Fault::Kill { nodes: vec![ordinal] });
+        self.wait_restarted(ordinal).await
     }
 
-    async fn back(&self, number: u16) -> Result<()> {
-        self.note(Phase::Invoke, Fault::Restart { nodes: vec![number] });
-        self.ready_from(number).await?;
-        self.note(Phase::Ok, Fault::Restart { nodes: vec![number] });
+    async fn wait_restarted(&self, ordinal: u16) -> Result<()> {
+        self.record_fault(Phase::Invoke, Fault::Restart { nodes: vec![ordinal] });
+        self.wait_ready_from(ordinal).await?;
+        self.record_fault(Phase::Ok, Fault::Restart { nodes: vec![ordinal] });
         Ok(())
     }
 
-    fn note(&self, phase: Phase, fault: Fault) {
-        let operation = Operation::Fault { fault, hit: Vec::new(), why: None };
-        self.recorder.record(OPERATOR, phase, operation);
+    fn record_fault(&self, phase: Phase, fault: Fault) {
+        let operation = Operation::Fault { fault, targets: Vec::new(), reason: None };
+        self.recorder.record(NEMESIS_PROCESS, phase, operation);
     }
 
     /// Runs `heliograph` within a pod, as `kubectl exec` does; answers what it prints.
     ///
     /// # Errors
     /// What it says when it fails.
-    pub async fn heliograph(&self, number: u16, args: &[&str]) -> Result<String> {
-        self.pod(number)?.heliograph(args).await
+    pub async fn exec_heliograph(&self, ordinal: u16, args: &[&str]) -> Result<String> {
+        self.pod(ordinal)?.exec_heliograph(args).await
     }
 
     /// Waits until all pods from this number on are ready.
-    async fn ready_from(&self, number: u16) -> Result<()> {
+    async fn wait_ready_from(&self, ordinal: u16) -> Result<()> {
         let mut endpoints = self.endpoints.subscribe();
-        let wanted = || self.release.numbers().filter(|pod| *pod >= number);
-        let all = endpoints.wait_for(|ready| wanted().all(|number| ready.contains_key(&number)));
-        if timeout(READY_WITHIN, all).await.is_ok() {
+        let desired = || self.release.ordinals().filter(|pod| *pod >= ordinal);
+        let all_ready =
+            endpoints.wait_for(|ready| desired().all(|ordinal| ready.contains_key(&ordinal)));
+        if timeout(READY_TIMEOUT, all_ready).await.is_ok() {
             return Ok(());
         }
         let ready = self.endpoints.borrow().keys().copied().collect::<Vec<_>>();
-        let wanted: Vec<u16> = wanted().collect();
-        anyhow::bail!("of the pods {wanted:?} only {ready:?} are ready after {READY_WITHIN:?}")
+        let desired: Vec<u16> = desired().collect();
+        anyhow::bail!("of the pods {desired:?} only {ready:?} are ready after {READY_TIMEOUT:?}")
     }
 
     /// Ends all pods in order.
@@ -259,134 +263,140 @@ impl Pods {
     /// When one does not end.
     pub async fn stop(mut self) -> Result<()> {
         let pods: Vec<u16> = self.running.keys().copied().collect();
-        self.end(&pods).await
+        self.terminate_pods(&pods).await
     }
 
     /// The log of each pod, over all its lives.
-    pub fn logs(&self) -> Vec<(u16, PathBuf)> {
-        self.numbers.iter().map(|number| (*number, self.log(*number))).collect()
+    pub fn log_paths(&self) -> Vec<(u16, PathBuf)> {
+        self.ordinals.iter().map(|ordinal| (*ordinal, self.log_path(*ordinal))).collect()
     }
 
-    fn log(&self, number: u16) -> PathBuf {
-        self.dir.join(format!("{}.log", self.release.name(number)))
+    fn log_path(&self, ordinal: u16) -> PathBuf {
+        self.dir.join(format!("{}.log", self.release.pod_name(ordinal)))
     }
 
-    fn pod(&self, number: u16) -> Result<&Pod> {
-        self.running.get(&number).with_context(|| format!("there is no pod {number}"))
+    fn pod(&self, ordinal: u16) -> Result<&Pod> {
+        self.running.get(&ordinal).with_context(|| format!("there is no pod {ordinal}"))
     }
 
     /// Ends these pods at the same time.
-    async fn end(&mut self, numbers: &[u16]) -> Result<()> {
-        let pods = numbers.iter().map(|number| {
-            let pod = self.running.remove(number);
-            pod.with_context(|| format!("there is no pod {number}"))
+    async fn terminate_pods(&mut self, ordinals: &[u16]) -> Result<()> {
+        let pods = ordinals.iter().map(|ordinal| {
+            let pod = self.running.remove(ordinal);
+            pod.with_context(|| format!("there is no pod {ordinal}"))
         });
         let pods: Vec<Pod> = pods.collect::<Result<_>>()?;
-        let spaces: Vec<String> = pods.iter().map(|pod| pod.space.clone()).collect();
+        let namespaces: Vec<String> = pods.iter().map(|pod| pod.netns.clone()).collect();
         try_join_all(pods.into_iter().map(Pod::terminate)).await?;
-        for (space, number) in spaces.iter().zip(numbers) {
-            self.network.detach(space, &Self::host(*number))?;
+        for (netns, ordinal) in namespaces.iter().zip(ordinals) {
+            self.network.detach(netns, &Self::hostname(*ordinal))?;
         }
         Ok(())
     }
 
-    async fn create(&mut self, number: u16, spec: &PodSpec) -> Result<()> {
+    async fn create_pod(&mut self, ordinal: u16, spec: &PodSpec) -> Result<()> {
         let [container] = &spec.containers[..] else {
             anyhow::bail!("a pod has one container here")
         };
         let uid = self.network.next_uid();
-        let (space, address) = self.network.attach(&Self::host(number))?;
-        for first in &spec.init_containers {
-            self.container(spec, first, &space, (Some(number), &uid))?.complete().await?;
+        let (netns, address) = self.network.attach(&Self::hostname(ordinal))?;
+        for init_container in &spec.init_containers {
+            self.prepare_container(spec, init_container, &netns, (Some(ordinal), &uid))?
+                .run_to_completion()
+                .await?;
         }
-        let mut started = self.container(spec, container, &space, (Some(number), &uid))?;
-        started.log = self.log(number);
-        self.numbers.insert(number);
-        let grace = Duration::from_secs(spec.termination_grace_period_seconds);
-        let pod = Pod::start((number, address), started, container, grace, &self.endpoints)?;
-        self.running.insert(number, pod);
+        let mut instance =
+            self.prepare_container(spec, container, &netns, (Some(ordinal), &uid))?;
+        instance.log = self.log_path(ordinal);
+        self.ordinals.insert(ordinal);
+        let grace_period = Duration::from_secs(spec.termination_grace_period_seconds);
+        let pod =
+            Pod::start((ordinal, address), instance, container, grace_period, &self.endpoints)?;
+        self.running.insert(ordinal, pod);
         Ok(())
     }
 
     /// Makes the files of a container, in the pod of this network namespace, number and id.
-    fn container(
+    fn prepare_container(
         &self,
         spec: &PodSpec,
         container: &manifest::Container,
-        space: &str,
-        (number, uid): (Option<u16>, &str),
-    ) -> Result<Container> {
-        let environment = container.environment(number, uid)?;
+        netns: &str,
+        (ordinal, uid): (Option<u16>, &str),
+    ) -> Result<ContainerInstance> {
+        let environment = container.environment(ordinal, uid)?;
         // No name of a namespace comes back.
-        let dir = self.dir.join(space).join(&container.name);
+        let dir = self.dir.join(netns).join(&container.name);
         let root = dir.join("root");
         fs::create_dir_all(&dir)?;
         // Names of the same files: they are not written to.
-        carry_out(Command::new("cp").args(["-al"]).arg(self.dir.join("image")).arg(&root))?;
-        let volumes = self.volumes(spec, number, &self.dir.join(uid))?;
-        let mut mounts = vec![Mounted {
-            source: self.network.hosts().to_owned(),
-            place: "/etc/hosts".to_owned(),
+        run_checked(Command::new("cp").args(["-al"]).arg(self.dir.join("image")).arg(&root))?;
+        let volumes = self.prepare_volumes(spec, ordinal, &self.dir.join(uid))?;
+        let mut mounts = vec![BindMount {
+            source: self.network.hosts_file().to_owned(),
+            target: "/etc/hosts".to_owned(),
             is_writable: false,
         }];
         for mount in &container.volume_mounts {
             let volume = volumes.get(&mount.name);
             let volume = volume.with_context(|| format!("there is no volume {}", mount.name))?;
-            let source = mount.file(&environment).map_or(volume.clone(), |file| volume.join(file));
+            let source = mount
+                .resolve_sub_path(&environment)
+                .map_or(volume.clone(), |file| volume.join(file));
             ensure!(source.exists(), "{} has no {}", mount.name, source.display());
-            mounts.push(Mounted {
+            mounts.push(BindMount {
                 source,
-                place: mount.mount_path.clone(),
+                target: mount.mount_path.clone(),
                 is_writable: !mount.read_only,
             });
         }
-        let started = Container {
-            space: space.to_owned(),
+        let instance = ContainerInstance {
+            netns: netns.to_owned(),
             root,
             mounts,
-            args: container.args.iter().map(|arg| expand(arg, &environment)).collect(),
+            args: container.args.iter().map(|arg| expand_vars(arg, &environment)).collect(),
             environment,
-            identity: spec.security_context,
+            security_context: spec.security_context,
             log: dir.join("log"),
         };
-        started.prepare()?;
-        Ok(started)
+        instance.create_mount_points()?;
+        Ok(instance)
     }
 
     /// The folders of a pod's volumes.
-    fn volumes(
+    fn prepare_volumes(
         &self,
         spec: &PodSpec,
-        number: Option<u16>,
+        ordinal: Option<u16>,
         dir: &Path,
     ) -> Result<BTreeMap<String, PathBuf>> {
         let group = spec.security_context.fs_group;
         let mut volumes = BTreeMap::new();
-        for claim in &self.release.set.spec.volume_claim_templates {
-            let Some(number) = number else { break };
+        for claim in &self.release.stateful_set.spec.volume_claim_templates {
+            let Some(ordinal) = ordinal else { break };
             let name = &claim.metadata.name;
             // The same for each pod of this number.
-            let volume = self.claimed(&format!("{name}-{}", self.release.name(number)));
-            container::hand_over(&volume, group)?;
+            let volume = self.claim_dir(&format!("{name}-{}", self.release.pod_name(ordinal)));
+            container::create_volume_dir(&volume, group)?;
             volumes.insert(name.clone(), volume);
         }
         for volume in &spec.volumes {
             if let Some(claim) = &volume.persistent_volume_claim {
-                volumes.insert(volume.name.clone(), self.claimed(&claim.claim_name));
+                volumes.insert(volume.name.clone(), self.claim_dir(&claim.claim_name));
                 continue;
             }
-            let folder = dir.join(&volume.name);
-            container::hand_over(&folder, group)?;
-            for (file, content, mode) in self.files(volume)? {
-                container::write(&folder.join(file), &content, mode, group)?;
+            let path = dir.join(&volume.name);
+            container::create_volume_dir(&path, group)?;
+            for (file, content, mode) in self.volume_files(volume)? {
+                container::write_volume_file(&path.join(file), &content, mode, group)?;
             }
-            volumes.insert(volume.name.clone(), folder);
+            volumes.insert(volume.name.clone(), path);
         }
         Ok(volumes)
     }
 
     /// What lies in a volume: names, contents, and who may read them.
-    fn files(&self, volume: &Volume) -> Result<Vec<(String, Vec<u8>, u32)>> {
+    fn volume_files(&self, volume: &Volume) -> Result<Vec<(String, Vec<u8>, u32)>> {
         if volume.empty_dir.is_some() {
             return Ok(Vec::new());
         }
@@ -403,7 +413,7 @@ impl Pods {
             return Ok(Vec::new());
         }
         if let Some(items) = &secret.items {
-            let file = |item: &manifest::Item| {
+            let file = |item: &manifest::KeyToPath| {
                 Ok((item.path.clone(), fs::read(dir.join(&item.key))?, secret.default_mode))
             };
             return items.iter().map(file).collect();

@@ -3,30 +3,30 @@
 use anyhow::{Context as _, Result, ensure};
 
 use super::{
-    Pods, RELEASE,
+    PodCluster, RELEASE_NAME,
     manifest::{self, PodSpec},
 };
 
-impl Pods {
+impl PodCluster {
     /// `helm test`.
     ///
     /// # Errors
     /// When a command fails, or a message does not arrive.
-    pub async fn test(&mut self) -> Result<()> {
-        let spec = self.test_pod()?;
+    pub async fn helm_test(&mut self) -> Result<()> {
+        let spec = self.test_pod_spec()?;
         if self.has_control_plane() {
-            return self.helm(&["test", RELEASE], String::new()).await;
+            return self.helm(&["test", RELEASE_NAME], String::new()).await;
         }
-        self.run_test(&spec, &self.network.next_uid()).await
+        self.run_test_pod(&spec, &self.network.next_uid()).await
     }
 
-    /// The half of the test that sends; answers what [`Self::test_receive`] needs.
+    /// The half of the test that sends; answers what [`Self::helm_test_receive`] needs.
     ///
     /// # Errors
     /// When a command fails.
-    pub async fn test_send(&mut self) -> Result<String> {
-        let (spec, uid) = (self.test_pod()?, self.network.next_uid());
-        self.complete(&spec, &spec.init_containers, &uid).await?;
+    pub async fn helm_test_send(&mut self) -> Result<String> {
+        let (spec, uid) = (self.test_pod_spec()?, self.network.next_uid());
+        self.run_containers(&spec, &spec.init_containers, &uid).await?;
         Ok(uid)
     }
 
@@ -34,41 +34,44 @@ impl Pods {
     ///
     /// # Errors
     /// When a message does not arrive.
-    pub async fn test_receive(&mut self, uid: &str) -> Result<()> {
-        self.receive(&self.test_pod()?, uid).await
+    pub async fn helm_test_receive(&mut self, uid: &str) -> Result<()> {
+        self.verify_received(&self.test_pod_spec()?, uid).await
     }
 
-    pub(super) async fn run_test(&mut self, spec: &PodSpec, uid: &str) -> Result<()> {
-        self.complete(spec, &spec.init_containers, uid).await?;
-        self.receive(spec, uid).await
+    pub(super) async fn run_test_pod(&mut self, spec: &PodSpec, uid: &str) -> Result<()> {
+        self.run_containers(spec, &spec.init_containers, uid).await?;
+        self.verify_received(spec, uid).await
     }
 
-    fn test_pod(&self) -> Result<PodSpec> {
-        self.release.test.clone().context("the chart has no test")
+    fn test_pod_spec(&self) -> Result<PodSpec> {
+        self.release.test_pod.clone().context("the chart has no test")
     }
 
-    async fn receive(&mut self, spec: &PodSpec, uid: &str) -> Result<()> {
-        let said = self.complete(spec, &spec.containers, uid).await?;
-        for number in self.release.numbers() {
-            let times = said.matches(&format!("through node {number}")).count();
-            ensure!(times == 1, "what went through node {number} arrived {times} times: {said}");
+    async fn verify_received(&mut self, spec: &PodSpec, uid: &str) -> Result<()> {
+        let output = self.run_containers(spec, &spec.containers, uid).await?;
+        for ordinal in self.release.ordinals() {
+            let count = output.matches(&format!("through node {ordinal}")).count();
+            ensure!(count == 1, "what went through node {ordinal} arrived {count} times: {output}");
         }
         Ok(())
     }
 
     /// Runs containers to their ends, one after the other; answers what they print.
-    async fn complete(
+    async fn run_containers(
         &mut self,
         spec: &PodSpec,
         containers: &[manifest::Container],
         uid: &str,
     ) -> Result<String> {
-        let (space, _) = self.network.attach(uid)?;
-        let mut said = String::new();
+        let (netns, _) = self.network.attach(uid)?;
+        let mut output = String::new();
         for container in containers {
-            said += &self.container(spec, container, &space, (None, uid))?.complete().await?;
+            output += &self
+                .prepare_container(spec, container, &netns, (None, uid))?
+                .run_to_completion()
+                .await?;
         }
-        self.network.detach(&space, uid)?;
-        Ok(said)
+        self.network.detach(&netns, uid)?;
+        Ok(output)
     }
 }

@@ -12,7 +12,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use futures_util::future::try_join_all;
-use heliograph_chaos_tests::cluster::{LocalCluster, Options};
+use heliograph_chaos_tests::cluster::{ClusterOptions, LocalCluster};
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use tokio::{
     sync::Barrier,
@@ -21,48 +21,48 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use self::{
-    place::{Place, Way},
-    shop::Shop,
-    user::{Order, PLAN, QUOTA, User, Written},
+    place::{LinkState, Site},
+    shop::FakeBtcPay,
+    user::{MONTHLY_QUOTA, Order, PLAN, SentMessage, User},
 };
-use crate::support::Run;
+use crate::support::RunParams;
 
 const USERS: usize = 4;
 /// Everybody writes to a radio at the first place, and then at one of the others. A gateway sends a text in four
 /// seconds, with what belongs to it.
-const PLACES: usize = 4;
+const SITES: usize = 4;
 /// Messages of each user to the radio that everybody writes to: together more than it is to get within an hour.
-const TO_ONE: usize = 3;
+const MESSAGES_TO_SHARED_RADIO: usize = 3;
 /// Messages of each user to others: all together are a burst, and one that waits for its turn.
-const TO_OTHERS: usize = 3;
+const MESSAGES_TO_OTHER_RADIOS: usize = 3;
 /// How long things go wrong at least: gateways have sent half of it then.
-const TROUBLE: Duration = Duration::from_secs(20);
+const MIN_FAULT_DURATION: Duration = Duration::from_secs(20);
 /// Until all messages have come to an end: a radio whose answers got lost is asked three times, 40 seconds apart.
-const SETTLED: Duration = Duration::from_secs(180);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// What everybody did in a round.
 struct Round {
-    places: Vec<Place>,
-    users: Vec<(User, Vec<Order>, Vec<Written>)>,
+    sites: Vec<Site>,
+    users: Vec<(User, Vec<Order>, Vec<SentMessage>)>,
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes a minute or more: .ci/night runs it"]
-async fn what_web_users_write_and_pay_adds_up_whatever_dies() -> Result<()> {
-    let mut run = Run::begin(1);
-    let shop = Shop::open(run.rng.random()).await?;
-    let mut options = Options { radios: true, ..Options::three("mesh") };
+async fn mesh_messages_and_payments_stay_consistent_under_faults() -> Result<()> {
+    let mut run = RunParams::from_env(1);
+    let billing = FakeBtcPay::start(run.rng.random()).await?;
+    let mut options = ClusterOptions { mqtt_enabled: true, ..ClusterOptions::three_nodes("mesh") };
     let plans = format!(
-        "[{{name=\"free\",messages=0}},{{name=\"{PLAN}\",messages={QUOTA},price=\"1.00\"}}]"
+        "[{{name=\"free\",messages=0}},{{name=\"{PLAN}\",messages={MONTHLY_QUOTA},price=\"1.00\"}}]"
     );
     options.settings.push(("HELIOGRAPH_MESH__PLANS".into(), plans));
     options.settings.push(("HELIOGRAPH_CLUSTER__SHARDS".into(), "6".into()));
-    shop.settings(&mut options);
+    billing.configure(&mut options);
     let mut cluster = LocalCluster::start(options).await?;
     for round in 0..run.rounds {
-        let seen = trouble(&mut cluster, &shop, &mut run.rng, round).await;
-        let judged = async { judge(&seen?, &shop).await };
-        if let Err(error) = judged.await {
+        let observed = run_round(&mut cluster, &billing, &mut run.rng, round).await;
+        let checked = async { check_round(&observed?, &billing).await };
+        if let Err(error) = checked.await {
             cluster.keep_logs();
             return Err(error);
         }
@@ -71,145 +71,153 @@ async fn what_web_users_write_and_pay_adds_up_whatever_dies() -> Result<()> {
 }
 
 /// Has people write and pay while things go wrong, until they are done and all is well again.
-async fn trouble(
+async fn run_round(
     cluster: &mut LocalCluster,
-    shop: &Shop,
+    billing: &FakeBtcPay,
     rng: &mut SmallRng,
     round: u32,
 ) -> Result<Round> {
-    let nodes = cluster.addresses();
+    let nodes = cluster.client_addresses();
     let mqtt: Option<Vec<SocketAddr>> = cluster.nodes().iter().map(|node| node.mqtt).collect();
     let mqtt = mqtt.context("the nodes serve radios")?;
-    let mut places = Vec::new();
-    for place in 0..PLACES {
+    let mut sites = Vec::new();
+    for site in 0..SITES {
         let mut nodes = mqtt.clone();
-        nodes.rotate_left(place % mqtt.len());
-        places.push(Place::open(nodes, rng.random()).await?);
+        nodes.rotate_left(site % mqtt.len());
+        sites.push(Site::start(nodes, rng.random()).await?);
     }
-    let (over, began) = (CancellationToken::new(), Instant::now());
-    let mut chance = || SmallRng::seed_from_u64(rng.random());
-    let all_wrote = Barrier::new(USERS);
-    let live = (0..USERS).map(|number| {
-        let mut rng = chance();
+    let (stop, started) = (CancellationToken::new(), Instant::now());
+    let mut fork_rng = || SmallRng::seed_from_u64(rng.random());
+    let barrier = Barrier::new(USERS);
+    let user_tasks = (0..USERS).map(|number| {
+        let mut rng = fork_rng();
         let user = User::new(format!("user {round} {number}"), rng.random(), &nodes);
-        live(user, (&places, shop, &all_wrote), number, rng)
+        run_user(user, (&sites, billing, &barrier), number, rng)
     });
-    let live: Vec<_> = live.collect();
-    let people = async {
-        let done = try_join_all(live).await;
-        sleep_until(began + TROUBLE).await;
-        over.cancel();
-        done
+    let user_tasks: Vec<_> = user_tasks.collect();
+    let workload = async {
+        let results = try_join_all(user_tasks).await;
+        sleep_until(started + MIN_FAULT_DURATION).await;
+        stop.cancel();
+        results
     };
-    let (users, killed, (), ()) = tokio::join!(
-        people,
-        kill(cluster, chance(), &over),
-        cut(&places, chance(), &over),
-        close(shop, chance(), &over),
+    let (users, kills, (), ()) = tokio::join!(
+        workload,
+        kill_nodes(cluster, fork_rng(), &stop),
+        disconnect_gateways(&sites, fork_rng(), &stop),
+        interrupt_billing(billing, fork_rng(), &stop),
     );
-    let (users, killed) = (users?, killed?);
-    eprintln!("nodes were killed {killed} times in {:?}", began.elapsed());
-    ensure!(killed > 0, "no node was killed");
-    Ok(Round { places, users })
+    let (users, kills) = (users?, kills?);
+    eprintln!("nodes were killed {kills} times in {:?}", started.elapsed());
+    ensure!(kills > 0, "no node was killed");
+    Ok(Round { sites, users })
 }
 
 /// What somebody does: buys a plan, writes, and buys more of it.
-async fn live(
+async fn run_user(
     user: Result<User>,
-    (places, shop, all_wrote): (&[Place], &Shop, &Barrier),
+    (sites, billing, barrier): (&[Site], &FakeBtcPay, &Barrier),
     number: usize,
     mut rng: SmallRng,
-) -> Result<(User, Vec<Order>, Vec<Written>)> {
+) -> Result<(User, Vec<Order>, Vec<SentMessage>)> {
     let user = user?;
-    let mut orders = vec![user.buy(shop, number, rng.random_range(1..=3)).await?];
-    user.account(&orders, Instant::now() + SETTLED).await?;
-    let home = &places[1 + number % (places.len() - 1)];
-    let mut written = Vec::new();
-    for message in 0..TO_ONE {
-        let radio = places[0].radios.last().context("a place has radios")?;
-        written.push(user.write(radio, message).await?);
+    let mut orders = vec![user.buy_plan(billing, number, rng.random_range(1..=3)).await?];
+    user.wait_for_balance(&orders, Instant::now() + SETTLE_TIMEOUT).await?;
+    let home_site = &sites[1 + number % (sites.len() - 1)];
+    let mut sent = Vec::new();
+    for message in 0..MESSAGES_TO_SHARED_RADIO {
+        let radio = sites[0].radios.last().context("a place has radios")?;
+        sent.push(user.send_message(radio, message).await?);
     }
-    if all_wrote.wait().await.is_leader() {
-        places[0].stop();
+    if barrier.wait().await.is_leader() {
+        sites[0].opt_out();
     }
-    for message in TO_ONE..TO_ONE + TO_OTHERS {
-        let radio = &home.radios[rng.random_range(0..home.radios.len())];
-        written.push(user.write(radio, message).await?);
+    for message in MESSAGES_TO_SHARED_RADIO..MESSAGES_TO_SHARED_RADIO + MESSAGES_TO_OTHER_RADIOS {
+        let radio = &home_site.radios[rng.random_range(0..home_site.radios.len())];
+        sent.push(user.send_message(radio, message).await?);
     }
-    orders.push(user.buy(shop, number + USERS, rng.random_range(1..=3)).await?);
-    Ok((user, orders, written))
+    orders.push(user.buy_plan(billing, number + USERS, rng.random_range(1..=3)).await?);
+    Ok((user, orders, sent))
 }
 
 /// Kills one node after the other. They run when it is over. Answers how often it did.
-async fn kill(
+async fn kill_nodes(
     cluster: &mut LocalCluster,
     mut rng: SmallRng,
-    over: &CancellationToken,
+    stop: &CancellationToken,
 ) -> Result<u32> {
     let mut count = 0;
-    while pause(&mut rng, 2000..5000, over).await {
+    while sleep_unless_stopped(&mut rng, 2000..5000, stop).await {
         let node = rng.random_range(1..=3);
         cluster.kill(&[node]).await?;
         sleep(Duration::from_millis(rng.random_range(0..2000))).await;
         cluster.restart(&[node])?;
-        cluster.ready(node).await?;
+        cluster.wait_ready(node).await?;
         count += 1;
     }
     Ok(count)
 }
 
 /// Cuts gateways off, one or two at a time.
-async fn cut(places: &[Place], mut rng: SmallRng, over: &CancellationToken) {
-    while pause(&mut rng, 500..2000, over).await {
-        let way = if rng.random_bool(0.5) { Way::Cut } else { Way::Silent };
-        let away = [(); 2].map(|()| rng.random_range(0..places.len()));
-        away.iter().for_each(|place| places[*place].set(way));
-        pause(&mut rng, 500..4000, over).await;
-        away.iter().for_each(|place| places[*place].set(Way::Open));
+async fn disconnect_gateways(sites: &[Site], mut rng: SmallRng, stop: &CancellationToken) {
+    while sleep_unless_stopped(&mut rng, 500..2000, stop).await {
+        let state = if rng.random_bool(0.5) { LinkState::Closed } else { LinkState::Blackholed };
+        let offline = [(); 2].map(|()| rng.random_range(0..sites.len()));
+        offline.iter().for_each(|site| sites[*site].set_link(state));
+        sleep_unless_stopped(&mut rng, 500..4000, stop).await;
+        offline.iter().for_each(|site| sites[*site].set_link(LinkState::Up));
     }
 }
 
 /// Has the billing server be away now and then.
-async fn close(shop: &Shop, mut rng: SmallRng, over: &CancellationToken) {
-    while pause(&mut rng, 500..3000, over).await {
-        shop.set_away(true);
-        pause(&mut rng, 500..3000, over).await;
-        shop.set_away(false);
+async fn interrupt_billing(billing: &FakeBtcPay, mut rng: SmallRng, stop: &CancellationToken) {
+    while sleep_unless_stopped(&mut rng, 500..3000, stop).await {
+        billing.set_down(true);
+        sleep_unless_stopped(&mut rng, 500..3000, stop).await;
+        billing.set_down(false);
     }
 }
 
 /// Lets some milliseconds go by. Answers whether it goes on.
-async fn pause(rng: &mut SmallRng, time: std::ops::Range<u64>, over: &CancellationToken) -> bool {
-    let time = Duration::from_millis(rng.random_range(time));
-    over.run_until_cancelled(sleep(time)).await.is_some()
+async fn sleep_unless_stopped(
+    rng: &mut SmallRng,
+    delay: std::ops::Range<u64>,
+    stop: &CancellationToken,
+) -> bool {
+    let delay = Duration::from_millis(rng.random_range(delay));
+    stop.run_until_cancelled(sleep(delay)).await.is_some()
 }
 
 /// Waits until all messages have come to an end, and looks whether everything adds up.
-async fn judge(round: &Round, shop: &Shop) -> Result<()> {
-    let well = Instant::now();
-    let until = well + SETTLED;
-    let paid = shop.paid();
-    let mut all = Vec::new();
-    for (user, orders, written) in &round.users {
-        user.settle(written, until).await?;
-        let messages = user.messages(written).await?;
-        let account = user.account(orders, until).await?;
-        checks::adds_up(&messages, account)?;
-        checks::has_what_it_paid(account)?;
+async fn check_round(round: &Round, billing: &FakeBtcPay) -> Result<()> {
+    let healed_at = Instant::now();
+    let deadline = healed_at + SETTLE_TIMEOUT;
+    let paid = billing.payments();
+    let mut all_messages = Vec::new();
+    for (user, orders, sent) in &round.users {
+        user.wait_for_final_states(sent, deadline).await?;
+        let messages = user.fetch_histories(sent).await?;
+        let account = user.wait_for_balance(orders, deadline).await?;
+        checks::check_quota_balance(&messages, account)?;
+        checks::check_months_granted(account)?;
         for order in orders {
             let payments = paid.get(&order.id).map_or(&[][..], Vec::as_slice);
-            checks::is_paid_once(&order.id, payments, &format!("{}.00", order.months))?;
+            checks::check_paid_once(&order.id, payments, &format!("{}.00", order.months))?;
         }
-        all.extend(messages);
+        all_messages.extend(messages);
     }
-    let shown: Vec<_> = round.places.iter().flat_map(Place::shown).collect();
-    checks::ends_once(&all)?;
-    checks::read_once(&all, &shown)?;
-    checks::harasses_nobody(&all)?;
-    let (count, read, time) = (all.len(), shown.len(), well.elapsed());
-    let reasons: Vec<_> = all.iter().filter_map(|message| message.reason.as_deref()).collect();
-    eprintln!("{count} messages, {read} read, failed {reasons:?}; settled after {time:?}");
+    let displayed: Vec<_> = round.sites.iter().flat_map(Site::displayed).collect();
+    checks::check_final_state(&all_messages)?;
+    checks::check_displayed_once(&all_messages, &displayed)?;
+    checks::check_radio_rate_limit(&all_messages)?;
+    let (count, displayed_count, elapsed) =
+        (all_messages.len(), displayed.len(), healed_at.elapsed());
+    let reasons: Vec<_> =
+        all_messages.iter().filter_map(|message| message.reason.as_deref()).collect();
+    eprintln!(
+        "{count} messages, {displayed_count} read, failed {reasons:?}; settled after {elapsed:?}"
+    );
     // Else it has seen nothing.
-    ensure!(read > 0 && reasons.contains(&"node_busy"), "nobody wrote too much");
+    ensure!(displayed_count > 0 && reasons.contains(&"node_busy"), "nobody wrote too much");
     Ok(())
 }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::Result;
-use heliograph_mesh_radio::{Config, Event, Handle, Seed, start};
+use heliograph_mesh_radio::{RadioSimConfig, RadioSimEvent, RadioSimHandle, Seed, start};
 use tokio::{
     io::copy_bidirectional,
     net::{TcpListener, TcpStream},
@@ -15,81 +15,89 @@ use tokio::{
     task::JoinSet,
 };
 
-use super::checks::Shown;
+use super::checks::DisplayedText;
 
 /// Radios at a place: the gateway, and one that it hears.
 const RADIOS: usize = 2;
 /// How long a gateway waits until it connects again.
-const PAUSE: Duration = Duration::from_millis(500);
+const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
 /// How a gateway's way to the cluster is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum LinkState {
     /// There.
-    Open,
+    Up,
     /// Gone, which both ends know.
-    Cut,
+    Closed,
     /// Gone, which nobody has told the node.
-    Silent,
+    Blackholed,
 }
 
 /// See the module.
-pub(crate) struct Place {
+pub(crate) struct Site {
     /// The radios, such as `!a1b2c3d4`; the first is the gateway.
     pub(crate) radios: Vec<String>,
-    way: watch::Sender<Way>,
-    shown: Arc<Mutex<Vec<Shown>>>,
-    enough: Arc<Notify>,
+    link: watch::Sender<LinkState>,
+    displayed: Arc<Mutex<Vec<DisplayedText>>>,
+    opt_out: Arc<Notify>,
     _tasks: JoinSet<()>,
 }
 
-impl Place {
+impl Site {
     /// Switches radios on whose gateway goes from node to node.
-    pub(crate) async fn open(nodes: Vec<SocketAddr>, seed: [u8; 32]) -> Result<Self> {
+    pub(crate) async fn start(nodes: Vec<SocketAddr>, seed: [u8; 32]) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let url = format!("mqtt://{}", listener.local_addr()?);
-        let config = Config { nodes: RADIOS, pause: PAUSE, ..Config::default() };
+        let config = RadioSimConfig {
+            nodes: RADIOS,
+            reconnect_delay: RECONNECT_DELAY,
+            ..RadioSimConfig::default()
+        };
         let handle = start(config, &Seed { identity: seed, run: seed }, vec![url])?;
-        let radios: Vec<_> = handle.numbers().iter().map(ToString::to_string).collect();
-        let (way, follows) = watch::channel(Way::Open);
-        let (shown, enough) = (Arc::default(), Arc::default());
+        let radios: Vec<_> = handle.node_numbers().iter().map(ToString::to_string).collect();
+        let (link, link_rx) = watch::channel(LinkState::Up);
+        let (displayed, opt_out) = (Arc::default(), Arc::default());
         let mut tasks = JoinSet::new();
-        tasks.spawn(carry(listener, nodes, follows));
-        tasks.spawn(read(handle, Arc::clone(&shown), Arc::clone(&enough)));
-        Ok(Self { radios, way, shown, enough, _tasks: tasks })
+        tasks.spawn(run_proxy(listener, nodes, link_rx));
+        tasks.spawn(run_radios(handle, Arc::clone(&displayed), Arc::clone(&opt_out)));
+        Ok(Self { radios, link, displayed, opt_out, _tasks: tasks })
     }
 
     /// Changes the gateway's way.
-    pub(crate) fn set(&self, way: Way) {
-        self.way.send_replace(way);
+    pub(crate) fn set_link(&self, link: LinkState) {
+        self.link.send_replace(link);
     }
 
     /// Whoever has the radio that is no gateway has had enough of the web.
-    pub(crate) fn stop(&self) {
-        self.enough.notify_one();
+    pub(crate) fn opt_out(&self) {
+        self.opt_out.notify_one();
     }
 
     /// All that was to be read at its radios so far.
-    pub(crate) fn shown(&self) -> Vec<Shown> {
-        self.shown.lock().expect("nobody panics there").clone()
+    pub(crate) fn displayed(&self) -> Vec<DisplayedText> {
+        self.displayed.lock().expect("nobody panics there").clone()
     }
 }
 
 /// Carries what the gateway and a node say, to the next node with each connection.
-async fn carry(listener: TcpListener, nodes: Vec<SocketAddr>, mut way: watch::Receiver<Way>) {
+async fn run_proxy(
+    listener: TcpListener,
+    nodes: Vec<SocketAddr>,
+    mut link: watch::Receiver<LinkState>,
+) {
     // The nodes find out by themselves that nobody is there.
-    let mut dead = Vec::new();
+    let mut half_open = Vec::new();
     for node in nodes.iter().cycle() {
         let Ok((mut gateway, _)) = listener.accept().await else { return };
-        if *way.borrow_and_update() != Way::Open {
+        if *link.borrow_and_update() != LinkState::Up {
             continue;
         }
         let Ok(mut socket) = TcpStream::connect(node).await else { continue };
         tokio::select! {
             _ = copy_bidirectional(&mut gateway, &mut socket) => {}
-            _ = way.changed() => {
-                if *way.borrow() == Way::Silent {
-                    dead.push(socket);
+            _ = link.changed() => {
+                if *link.borrow() == LinkState::Blackholed {
+                    half_open.push(socket);
                 }
             }
         }
@@ -97,39 +105,43 @@ async fn carry(listener: TcpListener, nodes: Vec<SocketAddr>, mut way: watch::Re
 }
 
 /// Takes down what the radios show, and says STOP to the relay once somebody has had enough.
-async fn read(mut radios: Handle, shown: Arc<Mutex<Vec<Shown>>>, enough: Arc<Notify>) {
-    let person = RADIOS - 1;
-    let (mut relay, mut has_enough, mut has_said) = (None, false, false);
+async fn run_radios(
+    mut radios: RadioSimHandle,
+    displayed: Arc<Mutex<Vec<DisplayedText>>>,
+    opt_out: Arc<Notify>,
+) {
+    let user_radio = RADIOS - 1;
+    let (mut relay, mut should_opt_out, mut stop_sent) = (None, false, false);
     loop {
         let event = tokio::select! {
-            event = radios.event() => match event {
+            event = radios.next_event() => match event {
                 None => return,
                 event => event,
             },
-            () = enough.notified() => {
-                has_enough = true;
+            () = opt_out.notified() => {
+                should_opt_out = true;
                 None
             }
         };
         match event {
             None => {}
-            Some(Event::Met { radio, from, name })
-                if radio == person && name.starts_with("STOP") =>
+            Some(RadioSimEvent::PeerDiscovered { radio, from, name })
+                if radio == user_radio && name.starts_with("STOP") =>
             {
                 relay = Some(from);
             }
             // What the relay itself answers is no web user's.
-            Some(Event::Text { from, .. }) if Some(from) == relay => {}
-            Some(Event::Text { radio, text, .. }) => {
-                let radio = radios.numbers()[radio].to_string();
-                shown.lock().expect("nobody panics there").push(Shown { radio, text });
+            Some(RadioSimEvent::Text { from, .. }) if Some(from) == relay => {}
+            Some(RadioSimEvent::Text { radio, text, .. }) => {
+                let radio = radios.node_numbers()[radio].to_string();
+                displayed.lock().expect("nobody panics there").push(DisplayedText { radio, text });
             }
-            Some(Event::Lost { .. }) => has_said = false,
+            Some(RadioSimEvent::Failed { .. }) => stop_sent = false,
             Some(_) => {}
         }
-        if let Some(relay) = relay.filter(|_| has_enough && !has_said) {
-            radios.write(person, relay, "STOP").await;
-            has_said = true;
+        if let Some(relay) = relay.filter(|_| should_opt_out && !stop_sent) {
+            radios.send_text(user_radio, relay, "STOP").await;
+            stop_sent = true;
         }
     }
 }

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use heliograph_chaos_tests::cluster::Options;
+use heliograph_chaos_tests::cluster::ClusterOptions;
 use http_body_util::{BodyExt as _, Full};
 use hyper::{
     Method, Request, Response, body::Incoming, client::conn::http1 as client,
@@ -28,52 +28,52 @@ use tokio::{
 };
 
 /// What webhooks are signed with.
-const SECRET: &str = "a secret of the webhook";
+const WEBHOOK_SECRET: &str = "a secret of the webhook";
 /// How often it loses an answer.
-const LOST: f64 = 0.2;
+const RESPONSE_LOSS_RATE: f64 = 0.2;
 /// Between two tries to tell something. The real one waits longer.
-const AGAIN: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a node may take for a webhook.
-const ANSWER: Duration = Duration::from_secs(15);
+const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(15);
 /// What it tells of an invoice, each at least once.
-const KINDS: [&str; 4] =
+const EVENT_TYPES: [&str; 4] =
     ["InvoiceCreated", "InvoiceProcessing", "InvoiceSettled", "InvoiceSettled"];
 
 /// See the module.
-pub(crate) struct Shop {
+pub(crate) struct FakeBtcPay {
     address: SocketAddr,
     store: Arc<Mutex<Store>>,
-    files: TempDir,
-    _serves: JoinSet<()>,
+    secrets_dir: TempDir,
+    _server: JoinSet<()>,
 }
 
 struct Store {
     invoices: Vec<Value>,
     /// What was paid for orders, each time.
-    paid: BTreeMap<String, Vec<String>>,
-    is_away: bool,
+    payments: BTreeMap<String, Vec<String>>,
+    is_down: bool,
     rng: SmallRng,
 }
 
-impl Shop {
+impl FakeBtcPay {
     /// Opens.
-    pub(crate) async fn open(seed: u64) -> Result<Self> {
-        let files = tempfile::tempdir()?;
-        std::fs::write(files.path().join("key"), "key")?;
-        std::fs::write(files.path().join("secret"), SECRET)?;
+    pub(crate) async fn start(seed: u64) -> Result<Self> {
+        let secrets_dir = tempfile::tempdir()?;
+        std::fs::write(secrets_dir.path().join("key"), "key")?;
+        std::fs::write(secrets_dir.path().join("secret"), WEBHOOK_SECRET)?;
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
         let rng = SmallRng::seed_from_u64(seed);
-        let store = Store { invoices: Vec::new(), paid: BTreeMap::new(), is_away: false, rng };
+        let store = Store { invoices: Vec::new(), payments: BTreeMap::new(), is_down: false, rng };
         let store = Arc::new(Mutex::new(store));
-        let mut serves = JoinSet::new();
-        serves.spawn(serve(listener, Arc::clone(&store)));
-        Ok(Self { address, store, files, _serves: serves })
+        let mut tasks = JoinSet::new();
+        tasks.spawn(serve(listener, Arc::clone(&store)));
+        Ok(Self { address, store, secrets_dir, _server: tasks })
     }
 
     /// Has the nodes sell plans here.
-    pub(crate) fn settings(&self, options: &mut Options) {
-        let file = |name: &str| self.files.path().join(name).display().to_string();
+    pub(crate) fn configure(&self, options: &mut ClusterOptions) {
+        let file = |name: &str| self.secrets_dir.path().join(name).display().to_string();
         let settings = [
             ("URL", format!("http://{}", self.address)),
             ("STORE", "store".to_owned()),
@@ -90,59 +90,60 @@ impl Shop {
     }
 
     /// It answers nobody, or does again.
-    pub(crate) fn set_away(&self, is_away: bool) {
-        self.store().is_away = is_away;
+    pub(crate) fn set_down(&self, is_down: bool) {
+        self.store().is_down = is_down;
     }
 
     /// Somebody pays what this page asks for. The nodes are told until each has said that it knows.
-    pub(crate) async fn pay(&self, page: &str, nodes: &[SocketAddr]) -> Result<()> {
-        let (order, mut kinds) = {
+    pub(crate) async fn pay(&self, checkout_url: &str, nodes: &[SocketAddr]) -> Result<()> {
+        let (order, mut event_types) = {
             let mut store = self.store();
-            let Store { invoices, paid, rng, .. } = &mut *store;
-            let invoice = invoices.iter_mut().find(|invoice| invoice["checkoutLink"] == page);
-            let invoice = invoice.with_context(|| format!("{page} is no page of an invoice"))?;
-            ensure!(invoice["status"] != "Settled", "{page} was paid before");
+            let Store { invoices, payments, rng, .. } = &mut *store;
+            let invoice =
+                invoices.iter_mut().find(|invoice| invoice["checkoutLink"] == checkout_url);
+            let invoice =
+                invoice.with_context(|| format!("{checkout_url} is no page of an invoice"))?;
+            ensure!(invoice["status"] != "Settled", "{checkout_url} was paid before");
             invoice["status"] = "Settled".into();
             let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
             let order = text(&invoice["metadata"]["orderId"]);
-            paid.entry(order.clone()).or_default().push(text(&invoice["amount"]));
-            let mut kinds = KINDS;
-            kinds.shuffle(rng);
-            (order, kinds)
+            payments.entry(order.clone()).or_default().push(text(&invoice["amount"]));
+            let mut event_types = EVENT_TYPES;
+            event_types.shuffle(rng);
+            (order, event_types)
         };
-        for kind in &mut kinds {
-            while !self.tell(&order, kind, nodes).await {
-                sleep(AGAIN).await;
+        for event_type in &mut event_types {
+            while !self.send_webhook(&order, event_type, nodes).await {
+                sleep(RETRY_INTERVAL).await;
             }
         }
         Ok(())
     }
 
     /// Tells some node of an order. Answers whether that has understood.
-    async fn tell(&self, order: &str, kind: &str, nodes: &[SocketAddr]) -> bool {
-        let (node, delivery) = {
+    async fn send_webhook(&self, order: &str, event_type: &str, nodes: &[SocketAddr]) -> bool {
+        let (node, delivery_id) = {
             let mut store = self.store();
-            if store.is_away {
+            if store.is_down {
                 return false;
             }
             (nodes[store.rng.random_range(0..nodes.len())], store.rng.random::<u64>())
         };
-        let told =
-            json!({ "type": kind, "deliveryId": delivery, "metadata": { "orderId": order } });
-        let told = told.to_string();
-        let key = hmac::Key::new(hmac::HMAC_SHA256, SECRET.as_bytes());
-        let signature = format!("sha256={}", hex::encode(hmac::sign(&key, told.as_bytes())));
+        let payload = json!({ "type": event_type, "deliveryId": delivery_id, "metadata": { "orderId": order } });
+        let payload = payload.to_string();
+        let key = hmac::Key::new(hmac::HMAC_SHA256, WEBHOOK_SECRET.as_bytes());
+        let signature = format!("sha256={}", hex::encode(hmac::sign(&key, payload.as_bytes())));
         let request = Request::post("/api/v1/mesh/billing/webhook/btcpay")
             .header("host", node.to_string())
             .header("btcpay-sig", signature)
-            .body(Full::<Bytes>::from(told));
+            .body(Full::<Bytes>::from(payload));
         let Ok(request) = request else { return false };
-        matches!(timeout(ANSWER, send(node, request)).await, Ok(Ok(200)))
+        matches!(timeout(WEBHOOK_TIMEOUT, send(node, request)).await, Ok(Ok(200)))
     }
 
     /// What was paid for each order, each time.
-    pub(crate) fn paid(&self) -> BTreeMap<String, Vec<String>> {
-        self.store().paid.clone()
+    pub(crate) fn payments(&self) -> BTreeMap<String, Vec<String>> {
+        self.store().payments.clone()
     }
 }
 
@@ -164,7 +165,7 @@ async fn serve(listener: TcpListener, store: Arc<Mutex<Store>>) {
                 let (head, body) = request.into_parts();
                 let body = body.collect().await?.to_bytes();
                 let mut store = store.lock().expect("nobody panics there");
-                store.answer(&head.method, head.uri.query().unwrap_or_default(), &body)
+                store.handle_request(&head.method, head.uri.query().unwrap_or_default(), &body)
             }
         });
         connections.spawn(async move {
@@ -177,14 +178,14 @@ async fn serve(listener: TcpListener, store: Arc<Mutex<Store>>) {
 
 impl Store {
     /// Makes an invoice, or finds those of an order. An error ends the connection without an answer.
-    fn answer(
+    fn handle_request(
         &mut self,
         method: &Method,
         query: &str,
         body: &[u8],
     ) -> Result<Response<Full<Bytes>>> {
-        ensure!(!self.is_away, "away");
-        let answer = if method == Method::POST {
+        ensure!(!self.is_down, "away");
+        let response = if method == Method::POST {
             let mut invoice: Value = serde_json::from_slice(body)?;
             let id = format!("invoice-{}", self.invoices.len());
             invoice["checkoutLink"] = format!("https://pay.example.org/i/{id}").into();
@@ -194,10 +195,10 @@ impl Store {
             invoice
         } else {
             let id = query.strip_prefix("orderId=").context("it is asked for an order's")?;
-            let is_its = |invoice: &&Value| invoice["metadata"]["orderId"] == id;
-            self.invoices.iter().filter(is_its).cloned().collect()
+            let is_for_order = |invoice: &&Value| invoice["metadata"]["orderId"] == id;
+            self.invoices.iter().filter(is_for_order).cloned().collect()
         };
-        ensure!(!self.rng.random_bool(LOST), "lost");
-        Ok(Response::new(Full::from(answer.to_string())))
+        ensure!(!self.rng.random_bool(RESPONSE_LOSS_RATE), "lost");
+        Ok(Response::new(Full::from(response.to_string())))
     }
 }

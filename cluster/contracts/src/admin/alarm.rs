@@ -93,18 +93,18 @@ pub struct Alarm {
 }
 
 /// Details by kind and group. The size is bounded by the number of kinds and groups.
-type Active = BTreeMap<(AlarmKind, Option<u32>), String>;
+type ActiveAlarms = BTreeMap<(AlarmKind, Option<u32>), String>;
 
 /// The active alarms of one node. Clones share the same set.
 #[derive(Clone, Debug, Default)]
 pub struct Alarms {
-    active: Arc<Mutex<Active>>,
+    active: Arc<Mutex<ActiveAlarms>>,
     gauge: Option<&'static str>,
 }
 
 impl Alarms {
     /// Creates an empty set that exports the number of active alarms of each kind as `gauge`.
-    pub fn exported_as(gauge: &'static str) -> Self {
+    pub fn with_gauge(gauge: &'static str) -> Self {
         Self { active: Arc::default(), gauge: Some(gauge) }
     }
 
@@ -118,7 +118,7 @@ impl Alarms {
         if active.insert((kind, group), detail.clone()).is_some() {
             return;
         }
-        self.export(kind, &active);
+        self.update_gauge(kind, &active);
         drop(active);
         if kind.is_warning() {
             tracing::warn!(%kind, group, detail, "alarm raised");
@@ -133,7 +133,7 @@ impl Alarms {
         if active.remove(&(kind, group)).is_none() {
             return;
         }
-        self.export(kind, &active);
+        self.update_gauge(kind, &active);
         drop(active);
         tracing::info!(%kind, group, "alarm cleared");
     }
@@ -150,7 +150,7 @@ impl Alarms {
         alarms.map(|(kind, group, detail)| Alarm { node, kind, group, detail }).collect()
     }
 
-    fn export(&self, kind: AlarmKind, active: &Active) {
+    fn update_gauge(&self, kind: AlarmKind, active: &ActiveAlarms) {
         if let Some(gauge) = self.gauge {
             let count = active.keys().filter(|(active, _)| *active == kind).count();
             metrics::gauge!(gauge, "kind" => kind.name()).set(count as f64);
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn names_match_the_serialized_variants() {
+    fn names_match_serialized_variants() {
         assert_eq!(AlarmKind::NAMES.len(), AlarmKind::Unknown as usize);
         for name in AlarmKind::NAMES {
             assert_eq!(decode(name).name(), *name);
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn kind_from_a_newer_release_decodes_as_unknown() {
+    fn kind_from_newer_release_decodes_as_unknown() {
         assert_eq!(decode("not-invented-yet"), AlarmKind::Unknown);
     }
 

@@ -28,7 +28,7 @@ pub enum AdminCommand {
         /// The node.
         node: NodeNumber,
         /// What ends that.
-        until: DrainEnd,
+        until: DrainUntil,
     },
     /// The node takes its full part again; also ends a leaving that is under way.
     Undrain {
@@ -41,7 +41,7 @@ pub enum AdminCommand {
         setting: Setting,
     },
     /// A single device may do more, or less, than all others.
-    Grant {
+    SetQuota {
         /// The device.
         device: DeviceId,
         /// What it has from now on.
@@ -59,7 +59,7 @@ pub enum AdminCommand {
 /// What lets a drained node take its full part again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum DrainEnd {
+pub enum DrainUntil {
     /// Its next start, or [`AdminCommand::Undrain`].
     #[default]
     Restart,
@@ -94,7 +94,7 @@ pub enum AdminOutcome {
     /// Done, or so already.
     Done,
     /// Begun: status tells how far it is.
-    Begun,
+    Started,
     /// Done; the node must bring this token. It is shown once.
     Token(JoinToken),
 }
@@ -108,7 +108,7 @@ impl AdminCommand {
             | Self::Drain { node, .. }
             | Self::Undrain { node }
             | Self::Remove { node } => Some(*node),
-            Self::Set { .. } | Self::Grant { .. } | Self::FinishUpgrade => None,
+            Self::Set { .. } | Self::SetQuota { .. } | Self::FinishUpgrade => None,
         }
     }
 
@@ -121,7 +121,7 @@ impl AdminCommand {
             Self::Undrain { .. } => "undrain",
             Self::Remove { .. } => "remove",
             Self::Set { .. } => "set",
-            Self::Grant { .. } => "grant",
+            Self::SetQuota { .. } => "grant",
             Self::FinishUpgrade => "finish-upgrade",
         }
     }

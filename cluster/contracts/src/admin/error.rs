@@ -1,6 +1,6 @@
 //! Why the cluster did not do what its operator asked.
 
-use super::{MessageNumber, NodeNumber};
+use super::{DeadLetterId, NodeNumber};
 use crate::SettingError;
 
 /// Why the cluster did not do what its operator asked.
@@ -11,7 +11,7 @@ pub enum AdminError {
     #[error(
         "this node knows no formed cluster yet: start all of its first members, or wait until it has joined"
     )]
-    NotFormed,
+    NotBootstrapped,
     /// Nobody leads the registry: nothing was done.
     #[error(
         "the registry has no leader, nothing was done: bring a majority of its nodes back, then repeat"
@@ -19,7 +19,7 @@ pub enum AdminError {
     NoLeader,
     /// The leader was lost on the way.
     #[error("it is unknown whether it was done: look at the status, then repeat")]
-    Unknown,
+    OutcomeUnknown,
     /// The registry has no such node.
     #[error("the cluster has no node {0}: see the status for those it has")]
     UnknownNode(NodeNumber),
@@ -35,10 +35,10 @@ pub enum AdminError {
     #[error(
         "group {0} would be left without a majority that knows what was accepted: bring its other nodes back first"
     )]
-    WouldLoseMajority(u32),
+    WouldLoseQuorum(u32),
     /// The node holds something still.
     #[error("the node still holds a replica of group {0}: wait until it has moved away")]
-    StillHolds(u32),
+    StillHasReplica(u32),
     /// The node is invited and has not come.
     #[error("the node has not joined yet: start it with its token, or `remove` it")]
     NotJoined,
@@ -46,13 +46,13 @@ pub enum AdminError {
     #[error(
         "node {0} does not answer: it leads nothing now, and takes its part once it is back; to keep it from that, drain it until `undrain`"
     )]
-    Silent(NodeNumber),
+    NodeUnreachable(NodeNumber),
     /// Nobody led the group in time.
     #[error("group {0} has no leader: bring a majority of its nodes back, then repeat")]
     GroupWithoutLeader(u32),
     /// The leader's disk did not take the copy.
     #[error("node {node} cannot write a copy: {reason}")]
-    CopyFailed {
+    SnapshotFailed {
         /// Which.
         node: NodeNumber,
         /// Why.
@@ -68,10 +68,10 @@ pub enum AdminError {
     },
     /// Leaders came and went, or were busy writing.
     #[error("no moment was found at which all groups could be copied: try again")]
-    NoCut,
+    NoConsistentCut,
     /// Newer ones took its place, or the node is gone.
     #[error("node {node} does not keep that copy of group {group} any more: begin new ones")]
-    CopyGone {
+    SnapshotGone {
         /// Of which group.
         group: u32,
         /// Who kept it.
@@ -79,7 +79,7 @@ pub enum AdminError {
     },
     /// It was repeated or dropped before, or never set aside.
     #[error("no message {0} is set aside: `heliograph cluster stuck` lists those that are")]
-    UnknownMessage(MessageNumber),
+    UnknownDeadLetter(DeadLetterId),
     /// Nobody who has a blob of the group answers.
     #[error("nobody answers who has a blob of group {0}: bring its other nodes back, then repeat")]
     BlobUnavailable(u32),
@@ -104,7 +104,7 @@ pub enum AdminError {
     #[error(
         "nodes of an older release do not know this setting: upgrade all, run `heliograph cluster finish-upgrade`, then repeat"
     )]
-    OldNodes,
+    SettingUnsupported,
     /// Finishing the upgrade would shut a member out.
     #[error("node {0} runs an older release than others: upgrade it, then repeat")]
     OlderRelease(NodeNumber),
@@ -115,7 +115,7 @@ pub enum AdminError {
     UnknownRelease(NodeNumber),
     /// As many devices have a quota of their own as may.
     #[error("1000 devices have a quota of their own already: give one back with --default")]
-    QuotasFull,
+    TooManyQuotas,
     /// A setting out of its bounds.
     #[error(transparent)]
     Setting(SettingError),
@@ -124,10 +124,10 @@ pub enum AdminError {
     NodeIdZero,
     /// Not host:port.
     #[error("the address must be host:port, for example relay-4.example.org:7400")]
-    Address,
+    InvalidAddress,
     /// Too long, or with control characters.
     #[error("a zone is a word of at most 64 bytes")]
-    Zone,
+    InvalidZone,
 }
 
 impl AdminError {
@@ -135,15 +135,15 @@ impl AdminError {
     pub fn is_retryable(&self) -> bool {
         matches!(
             self,
-            Self::NotFormed
+            Self::NotBootstrapped
                 | Self::NoLeader
-                | Self::Unknown
-                | Self::Silent(_)
-                | Self::StillHolds(_)
+                | Self::OutcomeUnknown
+                | Self::NodeUnreachable(_)
+                | Self::StillHasReplica(_)
                 | Self::GroupWithoutLeader(_)
-                | Self::CopyGone { .. }
-                | Self::NoCut
-                | Self::OldNodes
+                | Self::SnapshotGone { .. }
+                | Self::NoConsistentCut
+                | Self::SettingUnsupported
                 | Self::UpgradeUnfinished
                 | Self::OlderRelease(_)
                 | Self::UnknownRelease(_)

@@ -13,9 +13,9 @@ use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 pub use alarm::{Alarm, AlarmKind, Alarms};
-pub use command::{AdminCommand, AdminOutcome, ClockAction, DrainEnd};
+pub use command::{AdminCommand, AdminOutcome, ClockAction, DrainUntil};
 pub use error::AdminError;
-pub use progress::Progress;
+pub use progress::RebalanceProgress;
 pub use salvage::{SalvageAction, SalvageReport};
 pub use status::*;
 pub use stuck::*;
@@ -32,7 +32,7 @@ pub trait ClusterAdmin: Send + Sync + 'static {
 
     /// Changes the registry; answers once a majority of the meta group has that on disk. Safe to
     /// repeat, except that a repeated invitation or replacement makes another token.
-    fn change(
+    fn execute(
         &self,
         command: AdminCommand,
         deadline: Instant,
@@ -51,14 +51,15 @@ pub trait ClusterAdmin: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<u64, AdminError>>;
 
     /// What waits for a person. Works as [`ClusterAdmin::status`] does.
-    fn stuck(&self, deadline: Instant) -> BoxFuture<'_, Result<Stuck, AdminError>>;
+    fn pending_issues(&self, deadline: Instant)
+    -> BoxFuture<'_, Result<PendingIssues, AdminError>>;
 
     /// Decides about a message that was set aside, or about all of them for `None`; answers how many those
     /// were, once that is on disk on a majority. Safe to repeat.
-    fn resolve(
+    fn resolve_dead_letters(
         &self,
-        message: Option<MessageNumber>,
-        how: Resolution,
+        id: Option<DeadLetterId>,
+        action: DeadLetterAction,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<u64, AdminError>>;
 
@@ -81,25 +82,31 @@ pub trait ClusterAdmin: Send + Sync + 'static {
     /// Has the leaders of all groups begin copies, the registry's first: they hold all that was accepted
     /// before, and are one cut. What entities of different shards tell each other waits meanwhile, mostly
     /// for some ten milliseconds, and for seconds at most; messages to mailboxes do not.
-    fn cut(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<GroupCut>, AdminError>>;
+    fn start_backup(
+        &self,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Vec<PendingSnapshot>, AdminError>>;
 
     /// Waits until a copy that was begun is written. Takes as long as its leader's disk takes.
-    fn copy(
+    fn wait_for_snapshot(
         &self,
-        cut: GroupCut,
+        pending: PendingSnapshot,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<GroupCopy, AdminError>>;
+    ) -> BoxFuture<'_, Result<BackupSnapshot, AdminError>>;
 
     /// Reads a piece of a copy, from `offset` on; empty at its end. A copy is kept while it is read.
-    fn piece(
+    fn read_snapshot_chunk(
         &self,
-        copy: GroupCopy,
+        snapshot: BackupSnapshot,
         offset: u64,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Bytes, AdminError>>;
 
     /// Reads a piece of a blob as it is kept: sealed, with a key that is in a row of the group. Empty where
     /// nobody holds the blob any more.
-    fn blob(&self, piece: BlobPiece, deadline: Instant)
-    -> BoxFuture<'_, Result<Bytes, AdminError>>;
+    fn read_blob_chunk(
+        &self,
+        chunk: BlobChunkRef,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Bytes, AdminError>>;
 }

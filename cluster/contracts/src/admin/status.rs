@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Alarm, NodeNumber, Progress};
+use super::{Alarm, NodeNumber, RebalanceProgress};
 use crate::Setting;
 
 /// The cluster.
@@ -15,7 +15,8 @@ pub struct ClusterStatus {
     /// Counts changes of the registry and the shard map.
     pub topology_version: u64,
     /// The node that answers.
-    pub answered_by: NodeNumber,
+    #[serde(rename = "answered_by")]
+    pub reported_by: NodeNumber,
     /// The worst of what follows.
     pub health: ClusterHealth,
     /// The registered nodes, by id.
@@ -27,13 +28,13 @@ pub struct ClusterStatus {
     /// How far the cluster is with moving replicas to where they should be; none while nobody
     /// decides that.
     #[serde(default)]
-    pub progress: Option<Progress>,
+    pub progress: Option<RebalanceProgress>,
     /// What operators may change while it runs, as it is.
     #[serde(default)]
     pub settings: Vec<Setting>,
     /// None unless a node knows features that the cluster has not switched on.
     #[serde(default)]
-    pub upgrade: Option<Upgrade>,
+    pub upgrade: Option<UpgradeStatus>,
     /// The active alarms of all nodes that responded.
     #[serde(default)]
     pub alarms: Vec<Alarm>,
@@ -44,11 +45,12 @@ pub struct ClusterStatus {
 
 /// An upgrade that its operator has not declared finished: nodes may go back to the release before.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Upgrade {
+pub struct UpgradeStatus {
     /// Members that run an older release than others.
     pub older: Vec<NodeNumber>,
     /// Members that do not answer, and so may. Without either it can be finished.
-    pub silent: Vec<NodeNumber>,
+    #[serde(rename = "silent")]
+    pub unreachable: Vec<NodeNumber>,
 }
 
 /// How the cluster does as a whole.
@@ -96,25 +98,28 @@ pub struct NodeStatus {
     /// Why it does not; none when it does.
     pub reason: Option<String>,
     /// How many groups it leads.
-    pub leads: u32,
+    #[serde(rename = "leads")]
+    pub leader_count: u32,
     /// How many groups it holds a replica of.
-    pub holds: u32,
+    #[serde(rename = "holds")]
+    pub replica_count: u32,
     /// Bytes free on its data directory's file system.
     pub disk_free_bytes: Option<u64>,
     /// Bytes of its log on disk.
     pub log_bytes: Option<u64>,
     /// What it serves with; none when it does not answer.
     #[serde(default)]
-    pub certificates: Vec<CertificateEnd>,
+    pub certificates: Vec<CertificateExpiry>,
 }
 
 /// Until when one of a node's certificates is good.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CertificateEnd {
+pub struct CertificateExpiry {
     /// Which.
     pub kind: CertificateKind,
     /// In seconds since the Unix epoch.
-    pub end: u64,
+    #[serde(rename = "end")]
+    pub not_after: u64,
 }
 
 /// What a certificate is for, and with that who renews it.
@@ -209,7 +214,8 @@ pub struct GroupStatus {
     /// Where the replicas should be, the preferred leader first.
     pub target: Vec<ReplicaStatus>,
     /// Where the voters are, as last committed and reported.
-    pub held: Vec<ReplicaStatus>,
+    #[serde(rename = "held")]
+    pub voters: Vec<ReplicaStatus>,
     /// The voters beside the leader, as it sees them; none without one.
     #[serde(default)]
     pub followers: Vec<ReplicaLag>,
@@ -221,7 +227,8 @@ pub struct GroupStatus {
     pub live: Vec<NodeNumber>,
     /// Voters whose replica is damaged: they have no say until it has begun anew.
     #[serde(default)]
-    pub damaged: Vec<NodeNumber>,
+    #[serde(rename = "damaged")]
+    pub corrupt: Vec<NodeNumber>,
     /// Voters that do not count toward a healthy majority.
     #[serde(default)]
     pub unhealthy: Vec<UnhealthyReplica>,
@@ -236,7 +243,7 @@ impl GroupStatus {
     pub fn healthy(&self) -> impl Iterator<Item = NodeNumber> {
         // Release 0.2 reports only `live` and `damaged`.
         self.live.iter().copied().filter(|node| {
-            !self.damaged.contains(node) && self.unhealthy.iter().all(|other| other.node != *node)
+            !self.corrupt.contains(node) && self.unhealthy.iter().all(|other| other.node != *node)
         })
     }
 }
@@ -283,7 +290,7 @@ pub struct MoveStatus {
 
 /// What a process tells of its disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DiskUse {
+pub struct DiskUsage {
     /// Bytes free on the data directory's file system.
     pub free_bytes: u64,
     /// Bytes of the log's files.
@@ -304,10 +311,10 @@ pub trait Host: fmt::Debug + Send + Sync + 'static {
     fn version(&self) -> &str;
 
     /// How the disk does; none when that cannot be told. Blocks for a few system calls.
-    fn disk(&self) -> Option<DiskUse>;
+    fn disk_usage(&self) -> Option<DiskUsage>;
 
     /// The certificates that the process serves with.
-    fn certificates(&self) -> Vec<CertificateEnd> {
+    fn certificates(&self) -> Vec<CertificateExpiry> {
         Vec::new()
     }
 
@@ -319,21 +326,21 @@ pub trait Host: fmt::Debug + Send + Sync + 'static {
 
 /// The host of nodes without a process of their own: in simulations and tests.
 #[derive(Debug)]
-pub struct NoHost;
+pub struct NullHost;
 
-impl Host for NoHost {
+impl Host for NullHost {
     fn version(&self) -> &str {
         env!("CARGO_PKG_VERSION")
     }
 
-    fn disk(&self) -> Option<DiskUse> {
+    fn disk_usage(&self) -> Option<DiskUsage> {
         None
     }
 }
 
 /// A copy of a group that its leader has begun for a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GroupCut {
+pub struct PendingSnapshot {
     /// 0 is meta, `shard + 1` a shard.
     pub group: u32,
     /// Who writes it.
@@ -345,19 +352,20 @@ pub struct GroupCut {
 /// A piece of a blob that a group holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct BlobPiece {
+pub struct BlobChunkRef {
     /// `shard + 1`.
     pub group: u32,
     /// The blob's name in the group, hexadecimal.
     pub blob: String,
     /// Which piece, from 0.
-    pub piece: u32,
+    #[serde(rename = "piece")]
+    pub chunk: u32,
 }
 
 /// A snapshot that its group's leader keeps to be read: everything that was accepted before it was
 /// asked for is in it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GroupCopy {
+pub struct BackupSnapshot {
     /// 0 is meta, `shard + 1` a shard.
     pub group: u32,
     /// Who keeps it.

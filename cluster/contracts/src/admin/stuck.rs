@@ -12,30 +12,31 @@ use super::NodeNumber;
 /// What there is: a closed set, by which `heliograph_cluster_stuck` counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum StuckReason {
+pub enum IssueKind {
     /// A message between entities that the rules of its kind refuse.
-    MessageRefused,
+    #[serde(rename = "message-refused")]
+    MessageRejected,
     /// A message between entities that cannot be taken for a defect: report it.
     MessageFaulty,
     /// A node that is short of disk space.
     DiskSpace,
 }
 
-impl StuckReason {
+impl IssueKind {
     /// All of them.
-    pub const ALL: [Self; 3] = [Self::MessageRefused, Self::MessageFaulty, Self::DiskSpace];
+    pub const ALL: [Self; 3] = [Self::MessageRejected, Self::MessageFaulty, Self::DiskSpace];
 
     /// Its name, as in JSON.
     pub const fn name(self) -> &'static str {
         match self {
-            Self::MessageRefused => "message-refused",
+            Self::MessageRejected => "message-refused",
             Self::MessageFaulty => "message-faulty",
             Self::DiskSpace => "disk-space",
         }
     }
 }
 
-impl fmt::Display for StuckReason {
+impl fmt::Display for IssueKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.name())
     }
@@ -43,38 +44,43 @@ impl fmt::Display for StuckReason {
 
 /// All that waits for a person, as far as nodes answer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stuck {
+pub struct PendingIssues {
     /// Messages between entities that failed again and again and were set aside, by shard and number.
-    pub messages: Vec<StuckMessage>,
+    #[serde(rename = "messages")]
+    pub dead_letters: Vec<DeadLetter>,
     /// How many more there are.
-    pub more: u64,
+    #[serde(rename = "more")]
+    pub omitted: u64,
     /// Nodes that are short of disk space.
-    pub disks: Vec<NodeNumber>,
+    #[serde(rename = "disks")]
+    pub low_disk_nodes: Vec<NodeNumber>,
     /// Shards for which nobody answered: what waits there is not known.
-    pub unheard: Vec<u16>,
+    #[serde(rename = "unheard")]
+    pub unreachable_shards: Vec<u16>,
 }
 
 /// A message between entities that was set aside.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StuckMessage {
+pub struct DeadLetter {
     /// What an operator calls it.
-    pub id: MessageNumber,
+    pub id: DeadLetterId,
     /// The kind of entity that it is for.
     pub kind: u16,
     /// Which trouble it is.
-    pub reason: StuckReason,
+    pub reason: IssueKind,
     /// Since when, milliseconds since the Unix epoch.
     pub since_ms: u64,
     /// How often it was tried.
     pub attempts: u32,
     /// Why it was not taken, in the words of its kind.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub error: String,
 }
 
 /// Names a message between entities for operators: "SHARD-NUMBER".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
-pub struct MessageNumber {
+pub struct DeadLetterId {
     /// The shard it waits in.
     pub shard: u16,
     /// Its number there.
@@ -84,36 +90,37 @@ pub struct MessageNumber {
 /// A text that names no message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a message is named by its shard and number, such as 3-17")]
-pub struct NoMessageNumber;
+pub struct ParseDeadLetterIdError;
 
-impl fmt::Display for MessageNumber {
+impl fmt::Display for DeadLetterId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(&format!("{}-{}", self.shard, self.number))
     }
 }
 
-impl FromStr for MessageNumber {
-    type Err = NoMessageNumber;
+impl FromStr for DeadLetterId {
+    type Err = ParseDeadLetterIdError;
 
-    fn from_str(text: &str) -> Result<Self, NoMessageNumber> {
-        let (shard, number) = text.split_once('-').ok_or(NoMessageNumber)?;
+    fn from_str(text: &str) -> Result<Self, ParseDeadLetterIdError> {
+        let (shard, number) = text.split_once('-').ok_or(ParseDeadLetterIdError)?;
         let parsed = shard.parse().ok().zip(number.parse().ok());
-        let id = parsed.map(|(shard, number)| Self { shard, number }).ok_or(NoMessageNumber)?;
+        let id =
+            parsed.map(|(shard, number)| Self { shard, number }).ok_or(ParseDeadLetterIdError)?;
         // "+3-017" is none.
-        if id.to_string() == text { Ok(id) } else { Err(NoMessageNumber) }
+        if id.to_string() == text { Ok(id) } else { Err(ParseDeadLetterIdError) }
     }
 }
 
-impl From<MessageNumber> for String {
-    fn from(id: MessageNumber) -> Self {
+impl From<DeadLetterId> for String {
+    fn from(id: DeadLetterId) -> Self {
         id.to_string()
     }
 }
 
-impl TryFrom<String> for MessageNumber {
-    type Error = NoMessageNumber;
+impl TryFrom<String> for DeadLetterId {
+    type Error = ParseDeadLetterIdError;
 
-    fn try_from(text: String) -> Result<Self, NoMessageNumber> {
+    fn try_from(text: String) -> Result<Self, ParseDeadLetterIdError> {
         text.parse()
     }
 }
@@ -121,9 +128,10 @@ impl TryFrom<String> for MessageNumber {
 /// What becomes of a message that was set aside.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Resolution {
+pub enum DeadLetterAction {
     /// It is tried again.
-    Repeat,
+    #[serde(rename = "repeat")]
+    Retry,
     /// It is forgotten: nobody will ever take it.
     Drop,
 }
@@ -133,11 +141,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_has_one_name() {
-        let id = MessageNumber { shard: 3, number: 17 };
+    fn dead_letter_id_parses_only_canonical_form() {
+        let id = DeadLetterId { shard: 3, number: 17 };
         assert_eq!((id.to_string(), "3-17".parse()), ("3-17".into(), Ok(id)));
-        for strange in ["", "3", "3-", "-17", "+3-17", "3-017", "3-17-1", "70000-1", "3--1"] {
-            assert_eq!(strange.parse::<MessageNumber>(), Err(NoMessageNumber), "{strange}");
+        for invalid in ["", "3", "3-", "-17", "+3-17", "3-017", "3-17-1", "70000-1", "3--1"] {
+            assert_eq!(invalid.parse::<DeadLetterId>(), Err(ParseDeadLetterIdError), "{invalid}");
         }
     }
 }

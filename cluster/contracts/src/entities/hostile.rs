@@ -8,66 +8,73 @@ use std::sync::{
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::{Cause, EntityError, EntityId, EntityPort, Once, Proposal, Verdict, View, Want, Watch};
+use super::{
+    ChangeCause, CommitOutcome, EntityBackend, EntityError, EntityId, EntityProposal, EntityView,
+    EntityWatch, IdempotencyKey, RowRange,
+};
 
 /// See the module.
-pub struct Hostile {
-    port: Arc<dyn EntityPort>,
+pub struct FlakyBackend {
+    inner: Arc<dyn EntityBackend>,
     proposals: AtomicU64,
 }
 
-impl Hostile {
+impl FlakyBackend {
     /// Stands before `port`.
-    pub fn new(port: Arc<dyn EntityPort>) -> Self {
-        Self { port, proposals: AtomicU64::new(0) }
+    pub fn new(inner: Arc<dyn EntityBackend>) -> Self {
+        Self { inner, proposals: AtomicU64::new(0) }
     }
 }
 
-impl EntityPort for Hostile {
+impl EntityBackend for FlakyBackend {
     fn read<'a>(
         &'a self,
         entity: &'a EntityId,
-        wants: Vec<Want>,
-        turn: Option<Cause>,
+        ranges: Vec<RowRange>,
+        lock_for: Option<ChangeCause>,
         deadline: Instant,
-    ) -> BoxFuture<'a, Result<View, EntityError>> {
-        self.port.read(entity, wants, turn, deadline)
+    ) -> BoxFuture<'a, Result<EntityView, EntityError>> {
+        self.inner.read(entity, ranges, lock_for, deadline)
     }
 
     fn propose<'a>(
         &'a self,
         entity: &'a EntityId,
-        proposal: Proposal,
+        proposal: EntityProposal,
         deadline: Instant,
-    ) -> BoxFuture<'a, Result<Verdict, EntityError>> {
+    ) -> BoxFuture<'a, Result<CommitOutcome, EntityError>> {
         let number = self.proposals.fetch_add(1, Ordering::Relaxed);
         if !number.is_multiple_of(3) {
-            return self.port.propose(entity, proposal, deadline);
+            return self.inner.propose(entity, proposal, deadline);
         }
         Box::pin(async move {
             // It arrives, and nobody learns what became of it.
-            let _ = self.port.propose(entity, proposal.clone(), deadline).await;
-            self.port.propose(entity, proposal, deadline).await
+            let _ = self.inner.propose(entity, proposal.clone(), deadline).await;
+            self.inner.propose(entity, proposal, deadline).await
         })
     }
 
-    fn watch(&self, entity: &EntityId) -> Result<Watch, EntityError> {
-        self.port.watch(entity)
+    fn watch(&self, entity: &EntityId) -> Result<EntityWatch, EntityError> {
+        self.inner.watch(entity)
     }
 
-    fn shards(&self) -> Result<u16, EntityError> {
-        self.port.shards()
+    fn shard_count(&self) -> Result<u16, EntityError> {
+        self.inner.shard_count()
     }
 
     fn features(&self) -> u64 {
-        self.port.features()
+        self.inner.features()
     }
 
-    fn draw(&self) -> Once {
-        self.port.draw()
+    fn new_idempotency_key(&self) -> IdempotencyKey {
+        self.inner.new_idempotency_key()
     }
 
-    fn named(&self, who: &str, name: &str) -> Result<Once, EntityError> {
-        self.port.named(who, name)
+    fn derive_idempotency_key(
+        &self,
+        owner: &str,
+        name: &str,
+    ) -> Result<IdempotencyKey, EntityError> {
+        self.inner.derive_idempotency_key(owner, name)
     }
 }

@@ -1,11 +1,11 @@
 //! Entities: named sets of rows that change together, and the way domains work with them (design
 //! decision 25). Everything here is free of cluster, wire and disk.
 //!
-//! A domain's rules are plain functions over [`Rows`], tested [`OnMap`]. [`Entities::change`] runs them on
+//! A domain's rules are plain functions over [`Transaction`], tested [`TestEntity`]. [`Entities::transact`] runs them on
 //! whichever node a request came to: it fetches what they read, has done what they want, and runs them
-//! again where the entity changed meanwhile. What they want is a [`Change`], and it is done wholly or not
+//! again where the entity changed meanwhile. What they want is a [`ChangeSet`], and it is done wholly or not
 //! at all; replicas put rows and never run a domain's code. What an entity is told by messages and timers
-//! its [`Domain`] receives.
+//! its [`EntityHandler`] receives.
 
 mod change;
 mod domain;
@@ -23,17 +23,20 @@ mod time;
 mod watch;
 
 pub use change::{
-    ANSWER_BYTES_MAX, CHANGE_BYTES_MAX, CHANGE_PARTS_MAX, Change, Notice, Post, ROW_BYTES_MAX,
-    ROW_KEY_BYTES_MAX, Sum, Timer,
+    ChangeSet, Increment, MAX_CHANGE_BYTES, MAX_CHANGE_OPS, MAX_RESPONSE_BYTES, MAX_ROW_BYTES,
+    MAX_ROW_KEY_BYTES, MailboxMessage, OutboxMessage, TimerUpdate,
 };
-pub use domain::{Domain, Domains, Failure, KindTwice, Message, Panicked, Untold};
+pub use domain::{
+    DuplicateKindError, EntityHandler, EntityMessage, HandlerError, HandlerPanicked,
+    HandlerRegistry, NoopHandler,
+};
 pub use handle::{ChangeError, Entities};
-pub use hostile::Hostile;
-pub use id::{Cause, EntityId, EntityKind, Once};
-pub use known::{View, Want};
-pub use on_map::OnMap;
-pub use port::{EntityError, EntityPort, Proposal, Verdict};
-pub use row::{Later, Row, decode, encode};
-pub use rows::{Rows, Stop};
+pub use hostile::FlakyBackend;
+pub use id::{ChangeCause, EntityId, EntityKind, IdempotencyKey};
+pub use known::{EntityView, RowRange};
+pub use on_map::TestEntity;
+pub use port::{CommitOutcome, EntityBackend, EntityError, EntityProposal};
+pub use row::{Row, Since, decode, encode};
+pub use rows::{Transaction, TxnError};
 pub use time::{ClockOffsets, time_until};
-pub use watch::Watch;
+pub use watch::EntityWatch;

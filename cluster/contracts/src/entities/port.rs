@@ -5,29 +5,32 @@ use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::{Cause, Change, EntityId, Once, View, Want, Watch};
+use super::{ChangeCause, ChangeSet, EntityId, EntityView, EntityWatch, IdempotencyKey, RowRange};
 
 /// What is to become of an entity.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Proposal {
+pub struct EntityProposal {
     /// What it happens for.
-    pub cause: Cause,
+    pub cause: ChangeCause,
     /// What is to be done. Nothing, where only the version that was read is asked about.
-    pub change: Change,
+    pub change: ChangeSet,
     /// What whoever asked is to be answered, also if it asks again; `None` where nothing is done.
-    pub answer: Option<Bytes>,
+    pub response: Option<Bytes>,
 }
 
-/// What became of a [`Proposal`].
+/// What became of a [`EntityProposal`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Verdict {
+pub enum CommitOutcome {
     /// It is done; where there was nothing to be done, the version that was read still stood.
-    Done,
+    #[serde(rename = "Done")]
+    Applied,
     /// Its cause is known: it was done before, and this was the answer. `None` if that was
-    /// [`Verdict::OutOfBounds`].
-    Known(Option<Bytes>),
+    /// [`CommitOutcome::OutOfBounds`].
+    #[serde(rename = "Known")]
+    Duplicate(Option<Bytes>),
     /// The entity has changed since it was read: nothing is done.
-    Stale,
+    #[serde(rename = "Stale")]
+    Conflict,
     /// A sum would leave its bounds: nothing is done.
     OutOfBounds,
     /// It exceeds the bounds of a change: nothing is done.
@@ -57,60 +60,64 @@ pub enum EntityError {
     /// again.
     #[error("a blob is not on a majority, or no more: finish it again")]
     NotUploaded,
-    /// The code could not be run: see [`super::Stop`].
+    /// The code could not be run: see [`super::TxnError`].
     #[error(transparent)]
-    Stopped(#[from] super::Stop),
+    Txn(#[from] super::TxnError),
 }
 
 impl EntityError {
     /// Whether the same may succeed later.
     pub fn is_retryable(&self) -> bool {
-        use super::Stop::{TooEarly, TooNew};
-        matches!(self, Self::Overloaded | Self::Unavailable | Self::Stopped(TooEarly | TooNew))
+        use super::TxnError::{FeatureDisabled, TooNew};
+        matches!(self, Self::Overloaded | Self::Unavailable | Self::Txn(FeatureDisabled | TooNew))
     }
 }
 
 /// Reaches the leaders of entities. All may be repeated: a known cause is not done again.
-pub trait EntityPort: Send + Sync + 'static {
+pub trait EntityBackend: Send + Sync + 'static {
     /// Reads rows of an entity. With a `turn` the answer may wait until those who read it before have
     /// proposed something, or took too long.
     fn read<'a>(
         &'a self,
         entity: &'a EntityId,
-        wants: Vec<Want>,
-        turn: Option<Cause>,
+        ranges: Vec<RowRange>,
+        lock_for: Option<ChangeCause>,
         deadline: Instant,
-    ) -> BoxFuture<'a, Result<View, EntityError>>;
+    ) -> BoxFuture<'a, Result<EntityView, EntityError>>;
 
     /// Has something done to an entity; answers once that is on disk on a majority.
     fn propose<'a>(
         &'a self,
         entity: &'a EntityId,
-        proposal: Proposal,
+        proposal: EntityProposal,
         deadline: Instant,
-    ) -> BoxFuture<'a, Result<Verdict, EntityError>>;
+    ) -> BoxFuture<'a, Result<CommitOutcome, EntityError>>;
 
     /// See [`super::Entities::watch`].
     ///
     /// # Errors
     /// When this node watches too much, or knows no cluster yet.
-    fn watch(&self, entity: &EntityId) -> Result<Watch, EntityError>;
+    fn watch(&self, entity: &EntityId) -> Result<EntityWatch, EntityError>;
 
     /// How many shards there are.
     ///
     /// # Errors
     /// [`EntityError::Unavailable`] while there is no cluster yet.
-    fn shards(&self) -> Result<u16, EntityError>;
+    fn shard_count(&self) -> Result<u16, EntityError>;
 
     /// The [`crate::Feature`]s that are on: what all nodes of the cluster know.
     fn features(&self) -> u64;
 
     /// An id that nobody had before.
-    fn draw(&self) -> Once;
+    fn new_idempotency_key(&self) -> IdempotencyKey;
 
-    /// The id of what `who` calls `name`: see [`Once::named`].
+    /// The id of what `who` calls `name`: see [`IdempotencyKey::derive`].
     ///
     /// # Errors
     /// [`EntityError::Unavailable`] while there is no cluster yet.
-    fn named(&self, who: &str, name: &str) -> Result<Once, EntityError>;
+    fn derive_idempotency_key(
+        &self,
+        owner: &str,
+        name: &str,
+    ) -> Result<IdempotencyKey, EntityError>;
 }

@@ -8,69 +8,69 @@ use serde::{
 
 /// What can be added to a type, and how much of it there is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Shape {
+pub(super) enum SchemaVersion {
     /// Nothing: it is a number, a text, a list.
-    Plain,
+    Opaque,
     /// Fields.
     Fields(usize),
     /// Variants, by name.
     Variants(&'static [&'static str]),
 }
 
-impl Shape {
+impl SchemaVersion {
     /// The shape of `T`, as it asks a deserializer for it.
     pub(super) fn of<T: DeserializeOwned>() -> Self {
-        let mut shape = Self::Plain;
+        let mut schema = Self::Opaque;
         // It always fails: there is nothing to be read.
-        let _ = T::deserialize(Asked(&mut shape));
-        shape
+        let _ = T::deserialize(SchemaProbe(&mut schema));
+        schema
     }
 
     /// How much of it one must know to read everything of the type.
-    pub(super) fn all(self) -> usize {
+    pub(super) fn latest(self) -> usize {
         match self {
-            Self::Plain => 1,
+            Self::Opaque => 1,
             Self::Fields(fields) => fields.max(1),
             Self::Variants(names) => names.len().max(1),
         }
     }
 
     /// How much of it one must know to read this value, which is MessagePack.
-    pub(super) fn needed(self, value: &[u8]) -> usize {
-        let Self::Variants(names) = self else { return self.all() };
+    pub(super) fn required_for(self, value: &[u8]) -> usize {
+        let Self::Variants(names) = self else { return self.latest() };
         /// A map of one entry, which is how a variant with something in it begins.
         const MAP_OF_ONE: u8 = 0x81;
         let name = value.strip_prefix(&[MAP_OF_ONE]).unwrap_or(value);
         let name = String::deserialize(&mut rmp_serde::Deserializer::new(name));
-        let at = name.ok().and_then(|name| names.iter().position(|known| *known == name));
-        at.map_or(names.len(), |at| at + 1)
+        let index = name.ok().and_then(|name| names.iter().position(|variant| *variant == name));
+        index.map_or(names.len(), |index| index + 1)
     }
 
     /// The value, which is MessagePack, without all fields but the first ones.
-    pub(super) fn cut(self, value: &[u8], fields: usize) -> Option<Vec<u8>> {
+    pub(super) fn truncate_fields(self, value: &[u8], fields: usize) -> Option<Vec<u8>> {
         let Self::Fields(_) = self else { return None };
-        let (first, elements) = match value.split_first()? {
+        let (header, elements) = match value.split_first()? {
             (0x90..=0x9f, elements) => (vec![0x90 | u8::try_from(fields).ok()?], elements),
             // More than 15.
-            (0xdc, more) => {
+            (0xdc, tail) => {
                 let [high, low] = u16::try_from(fields).ok()?.to_be_bytes();
-                (vec![0xdc, high, low], more.get(2..)?)
+                (vec![0xdc, high, low], tail.get(2..)?)
             }
             _ => return None,
         };
-        let mut rest = rmp_serde::Deserializer::new(elements);
+        let mut deserializer = rmp_serde::Deserializer::new(elements);
         for _ in 0..fields {
-            IgnoredAny::deserialize(&mut rest).ok()?;
+            IgnoredAny::deserialize(&mut deserializer).ok()?;
         }
-        let kept = elements.len() - rest.get_ref().len();
-        Some([&first[..], &elements[..kept]].concat())
+        let retained_len = elements.len() - deserializer.get_ref().len();
+        Some([&header[..], &elements[..retained_len]].concat())
     }
 }
 
 /// Notes what a type asks for, and gives it nothing.
-struct Asked<'a>(&'a mut Shape);
+struct SchemaProbe<'a>(&'a mut SchemaVersion);
 
-impl<'de> Deserializer<'de> for Asked<'_> {
+impl<'de> Deserializer<'de> for SchemaProbe<'_> {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
@@ -83,7 +83,7 @@ impl<'de> Deserializer<'de> for Asked<'_> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        *self.0 = Shape::Fields(fields.len());
+        *self.0 = SchemaVersion::Fields(fields.len());
         self.deserialize_any(visitor)
     }
 
@@ -93,7 +93,7 @@ impl<'de> Deserializer<'de> for Asked<'_> {
         fields: usize,
         visitor: V,
     ) -> Result<V::Value, Error> {
-        *self.0 = Shape::Fields(fields);
+        *self.0 = SchemaVersion::Fields(fields);
         self.deserialize_any(visitor)
     }
 
@@ -111,7 +111,7 @@ impl<'de> Deserializer<'de> for Asked<'_> {
         variants: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        *self.0 = Shape::Variants(variants);
+        *self.0 = SchemaVersion::Variants(variants);
         self.deserialize_any(visitor)
     }
 

@@ -31,19 +31,20 @@ impl ClockOffsets {
 /// Returns 0 if the deadline has passed, and also if it is implausibly far away. Such a deadline
 /// was stored before an operator reset a date that was in the future. Without this rule, a lease or
 /// a rate limit would stay in force until the wrong date arrives.
-pub fn time_until(deadline_ms: u64, now_ms: u64, longest: Duration) -> u64 {
-    let left_ms = deadline_ms.saturating_sub(now_ms);
-    let is_plausible = u128::from(left_ms) <= longest.as_millis() + u128::from(TOLERANCE_MS);
-    if is_plausible { left_ms } else { 0 }
+pub fn time_until(deadline_ms: u64, now_ms: u64, max_duration: Duration) -> u64 {
+    let remaining_ms = deadline_ms.saturating_sub(now_ms);
+    let is_plausible =
+        u128::from(remaining_ms) <= max_duration.as_millis() + u128::from(TOLERANCE_MS);
+    if is_plausible { remaining_ms } else { 0 }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::entities::{EntityId, EntityKind, OnMap, Rows, Stop};
+    use crate::entities::{EntityId, EntityKind, TestEntity, Transaction, TxnError};
 
     #[test]
-    fn deadline_from_before_a_reset_counts_as_passed() {
+    fn deadline_from_before_clock_reset_is_expired() {
         let minute = Duration::from_secs(60);
         assert_eq!(time_until(1_500, 1_000, minute), 500);
         assert_eq!(time_until(500, 1_000, minute), 0);
@@ -51,15 +52,15 @@ mod tests {
     }
 
     #[test]
-    fn only_the_wall_clock_follows_an_unconfirmed_jump() {
-        let mut entity = OnMap::new(EntityId::new(EntityKind(1), "any").unwrap());
+    fn only_wall_clock_follows_unconfirmed_jump() {
+        let mut entity = TestEntity::new(EntityId::new(EntityKind(1), "any").unwrap());
         entity.now_ms = 1_000;
         let mut read = |jump_ms| {
             entity.offsets = ClockOffsets { confirmed_ms: 200, jump_ms };
-            let times = |rows: &mut Rows<'_>| -> Result<_, Stop> {
-                Ok([rows.shard_time()?, rows.now()?, rows.wall_clock()?, rows.latest_date()?])
+            let times = |txn: &mut Transaction<'_>| -> Result<_, TxnError> {
+                Ok([txn.shard_time()?, txn.now()?, txn.wall_clock()?, txn.latest_date()?])
             };
-            entity.change(times).unwrap().0
+            entity.transact(times).unwrap().0
         };
         assert_eq!(read(30), [1_000, 1_200, 1_230, 1_230]);
         assert_eq!(read(-30), [1_000, 1_200, 1_170, 1_200]);

@@ -5,15 +5,15 @@ use std::fmt;
 use futures_util::{StreamExt, stream::BoxStream};
 
 /// Somebody's eye on an entity: see [`super::Entities::watch`]. Ends when it is dropped.
-pub struct Watch(BoxStream<'static, ()>);
+pub struct EntityWatch(BoxStream<'static, ()>);
 
-impl fmt::Debug for Watch {
+impl fmt::Debug for EntityWatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Watch")
     }
 }
 
-impl Watch {
+impl EntityWatch {
     /// A watch that is told of changes by `changes`, which never ends.
     pub fn new(changes: BoxStream<'static, ()>) -> Self {
         Self(changes)

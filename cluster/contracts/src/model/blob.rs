@@ -5,7 +5,7 @@ use std::{fmt, ops::Range, time::Duration};
 use serde::{Deserialize, Serialize};
 
 /// Bytes of each piece of a blob but the last.
-pub const PIECE_BYTES: usize = 1024 * 1024;
+pub const CHUNK_BYTES: usize = 1024 * 1024;
 
 /// A blob, as the row that holds it names it. Who has this can read it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,45 +31,45 @@ impl Blob {
     }
 
     /// How many pieces it has.
-    pub fn pieces(&self) -> u32 {
-        pieces(self.bytes)
+    pub fn chunk_count(&self) -> u32 {
+        chunk_count(self.bytes)
     }
 
     /// Where the beginning of a range is: in which piece, and there from where to where, at most to its end.
     /// `None` where nothing of it is in the blob.
-    pub fn part(&self, range: &Range<u64>) -> Option<(u32, Range<usize>)> {
-        const PIECE: u64 = PIECE_BYTES as u64;
+    pub fn locate(&self, range: &Range<u64>) -> Option<(u32, Range<usize>)> {
+        const CHUNK: u64 = CHUNK_BYTES as u64;
         let end = range.end.min(self.bytes);
         if range.start >= end {
             return None;
         }
-        let (index, from) = (range.start / PIECE, range.start % PIECE);
-        let to = (from + (end - range.start)).min(PIECE);
-        let inside = |at: u64| usize::try_from(at).ok();
-        Some((u32::try_from(index).ok()?, inside(from)?..inside(to)?))
+        let (index, from) = (range.start / CHUNK, range.start % CHUNK);
+        let to = (from + (end - range.start)).min(CHUNK);
+        let to_usize = |offset: u64| usize::try_from(offset).ok();
+        Some((u32::try_from(index).ok()?, to_usize(from)?..to_usize(to)?))
     }
 }
 
 /// A blob that was written and that nobody holds yet. It can be held only as long as the replicas that have it
 /// are a majority of those that vote, before its time is over, and once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Uploaded {
+pub struct UploadedBlob {
     /// The blob.
     pub blob: Blob,
     /// What its pieces are: a hash over their checksums.
     #[serde(with = "serde_bytes")]
     pub root: [u8; 32],
     /// The replicas that have it on disk, by their numbers in the shard's group.
-    pub on: Vec<u64>,
+    pub replicas: Vec<u64>,
     /// Whether a row that holds it counts for those who registered within a day. Only where all nodes know
-    /// [`Feature::Shaping`](crate::Feature::Shaping).
+    /// [`Feature::RuntimeSettings`](crate::Feature::RuntimeSettings).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub of_newcomer: bool,
+    pub from_new_device: bool,
 }
 
 /// How many pieces a blob of so many bytes has.
-pub fn pieces(bytes: u64) -> u32 {
-    u32::try_from(bytes.div_ceil(PIECE_BYTES as u64)).unwrap_or(u32::MAX)
+pub fn chunk_count(bytes: u64) -> u32 {
+    u32::try_from(bytes.div_ceil(CHUNK_BYTES as u64)).unwrap_or(u32::MAX)
 }
 
 impl fmt::Debug for Blob {
@@ -83,15 +83,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_is_read_piece_by_piece() {
-        const PIECE: u64 = PIECE_BYTES as u64;
-        let blob = Blob { id: [1; 16], key: [2; 32], bytes: 2 * PIECE + 10 };
-        assert_eq!(blob.pieces(), 3);
-        assert_eq!(blob.part(&(5..9)), Some((0, 5..9)));
-        assert_eq!(blob.part(&(PIECE - 1..PIECE + 1)), Some((0, PIECE_BYTES - 1..PIECE_BYTES)));
-        assert_eq!(blob.part(&(PIECE..u64::MAX)), Some((1, 0..PIECE_BYTES)));
-        assert_eq!(blob.part(&(2 * PIECE + 3..u64::MAX)), Some((2, 3..10)));
-        assert_eq!(blob.part(&(2 * PIECE + 10..u64::MAX)), None);
-        assert_eq!(blob.part(&(7..7)), None);
+    fn locate_clamps_range_to_one_chunk() {
+        const CHUNK: u64 = CHUNK_BYTES as u64;
+        let blob = Blob { id: [1; 16], key: [2; 32], bytes: 2 * CHUNK + 10 };
+        assert_eq!(blob.chunk_count(), 3);
+        assert_eq!(blob.locate(&(5..9)), Some((0, 5..9)));
+        assert_eq!(blob.locate(&(CHUNK - 1..CHUNK + 1)), Some((0, CHUNK_BYTES - 1..CHUNK_BYTES)));
+        assert_eq!(blob.locate(&(CHUNK..u64::MAX)), Some((1, 0..CHUNK_BYTES)));
+        assert_eq!(blob.locate(&(2 * CHUNK + 3..u64::MAX)), Some((2, 3..10)));
+        assert_eq!(blob.locate(&(2 * CHUNK + 10..u64::MAX)), None);
+        assert_eq!(blob.locate(&(7..7)), None);
     }
 }

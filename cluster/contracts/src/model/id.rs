@@ -5,15 +5,15 @@ use std::{fmt, sync::Arc};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// The longest device id, in bytes. MOSA ids are hashes or names; 128 bytes hold any of them.
-pub const DEVICE_ID_BYTES_MAX: usize = 128;
+pub const MAX_DEVICE_ID_BYTES: usize = 128;
 /// The longest message id, in bytes. UUIDs take 36.
-pub const MESSAGE_ID_BYTES_MAX: usize = 128;
+pub const MAX_MESSAGE_ID_BYTES: usize = 128;
 
 /// Bytes of a mark: `~` and 16 digits.
-const MARK_BYTES: usize = 17;
+const SUFFIX_BYTES: usize = 17;
 
 /// The longest key of an entity, in bytes: any device's id is one.
-pub const ENTITY_KEY_BYTES_MAX: usize = DEVICE_ID_BYTES_MAX;
+pub const MAX_ENTITY_KEY_BYTES: usize = MAX_DEVICE_ID_BYTES;
 
 /// Why a text is not an identifier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -22,27 +22,27 @@ pub enum IdError {
     #[error("must not be empty")]
     Empty,
     /// The text is too long.
-    #[error("must be at most {bytes_max} bytes")]
+    #[error("must be at most {max_bytes} bytes")]
     TooLong {
         /// The limit.
-        bytes_max: usize,
+        max_bytes: usize,
     },
     /// The text has a control character or white space at an end.
     #[error("must not contain control characters")]
-    Control,
+    ControlCharacter,
 }
 
-fn check(text: &str, bytes_max: usize) -> Result<(), IdError> {
+fn validate(text: &str, max_bytes: usize) -> Result<(), IdError> {
     if text.is_empty() {
         return Err(IdError::Empty);
     }
-    if text.len() > bytes_max {
-        return Err(IdError::TooLong { bytes_max });
+    if text.len() > max_bytes {
+        return Err(IdError::TooLong { max_bytes });
     }
     // Most ids are plain, and each replica checks each.
-    let is_plain = text.bytes().all(|byte| (b' '..0x7F).contains(&byte));
-    if !is_plain && text.chars().any(char::is_control) {
-        return Err(IdError::Control);
+    let is_printable_ascii = text.bytes().all(|byte| (b' '..0x7F).contains(&byte));
+    if !is_printable_ascii && text.chars().any(char::is_control) {
+        return Err(IdError::ControlCharacter);
     }
     Ok(())
 }
@@ -59,7 +59,7 @@ macro_rules! id {
             /// # Errors
             /// When it is empty, too long, or has control characters.
             pub fn new(text: &str) -> Result<Self, IdError> {
-                check(text, $bytes_max)?;
+                validate(text, $bytes_max)?;
                 Ok(Self(Arc::from(text)))
             }
 
@@ -102,16 +102,16 @@ macro_rules! id {
 
 id!(
     /// A device: a phone, a gateway, later a mesh node. It has one mailbox.
-    DeviceId, DEVICE_ID_BYTES_MAX
+    DeviceId, MAX_DEVICE_ID_BYTES
 );
 id!(
     /// A message's id, chosen by its sender; unique per (sender, recipient). In a mailbox where another sender used it
-    /// before, it bears a mark ([`MessageId::marked`]).
-    MessageId, MESSAGE_ID_BYTES_MAX + MARK_BYTES
+    /// before, it bears a mark ([`MessageId::with_sender_suffix`]).
+    MessageId, MAX_MESSAGE_ID_BYTES + SUFFIX_BYTES
 );
 id!(
     /// What names an entity within its kind.
-    EntityKey, ENTITY_KEY_BYTES_MAX
+    EntityKey, MAX_ENTITY_KEY_BYTES
 );
 
 impl MessageId {
@@ -131,31 +131,31 @@ impl MessageId {
 /// looks marked is marked again.
 impl MessageId {
     /// The id with the mark of `sender`: `~` and the first 8 bytes of the BLAKE3 of its id, in hex.
-    pub fn marked(&self, sender: &DeviceId) -> Self {
+    pub fn with_sender_suffix(&self, sender: &DeviceId) -> Self {
         let hash = blake3::hash(sender.as_str().as_bytes()).to_hex();
-        let marked = format!("{}~{}", self.0, &hash[..MARK_BYTES - 1]);
+        let suffixed = format!("{}~{}", self.0, &hash[..SUFFIX_BYTES - 1]);
         // Senders' ids leave room for a mark.
-        Self::new(&marked).unwrap_or_else(|_| self.clone())
+        Self::new(&suffixed).unwrap_or_else(|_| self.clone())
     }
 
     /// The id with another mark of the same form: a number of its own.
     #[must_use]
-    pub fn with_mark(&self, mark: u64) -> Self {
-        Self::new(&format!("{}~{mark:016x}", self.0)).unwrap_or_else(|_| self.clone())
+    pub fn with_suffix(&self, suffix: u64) -> Self {
+        Self::new(&format!("{}~{suffix:016x}", self.0)).unwrap_or_else(|_| self.clone())
     }
 
     /// The number that its mark is. None where it has no mark.
-    pub fn mark(&self) -> Option<u64> {
-        self.unmarked()?;
+    pub fn suffix(&self) -> Option<u64> {
+        self.without_suffix()?;
         u64::from_str_radix(self.0.rsplit_once('~')?.1, 16).ok()
     }
 
     /// The id without its mark: what its sender calls the message. None where it has no mark.
-    pub fn unmarked(&self) -> Option<Self> {
-        let (id, mark) = self.0.rsplit_once('~')?;
-        let is_mark = mark.len() == MARK_BYTES - 1
-            && mark.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-        is_mark.then(|| Self::new(id).ok()).flatten()
+    pub fn without_suffix(&self) -> Option<Self> {
+        let (id, suffix) = self.0.rsplit_once('~')?;
+        let is_suffix = suffix.len() == SUFFIX_BYTES - 1
+            && suffix.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+        is_suffix.then(|| Self::new(id).ok()).flatten()
     }
 }
 
@@ -170,18 +170,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mark_is_taken_off_again_and_always_fits() {
+    fn suffix_round_trips_and_fits_longest_id() {
         let sender = DeviceId::new("alice").unwrap();
-        for id in ["1".to_owned(), "a~b".to_owned(), "m".repeat(MESSAGE_ID_BYTES_MAX)] {
+        for id in ["1".to_owned(), "a~b".to_owned(), "m".repeat(MAX_MESSAGE_ID_BYTES)] {
             let id = MessageId::new(&id).unwrap();
-            assert_eq!(id.unmarked(), None);
-            let marked = id.marked(&sender);
-            assert_eq!(marked.unmarked(), Some(id.clone()));
-            let numbered = id.with_mark(7);
-            assert_eq!((numbered.mark(), numbered.unmarked()), (Some(7), Some(id)));
+            assert_eq!(id.without_suffix(), None);
+            let suffixed = id.with_sender_suffix(&sender);
+            assert_eq!(suffixed.without_suffix(), Some(id.clone()));
+            let numbered = id.with_suffix(7);
+            assert_eq!((numbered.suffix(), numbered.without_suffix()), (Some(7), Some(id)));
         }
-        let theirs = MessageId::new("1").unwrap().marked(&sender);
-        assert_eq!(theirs.marked(&sender).unmarked(), Some(theirs), "it looks marked already");
-        assert_eq!(MessageId::new("~0123456789abcdef").unwrap().unmarked(), None);
+        let already_suffixed = MessageId::new("1").unwrap().with_sender_suffix(&sender);
+        assert_eq!(
+            already_suffixed.with_sender_suffix(&sender).without_suffix(),
+            Some(already_suffixed),
+            "it looks marked already"
+        );
+        assert_eq!(MessageId::new("~0123456789abcdef").unwrap().without_suffix(), None);
     }
 }

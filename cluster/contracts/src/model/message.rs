@@ -3,19 +3,19 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Blob, DeviceId, MessageId, PIECE_BYTES, Priority};
+use super::{Blob, CHUNK_BYTES, DeviceId, MessageId, Priority};
 
 /// The largest content, in bytes after Base64 is decoded: one piece of a blob. Larger things are files.
-pub const CONTENT_BYTES_MAX: usize = PIECE_BYTES;
+pub const MAX_CONTENT_BYTES: usize = CHUNK_BYTES;
 
 /// The largest content unless operators say otherwise. In Base64 with all around it, it fits a frame of
 /// 1 MiB, which is what clients take that were not told of more (`URLSessionWebSocketTask`, Python's
 /// `websockets`).
-pub const MESSAGE_BYTES_DEFAULT: usize = 720 * 1024;
+pub const DEFAULT_MAX_CONTENT_BYTES: usize = 720 * 1024;
 
 /// The largest content that stands in the message's row; a larger one is a blob. 60 KiB: with its header a
 /// message fits one row (≤ 64 KiB, design decision 9).
-pub const ROW_CONTENT_BYTES_MAX: usize = 60 * 1024;
+pub const MAX_INLINE_CONTENT_BYTES: usize = 60 * 1024;
 
 /// A message as its mailbox holds it. `content` is sealed by the sender's device.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,7 +42,7 @@ pub struct Message {
 
 impl Message {
     /// Its place in the mailbox.
-    pub fn place(&self) -> (Priority, u64) {
+    pub fn position(&self) -> (Priority, u64) {
         (self.priority, self.seq)
     }
 
@@ -54,8 +54,8 @@ impl Message {
 
     /// Bytes of its content, wherever that is.
     pub fn content_bytes(&self) -> usize {
-        let elsewhere = self.blob.as_ref().map_or(0, |blob| blob.bytes);
-        self.content.len() + usize::try_from(elsewhere).unwrap_or(usize::MAX)
+        let blob_bytes = self.blob.as_ref().map_or(0, |blob| blob.bytes);
+        self.content.len() + usize::try_from(blob_bytes).unwrap_or(usize::MAX)
     }
 }
 

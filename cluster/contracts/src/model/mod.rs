@@ -5,10 +5,12 @@ mod id;
 mod message;
 mod priority;
 
-pub use blob::{Blob, PIECE_BYTES, Uploaded, pieces};
+pub use blob::{Blob, CHUNK_BYTES, UploadedBlob, chunk_count};
 pub use id::{
-    DEVICE_ID_BYTES_MAX, DeviceId, ENTITY_KEY_BYTES_MAX, EntityKey, IdError, MESSAGE_ID_BYTES_MAX,
+    DeviceId, EntityKey, IdError, MAX_DEVICE_ID_BYTES, MAX_ENTITY_KEY_BYTES, MAX_MESSAGE_ID_BYTES,
     MessageId,
 };
-pub use message::{CONTENT_BYTES_MAX, MESSAGE_BYTES_DEFAULT, Message, ROW_CONTENT_BYTES_MAX};
-pub use priority::{PRIORITIES, Priority};
+pub use message::{
+    DEFAULT_MAX_CONTENT_BYTES, MAX_CONTENT_BYTES, MAX_INLINE_CONTENT_BYTES, Message,
+};
+pub use priority::{PRIORITY_COUNT, Priority};

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 /// How many priorities there are.
-pub const PRIORITIES: usize = 4;
+pub const PRIORITY_COUNT: usize = 4;
 
 /// A message's priority; the higher is delivered first.
 #[derive(
@@ -24,7 +24,7 @@ pub enum Priority {
 
 impl Priority {
     /// All, the highest first.
-    pub const ALL: [Self; PRIORITIES] = [Self::Urgent, Self::High, Self::Normal, Self::Low];
+    pub const ALL: [Self; PRIORITY_COUNT] = [Self::Urgent, Self::High, Self::Normal, Self::Low];
 
     /// 0 (low) to 3 (urgent).
     pub fn level(self) -> u8 {

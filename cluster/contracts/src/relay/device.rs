@@ -71,19 +71,19 @@ pub struct Principal {
     pub key_id: u64,
     /// When it registered, milliseconds since the Unix epoch; 0 where that is not known.
     pub registered_ms: u64,
-    /// Whether whom it writes to may write to it from then on: see [`Accepts::Known`].
-    pub notes_contacts: bool,
+    /// Whether whom it writes to may write to it from then on: see [`AcceptPolicy::Contacted`].
+    pub auto_approves_contacts: bool,
 }
 
 impl Principal {
     /// Whether it registered within the last day, as of `now_ms`: newcomers together may fill half of a mailbox.
-    pub fn is_newcomer(&self, now_ms: u64) -> bool {
-        is_newcomer(self.registered_ms, now_ms)
+    pub fn is_new_device(&self, now_ms: u64) -> bool {
+        is_new_device(self.registered_ms, now_ms)
     }
 }
 
-/// See [`Principal::is_newcomer`].
-pub fn is_newcomer(registered_ms: u64, now_ms: u64) -> bool {
+/// See [`Principal::is_new_device`].
+pub fn is_new_device(registered_ms: u64, now_ms: u64) -> bool {
     const DAY_MS: u64 = 24 * 60 * 60 * 1000;
     now_ms.saturating_sub(registered_ms) < DAY_MS
 }
@@ -91,12 +91,14 @@ pub fn is_newcomer(registered_ms: u64, now_ms: u64) -> bool {
 /// From whom a device takes messages and calls, beside those it approved. Whom it blocked never gets through.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Accepts {
+pub enum AcceptPolicy {
     /// From everybody.
     #[default]
-    Everybody,
+    #[serde(rename = "everybody")]
+    Everyone,
     /// From whom it has written to since it said so.
-    Known,
+    #[serde(rename = "known")]
+    Contacted,
     /// From nobody else.
     Listed,
 }
@@ -115,18 +117,18 @@ pub enum ContactState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ContactChange {
     /// From whom in general.
-    Accept(Accepts),
+    SetPolicy(AcceptPolicy),
     /// What it says of another device; nothing any more for `None`.
     Set(DeviceId, Option<ContactState>),
     /// It writes to another device: approved, unless it said something of it before.
-    Note(DeviceId),
-    /// Whether it wants to be woken when something waits for it: see [`crate::Relay::next_asleep`].
-    Wake(bool),
+    AutoApprove(DeviceId),
+    /// Whether it wants to be woken when something waits for it: see [`crate::Relay::next_device_to_wake`].
+    SetPushEnabled(bool),
 }
 
 /// What operators may know of a device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DeviceFacts {
+pub struct DeviceInfo {
     /// The device.
     pub device: DeviceId,
     /// A name for it that says nothing: the same for ever.
@@ -145,14 +147,14 @@ pub struct DeviceFacts {
     pub messages: u32,
     /// What they take, in bytes.
     pub bytes: u64,
-    /// Whether it is woken when something waits; told once [`crate::Feature::NewOwners`] is on.
+    /// Whether it is woken when something waits; told once [`crate::Feature::OwnerChangeReset`] is on.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_woken: bool,
+    pub is_push_enabled: bool,
 }
 
 /// What a device has stored for others, in their mailboxes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct StoredFor {
+pub struct SenderUsage {
     /// Messages.
     pub messages: u32,
     /// What they take, in bytes.
@@ -163,7 +165,7 @@ pub struct StoredFor {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DevicePage {
     /// Some of them.
-    pub devices: Vec<DeviceFacts>,
+    pub devices: Vec<DeviceInfo>,
     /// Where the next page begins; `None` at the end.
     pub next: Option<DeviceCursor>,
 }
@@ -180,12 +182,12 @@ pub struct Registration {
     /// What tells its public key from others: the key itself, or a hash.
     pub public_key: [u8; 32],
     /// What shows that the device itself asks.
-    pub proof: Proof,
+    pub proof: RegistrationProof,
 }
 
 /// What shows that a device itself asks to register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Proof {
+pub enum RegistrationProof {
     /// Nothing: public keys are public.
     None,
     /// An API key of the device.
@@ -196,18 +198,18 @@ pub enum Proof {
     Both,
 }
 
-impl Proof {
+impl RegistrationProof {
     /// Whether it shows that the device's private key is there.
     pub fn is_signed(self) -> bool {
         matches!(self, Self::Signature | Self::Both)
     }
 }
 
-/// Which keys [`crate::Relay::revoke`] takes.
+/// Which keys [`crate::Relay::revoke_keys`] takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RevokeScope {
     /// The one that was used.
     ThisKey,
     /// All of the device's.
-    EveryKey,
+    AllKeys,
 }

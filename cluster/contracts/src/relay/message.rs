@@ -10,7 +10,7 @@ use crate::model::{DeviceId, MessageId, Priority};
 /// What became of a message, as its sender may know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Fate {
+pub enum MessageStatus {
     /// It waits.
     Queued,
     /// It was written to a connection of the recipient, and waits to be acknowledged. Where that connection is lost it
@@ -37,13 +37,13 @@ pub struct MessageRef {
 
 /// A message to be stored.
 #[derive(Clone, Debug)]
-pub struct Outgoing {
+pub struct NewMessage {
     /// Who sends; authenticated.
     pub sender: DeviceId,
-    /// See [`crate::Principal::is_newcomer`].
-    pub is_newcomer: bool,
+    /// See [`crate::Principal::is_new_device`].
+    pub is_new_device: bool,
     /// See [`crate::Principal`].
-    pub notes_contacts: bool,
+    pub auto_approves_contacts: bool,
     /// To whom.
     pub recipient: DeviceId,
     /// The sender's id for it.
@@ -52,21 +52,21 @@ pub struct Outgoing {
     pub priority: Priority,
     /// How long it may wait; the cluster's default for `None`.
     pub ttl: Option<Duration>,
-    /// The ciphertext, at most [`crate::model::CONTENT_BYTES_MAX`].
+    /// The ciphertext, at most [`crate::model::MAX_CONTENT_BYTES`].
     pub content: Bytes,
     /// So many bytes at its beginning say something beside it: a message that differs in them alone is the same.
-    pub annex_bytes: u32,
+    pub metadata_bytes: u32,
     /// What the sender gets once it left the recipient's mailbox, if it wants to know.
     pub receipt: Option<Box<Receipt>>,
 }
 
 /// What a device wants kept for another one beside that one's mailbox: a file.
 #[derive(Clone, Debug)]
-pub struct Deposit {
+pub struct QuotaCheck {
     /// Who sends; authenticated.
     pub sender: DeviceId,
-    /// See [`crate::Principal::is_newcomer`].
-    pub is_newcomer: bool,
+    /// See [`crate::Principal::is_new_device`].
+    pub is_new_device: bool,
     /// For whom, where that is known.
     pub recipient: Option<DeviceId>,
     /// What all of it takes.
@@ -96,7 +96,7 @@ pub struct Accepted {
 
 /// What to read from a mailbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Fetch {
+pub struct FetchOptions {
     /// At most so many messages (1 to 1,000).
     pub limit: usize,
     /// How long to wait for a first message (at most 60 s); zero answers at once.
@@ -116,7 +116,7 @@ pub enum AckItem {
 
 /// A frame that is never stored: `audio_stream`, `video_signal`.
 #[derive(Clone, Debug)]
-pub struct LiveFrame {
+pub struct EphemeralFrame {
     /// Who sends; authenticated.
     pub sender: DeviceId,
     /// To whom.
@@ -127,11 +127,11 @@ pub struct LiveFrame {
 
 /// Whether anybody listened to a live frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LiveOutcome {
+pub enum EphemeralOutcome {
     /// It was handed to at least one connection's node.
     Forwarded,
     /// The recipient has no connection.
     Unavailable,
     /// It was not, and the sender is not to know why: the recipient has not approved it.
-    Untold,
+    Undisclosed,
 }

@@ -8,56 +8,56 @@ use tokio::time::Instant;
 use crate::{
     BoxFuture,
     admin::{
-        AdminCommand, AdminError, AdminOutcome, BlobPiece, ClockAction, ClusterAdmin,
-        ClusterStatus, GroupCopy, GroupCut, MessageNumber, NodeNumber, Resolution, SalvageAction,
-        SalvageReport, Stuck,
+        AdminCommand, AdminError, AdminOutcome, BackupSnapshot, BlobChunkRef, ClockAction,
+        ClusterAdmin, ClusterStatus, DeadLetterAction, DeadLetterId, NodeNumber, PendingIssues,
+        PendingSnapshot, SalvageAction, SalvageReport,
     },
 };
 
 /// It is not formed yet, whatever is asked.
 #[derive(Clone, Copy, Debug)]
-pub struct NoAdmin;
+pub struct StubAdmin;
 
-fn no<T: Send + 'static>() -> BoxFuture<'static, Result<T, AdminError>> {
-    Box::pin(ready(Err(AdminError::NotFormed)))
+fn not_bootstrapped<T: Send + 'static>() -> BoxFuture<'static, Result<T, AdminError>> {
+    Box::pin(ready(Err(AdminError::NotBootstrapped)))
 }
 
-impl ClusterAdmin for NoAdmin {
+impl ClusterAdmin for StubAdmin {
     fn status(&self, _: Instant) -> BoxFuture<'_, Result<ClusterStatus, AdminError>> {
-        no()
+        not_bootstrapped()
     }
 
-    fn change(
+    fn execute(
         &self,
         _: AdminCommand,
         _: Instant,
     ) -> BoxFuture<'_, Result<AdminOutcome, AdminError>> {
-        no()
+        not_bootstrapped()
     }
 
     fn rebalance(&self, _: Instant) -> BoxFuture<'_, Result<(), AdminError>> {
-        no()
+        not_bootstrapped()
     }
 
     fn adjust_clock(&self, _: ClockAction, _: Instant) -> BoxFuture<'_, Result<u64, AdminError>> {
-        no()
+        not_bootstrapped()
     }
 
-    fn stuck(&self, _: Instant) -> BoxFuture<'_, Result<Stuck, AdminError>> {
-        no()
+    fn pending_issues(&self, _: Instant) -> BoxFuture<'_, Result<PendingIssues, AdminError>> {
+        not_bootstrapped()
     }
 
-    fn resolve(
+    fn resolve_dead_letters(
         &self,
-        _: Option<MessageNumber>,
-        _: Resolution,
+        _: Option<DeadLetterId>,
+        _: DeadLetterAction,
         _: Instant,
     ) -> BoxFuture<'_, Result<u64, AdminError>> {
-        no()
+        not_bootstrapped()
     }
 
     fn accept_blob_loss(&self, _: Instant) -> BoxFuture<'_, Result<u64, AdminError>> {
-        no()
+        not_bootstrapped()
     }
 
     fn salvage(
@@ -66,22 +66,35 @@ impl ClusterAdmin for NoAdmin {
         _: SalvageAction,
         _: Instant,
     ) -> BoxFuture<'_, Result<SalvageReport, AdminError>> {
-        no()
+        not_bootstrapped()
     }
 
-    fn cut(&self, _: Instant) -> BoxFuture<'_, Result<Vec<GroupCut>, AdminError>> {
-        no()
+    fn start_backup(&self, _: Instant) -> BoxFuture<'_, Result<Vec<PendingSnapshot>, AdminError>> {
+        not_bootstrapped()
     }
 
-    fn copy(&self, _: GroupCut, _: Instant) -> BoxFuture<'_, Result<GroupCopy, AdminError>> {
-        no()
+    fn wait_for_snapshot(
+        &self,
+        _: PendingSnapshot,
+        _: Instant,
+    ) -> BoxFuture<'_, Result<BackupSnapshot, AdminError>> {
+        not_bootstrapped()
     }
 
-    fn piece(&self, _: GroupCopy, _: u64, _: Instant) -> BoxFuture<'_, Result<Bytes, AdminError>> {
-        no()
+    fn read_snapshot_chunk(
+        &self,
+        _: BackupSnapshot,
+        _: u64,
+        _: Instant,
+    ) -> BoxFuture<'_, Result<Bytes, AdminError>> {
+        not_bootstrapped()
     }
 
-    fn blob(&self, _: BlobPiece, _: Instant) -> BoxFuture<'_, Result<Bytes, AdminError>> {
-        no()
+    fn read_blob_chunk(
+        &self,
+        _: BlobChunkRef,
+        _: Instant,
+    ) -> BoxFuture<'_, Result<Bytes, AdminError>> {
+        not_bootstrapped()
     }
 }

@@ -8,11 +8,12 @@ use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
-    BoxFuture, Surroundings,
+    BoxFuture, Env,
     entities::{
-        Cause, Change, Domains, EntityError, EntityId, EntityPort, Message, OnMap, Once, Post,
-        Proposal, Verdict, View, Want, Watch,
-        index::{self, Indexing},
+        ChangeCause, ChangeSet, CommitOutcome, EntityBackend, EntityError, EntityId, EntityMessage,
+        EntityProposal, EntityView, EntityWatch, HandlerRegistry, IdempotencyKey, OutboxMessage,
+        RowRange, TestEntity,
+        index::{self, IndexUpdate},
     },
 };
 
@@ -21,120 +22,120 @@ const SHARDS: u16 = 3;
 
 /// Entities whose rows are in memory. What they tell each other is received at once, what they send into mailboxes
 /// never, and timers do not ring.
-pub struct InMemory {
+pub struct InMemoryEntities {
     state: Mutex<State>,
-    domains: Domains,
+    handlers: HandlerRegistry,
 }
 
-impl InMemory {
+impl InMemoryEntities {
     /// Entities of these domains.
-    pub fn new(domains: Domains) -> Self {
-        Self { state: Mutex::default(), domains }
+    pub fn new(handlers: HandlerRegistry) -> Self {
+        Self { state: Mutex::default(), handlers }
     }
 
     /// Has everybody told what an entity tells, and what they tell in their turn.
-    fn deliver(&self, state: &mut State, from: &EntityId, posts: Vec<Post>) {
-        for post in posts {
-            let Post::Entity(to, body) = post else { continue };
-            let Some(domain) = self.domains.get(to.kind) else { continue };
-            let message = Message::new(from.clone(), body);
-            let received = state.entity(&to).change(|rows| domain.receive(rows, &message));
-            let ((), change) = received.expect("in memory nothing is set aside");
-            state.index(&to, &change.index);
-            self.deliver(state, &to, change.posts);
+    fn deliver(&self, state: &mut State, from: &EntityId, outbox: Vec<OutboxMessage>) {
+        for entry in outbox {
+            let OutboxMessage::Entity(to, body) = entry else { continue };
+            let Some(handler) = self.handlers.get(to.kind) else { continue };
+            let message = EntityMessage::new(from.clone(), body);
+            let result = state.entity(&to).transact(|txn| handler.on_message(txn, &message));
+            let ((), change) = result.expect("in memory nothing is set aside");
+            state.update_index(&to, &change.index);
+            self.deliver(state, &to, change.outbox);
         }
     }
 }
 
 #[derive(Default)]
 struct State {
-    entities: BTreeMap<EntityId, OnMap>,
+    entities: BTreeMap<EntityId, TestEntity>,
     /// What was done, and what was answered.
-    done: BTreeMap<(EntityId, Cause), Option<Bytes>>,
-    drawn: u128,
+    responses: BTreeMap<(EntityId, ChangeCause), Option<Bytes>>,
+    keys_generated: u128,
     /// Changes with any entity: who watches one may be told too often.
     changes: watch::Sender<()>,
 }
 
 impl State {
-    fn entity(&mut self, id: &EntityId) -> &mut OnMap {
-        let rows = self.entities.entry(id.clone()).or_insert_with(|| OnMap::new(id.clone()));
-        rows.now_ms = Surroundings::system().clock.wall_ms();
-        rows
+    fn entity(&mut self, id: &EntityId) -> &mut TestEntity {
+        let stored = self.entities.entry(id.clone()).or_insert_with(|| TestEntity::new(id.clone()));
+        stored.now_ms = Env::system().clock.wall_ms();
+        stored
     }
 
-    fn index(&mut self, entity: &EntityId, indexing: &Indexing) {
-        if indexing.is_empty() {
+    fn update_index(&mut self, entity: &EntityId, update: &IndexUpdate) {
+        if update.is_empty() {
             return;
         }
         let shard = entity.key.as_str().bytes().map(u16::from).sum::<u16>() % SHARDS;
-        let index = self.entity(&index::of(entity.kind, shard));
-        let (next, _) = index.change(index::next).expect("it is a number");
-        index.apply(&Change { rows: indexing.rows(&entity.key, next), ..Change::default() });
+        let index = self.entity(&index::entity_id(entity.kind, shard));
+        let (next, _) = index.transact(index::next_seq).expect("it is a number");
+        index.apply(&ChangeSet { rows: update.rows(&entity.key, next), ..ChangeSet::default() });
     }
 
-    fn propose(&mut self, entity: &EntityId, proposal: &Proposal) -> Verdict {
-        let Proposal { cause, change, answer } = proposal;
+    fn propose(&mut self, entity: &EntityId, proposal: &EntityProposal) -> CommitOutcome {
+        let EntityProposal { cause, change, response } = proposal;
         let id = (entity.clone(), *cause);
-        if let Some(answered) = self.done.get(&id) {
-            return Verdict::Known(answered.clone());
+        if let Some(cached_response) = self.responses.get(&id) {
+            return CommitOutcome::Duplicate(cached_response.clone());
         }
-        let rows = self.entity(entity);
-        if change.read.is_some_and(|read| read != rows.version()) {
-            return Verdict::Stale;
+        let stored = self.entity(entity);
+        if change.read_version.is_some_and(|version| version != stored.version()) {
+            return CommitOutcome::Conflict;
         }
-        if answer.is_none() {
-            return Verdict::Done;
+        if response.is_none() {
+            return CommitOutcome::Applied;
         }
-        if !rows.apply(change) {
-            self.done.insert(id, None);
-            return Verdict::OutOfBounds;
+        if !stored.apply(change) {
+            self.responses.insert(id, None);
+            return CommitOutcome::OutOfBounds;
         }
-        self.index(entity, &change.index);
+        self.update_index(entity, &change.index);
         self.changes.send_replace(());
-        if !matches!(cause, Cause::Ensured(_)) {
-            self.done.insert(id, answer.clone());
+        if !matches!(cause, ChangeCause::Ensure(_)) {
+            self.responses.insert(id, response.clone());
         }
-        Verdict::Done
+        CommitOutcome::Applied
     }
 }
 
-impl EntityPort for InMemory {
+impl EntityBackend for InMemoryEntities {
     fn read<'a>(
         &'a self,
         entity: &'a EntityId,
-        wants: Vec<Want>,
-        _: Option<Cause>,
+        ranges: Vec<RowRange>,
+        _: Option<ChangeCause>,
         _: Instant,
-    ) -> BoxFuture<'a, Result<View, EntityError>> {
-        Box::pin(ready(Ok(self.state.lock().entity(entity).view(&wants))))
+    ) -> BoxFuture<'a, Result<EntityView, EntityError>> {
+        Box::pin(ready(Ok(self.state.lock().entity(entity).view(&ranges))))
     }
 
     fn propose<'a>(
         &'a self,
         entity: &'a EntityId,
-        proposal: Proposal,
+        proposal: EntityProposal,
         _: Instant,
-    ) -> BoxFuture<'a, Result<Verdict, EntityError>> {
+    ) -> BoxFuture<'a, Result<CommitOutcome, EntityError>> {
         let mut state = self.state.lock();
-        let verdict = state.propose(entity, &proposal);
-        if verdict == Verdict::Done {
-            self.deliver(&mut state, entity, proposal.change.posts);
+        let outcome = state.propose(entity, &proposal);
+        if outcome == CommitOutcome::Applied {
+            self.deliver(&mut state, entity, proposal.change.outbox);
         }
-        Box::pin(ready(Ok(verdict)))
+        Box::pin(ready(Ok(outcome)))
     }
 
-    fn watch(&self, _: &EntityId) -> Result<Watch, EntityError> {
+    fn watch(&self, _: &EntityId) -> Result<EntityWatch, EntityError> {
         let mut changes = self.state.lock().changes.subscribe();
         changes.mark_changed();
-        let told = stream::unfold(changes, |mut changes| async move {
+        let notifications = stream::unfold(changes, |mut changes| async move {
             changes.changed().await.ok()?;
             Some(((), changes))
         });
-        Ok(Watch::new(told.boxed()))
+        Ok(EntityWatch::new(notifications.boxed()))
     }
 
-    fn shards(&self) -> Result<u16, EntityError> {
+    fn shard_count(&self) -> Result<u16, EntityError> {
         Ok(SHARDS)
     }
 
@@ -142,13 +143,17 @@ impl EntityPort for InMemory {
         u64::MAX
     }
 
-    fn draw(&self) -> Once {
+    fn new_idempotency_key(&self) -> IdempotencyKey {
         let mut state = self.state.lock();
-        state.drawn += 1;
-        Once(state.drawn.to_le_bytes())
+        state.keys_generated += 1;
+        IdempotencyKey(state.keys_generated.to_le_bytes())
     }
 
-    fn named(&self, who: &str, name: &str) -> Result<Once, EntityError> {
-        Ok(Once::named(&[7; 32], who, name))
+    fn derive_idempotency_key(
+        &self,
+        owner: &str,
+        name: &str,
+    ) -> Result<IdempotencyKey, EntityError> {
+        Ok(IdempotencyKey::derive(&[7; 32], owner, name))
     }
 }

@@ -9,29 +9,29 @@ mod relay;
 use std::sync::Arc;
 
 use crate::{
-    Cluster, Surroundings,
+    Cluster, Env,
     admin::Alarms,
-    entities::{Domains, Entities},
+    entities::{Entities, HandlerRegistry},
 };
 
-pub use admin::NoAdmin;
+pub use admin::StubAdmin;
 pub use blobs::InMemoryBlobs;
-pub use entities::InMemory;
-pub use relay::{InMemoryRelay, PANIC, Subscription};
+pub use entities::InMemoryEntities;
+pub use relay::{FakeSession, InMemoryRelay, PANIC_MESSAGE_ID};
 
 /// A cluster of its own. Every third answer of its entities is lost on the way.
 pub fn cluster() -> Cluster {
-    over(Arc::default(), Domains::default())
+    cluster_with(Arc::default(), HandlerRegistry::default())
 }
 
 /// The same with this relay, and these domains to receive what entities are told.
-pub fn over(relay: Arc<InMemoryRelay>, domains: Domains) -> Cluster {
+pub fn cluster_with(relay: Arc<InMemoryRelay>, handlers: HandlerRegistry) -> Cluster {
     Cluster {
         relay,
-        entities: Entities::new(Arc::new(InMemory::new(domains))).hostile(),
+        entities: Entities::new(Arc::new(InMemoryEntities::new(handlers))).with_flaky_backend(),
         blobs: Arc::new(InMemoryBlobs::default()),
-        admin: Arc::new(NoAdmin),
+        admin: Arc::new(StubAdmin),
         alarms: Alarms::default(),
-        surroundings: Surroundings::system(),
+        env: Env::system(),
     }
 }

@@ -16,12 +16,13 @@ use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
 use crate::{
-    Accepted, Accepts, AckItem, ApiKey, BoxFuture, CloseReason, Condition, ContactChange,
-    ContactState, Deposit, DeviceCursor, DeviceFacts, DevicePage, Fate, Fetch, Link, LiveFrame,
-    LiveOutcome, MessageRef, Outgoing, Principal, Proof, Push, PushSink, Quota, RecoveryCode,
-    RecoveryCodes, RecoveryRight, Registration, Relay, RelayError, RelayStatus, ResumeHint,
-    ResumeTicket, RevokeScope, Session, StoredFor, Subnet, Surroundings, Terms, Window,
-    model::{DeviceId, Message, MessageId, PRIORITIES, Priority},
+    AcceptPolicy, Accepted, AckItem, ApiKey, BoxFuture, ClientPolicy, CloseReason, ContactChange,
+    ContactState, DeliveryWindow, DeviceCursor, DeviceInfo, DeviceLink, DevicePage, Env,
+    EphemeralFrame, EphemeralOutcome, FetchOptions, MessageRef, MessageStatus, NewMessage,
+    Principal, Push, PushSink, Quota, QuotaCheck, RecoveryCode, RecoveryCodes, RecoveryProof,
+    Registration, RegistrationProof, Relay, RelayError, RelayHealth, RelayStatus, ResumeHint,
+    ResumeTicket, RevokeScope, SenderUsage, Session, Subnet,
+    model::{DeviceId, Message, MessageId, PRIORITY_COUNT, Priority},
 };
 
 #[path = "linked.rs"]
@@ -30,68 +31,73 @@ mod linked;
 mod recovery;
 
 /// How long anything in a test may take.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The id of a message at which the relay panics.
-pub const PANIC: &str = "panic";
+pub const PANIC_MESSAGE_ID: &str = "panic";
 
 #[derive(Default)]
 struct State {
     devices: HashMap<DeviceId, [u8; 32]>,
     /// Devices whose public key nobody proved, and those of them whose API keys nobody used.
     unproven: HashSet<DeviceId>,
-    fresh: HashSet<DeviceId>,
+    unused: HashSet<DeviceId>,
     banned: HashSet<DeviceId>,
-    codes: HashMap<DeviceId, RecoveryCodes>,
-    links: HashMap<DeviceId, Vec<Link>>,
+    recovery_codes: HashMap<DeviceId, RecoveryCodes>,
+    links: HashMap<DeviceId, Vec<DeviceLink>>,
     keys: HashMap<String, Principal>,
-    next_key: u64,
+    last_key_id: u64,
     mailboxes: HashMap<DeviceId, Mailbox>,
-    seen: HashMap<(DeviceId, DeviceId, MessageId), (Bytes, Accepted)>,
-    sessions: Vec<(Principal, Weak<Subscription>)>,
+    dedup: HashMap<(DeviceId, DeviceId, MessageId), (Bytes, Accepted)>,
+    sessions: Vec<(Principal, Weak<FakeSession>)>,
     fail_next: VecDeque<RelayError>,
-    not_ready: Option<&'static str>,
+    not_ready_reason: Option<&'static str>,
     disk_used_percent: u8,
-    terms: Terms,
+    client_policy: ClientPolicy,
     quotas: HashMap<DeviceId, Quota>,
     shared_networks: Vec<Subnet>,
     banned_networks: Vec<Subnet>,
-    call_urls: [Vec<String>; 2],
-    next_home: Option<String>,
+    ice_server_urls: [Vec<String>; 2],
+    resume_url: Option<String>,
     /// Each is taken once.
     tickets: HashMap<String, Option<Principal>>,
     sent_order: Vec<MessageId>,
-    asleep: VecDeque<DeviceId>,
+    devices_to_wake: VecDeque<DeviceId>,
     /// Which key ends when one is first used.
-    ending: HashMap<String, u64>,
+    revoke_on_first_use: HashMap<String, u64>,
 }
 
 #[derive(Default)]
 struct Mailbox {
-    next: [u64; PRIORITIES],
+    next: [u64; PRIORITY_COUNT],
     pending: Vec<Message>,
     /// The entries of `pending` that are retained. They never expire.
     retained: HashSet<(Priority, u64)>,
-    accepts: Accepts,
+    accept_policy: AcceptPolicy,
     contacts: HashMap<DeviceId, ContactState>,
     cancelled: HashSet<u64>,
-    wakes: bool,
+    is_push_enabled: bool,
     /// By the messages' places.
-    receipts: HashMap<(Priority, u64), Outgoing>,
+    receipts: HashMap<(Priority, u64), NewMessage>,
 }
 
 impl Mailbox {
     /// Takes out what is acknowledged; answers how many that were, and what their senders get.
-    fn acknowledge(&mut self, is_named: impl Fn(&Message) -> bool) -> (usize, Vec<Outgoing>) {
-        let gone: Vec<_> = self.pending.extract_if(.., |message| is_named(message)).collect();
-        self.retained.retain(|place| gone.iter().all(|message| message.place() != *place));
-        let receipts = gone.iter().filter_map(|one| self.receipts.remove(&one.place()));
-        (gone.len(), receipts.collect())
+    fn acknowledge(
+        &mut self,
+        is_acknowledged: impl Fn(&Message) -> bool,
+    ) -> (usize, Vec<NewMessage>) {
+        let removed: Vec<_> =
+            self.pending.extract_if(.., |message| is_acknowledged(message)).collect();
+        self.retained
+            .retain(|position| removed.iter().all(|message| message.position() != *position));
+        let receipts = removed.iter().filter_map(|item| self.receipts.remove(&item.position()));
+        (removed.len(), receipts.collect())
     }
 
-    fn takes(&self, own: &DeviceId, sender: &DeviceId) -> bool {
+    fn accepts_sender(&self, owner: &DeviceId, sender: &DeviceId) -> bool {
         match self.contacts.get(sender) {
             Some(state) => *state == ContactState::Approved,
-            None => self.accepts == Accepts::Everybody || own == sender,
+            None => self.accept_policy == AcceptPolicy::Everyone || owner == sender,
         }
     }
 }
@@ -102,17 +108,17 @@ pub struct InMemoryRelay {
     state: Arc<Mutex<State>>,
     changed: Arc<Notify>,
     /// While set, sends wait: for tests with several in flight.
-    pub hold: Arc<tokio::sync::RwLock<()>>,
+    pub send_gate: Arc<tokio::sync::RwLock<()>>,
     /// While set, keys behind tickets are not confirmed.
-    pub hold_keys: Arc<tokio::sync::RwLock<()>>,
+    pub verify_gate: Arc<tokio::sync::RwLock<()>>,
     /// How many messages were sent to it.
-    pub sends_begun: Arc<AtomicUsize>,
+    pub sends_started: Arc<AtomicUsize>,
     /// How often mailboxes were read.
-    pub polls_begun: Arc<AtomicUsize>,
+    pub polls_started: Arc<AtomicUsize>,
 }
 
 /// A connection's subscription.
-pub struct Subscription {
+pub struct FakeSession {
     relay: InMemoryRelay,
     device: DeviceId,
     sink: Arc<dyn PushSink>,
@@ -120,14 +126,14 @@ pub struct Subscription {
     changed: Arc<Notify>,
     offered: Mutex<Vec<(Priority, u64)>>,
     /// What the connection has written.
-    pub written: Mutex<Vec<(Priority, u64)>>,
+    pub delivered: Mutex<Vec<(Priority, u64)>>,
     /// What the connection had no room for.
-    pub refused: Mutex<VecDeque<Push>>,
+    pub deferred: Mutex<VecDeque<Push>>,
 }
 
-impl Session for Subscription {
-    fn written(&self, items: &[(Priority, u64)]) {
-        self.written.lock().extend_from_slice(items);
+impl Session for FakeSession {
+    fn mark_delivered(&self, items: &[(Priority, u64)]) {
+        self.delivered.lock().extend_from_slice(items);
         self.changed.notify_waiters();
     }
 
@@ -135,28 +141,29 @@ impl Session for Subscription {
         let offered = self.offered.lock().clone();
         let mut state = self.state.lock();
         let mailbox = state.mailboxes.entry(self.device.clone()).or_default();
-        let (taken, receipts) = mailbox
-            .acknowledge(|message| offered.contains(&message.place()) && names(items, message));
+        let (count, receipts) = mailbox.acknowledge(|message| {
+            offered.contains(&message.position()) && matches_ack(items, message)
+        });
         drop(state);
         receipts.into_iter().for_each(|receipt| drop(self.relay.store(receipt)));
         self.changed.notify_waiters();
-        taken as u32
+        count as u32
     }
 
     fn retain(&self, items: &[(Priority, u64)]) {
         let mut state = self.state.lock();
         let mailbox = state.mailboxes.entry(self.device.clone()).or_default();
-        let pending = mailbox.pending.iter().map(Message::place);
-        mailbox.retained.extend(pending.filter(|place| items.contains(place)));
+        let pending = mailbox.pending.iter().map(Message::position);
+        mailbox.retained.extend(pending.filter(|position| items.contains(position)));
         drop(state);
         self.changed.notify_waiters();
     }
 
-    fn go_on(&self, _pause: Duration) {
-        let mut refused = self.refused.lock();
-        while let Some(push) = refused.pop_front() {
+    fn resume_after(&self, _delay: Duration) {
+        let mut deferred = self.deferred.lock();
+        while let Some(push) = deferred.pop_front() {
             if let Err(push) = self.sink.push(push) {
-                refused.push_front(push);
+                deferred.push_front(push);
                 return;
             }
         }
@@ -164,23 +171,23 @@ impl Session for Subscription {
 
     fn send(
         self: Arc<Self>,
-        message: Outgoing,
+        message: NewMessage,
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Accepted, RelayError>> {
         Box::pin(async move { self.relay.send(message, deadline).await })
     }
 }
 
-impl Drop for Subscription {
+impl Drop for FakeSession {
     fn drop(&mut self) {
         self.changed.notify_waiters();
     }
 }
 
-fn names(items: &[AckItem], message: &Message) -> bool {
+fn matches_ack(items: &[AckItem], message: &Message) -> bool {
     items.iter().any(|item| match item {
         AckItem::Id(id) => *id == message.message_id,
-        AckItem::Seq(priority, seq) => (*priority, *seq) == message.place(),
+        AckItem::Seq(priority, seq) => (*priority, *seq) == message.position(),
     })
 }
 
@@ -192,7 +199,7 @@ impl InMemoryRelay {
 
     /// Has the node be ready, or not, and why.
     pub fn set_not_ready(&self, reason: Option<&'static str>) {
-        self.state.lock().not_ready = reason;
+        self.state.lock().not_ready_reason = reason;
     }
 
     /// Sets how full the disk is, in percent.
@@ -201,8 +208,8 @@ impl InMemoryRelay {
     }
 
     /// Where connections are told to go on.
-    pub fn set_next_home(&self, url: &str) {
-        self.state.lock().next_home = Some(url.to_owned());
+    pub fn set_resume_url(&self, url: &str) {
+        self.state.lock().resume_url = Some(url.to_owned());
     }
 
     /// Makes a device with a key, without registering.
@@ -210,7 +217,7 @@ impl InMemoryRelay {
         let device = DeviceId::new(name).expect("tests name devices well");
         let mut state = self.state.lock();
         state.devices.entry(device.clone()).or_insert([0; 32]);
-        state.issue(&device)
+        state.issue_key(&device)
     }
 
     /// Returns the number of a device's retained messages.
@@ -230,9 +237,9 @@ impl InMemoryRelay {
     }
 
     /// Whether a device wants to be woken.
-    pub fn wakes(&self, name: &str) -> bool {
+    pub fn is_push_enabled(&self, name: &str) -> bool {
         let device = DeviceId::new(name).expect("tests name devices well");
-        self.state.lock().mailboxes.get(&device).is_some_and(|mailbox| mailbox.wakes)
+        self.state.lock().mailboxes.get(&device).is_some_and(|mailbox| mailbox.is_push_enabled)
     }
 
     /// Message ids in the order in which sends were begun.
@@ -241,8 +248,8 @@ impl InMemoryRelay {
     }
 
     /// The live subscriptions of a device.
-    pub fn sessions(&self, name: &str) -> Vec<Arc<Subscription>> {
-        self.state.lock().live(name)
+    pub fn sessions(&self, name: &str) -> Vec<Arc<FakeSession>> {
+        self.state.lock().active_sessions(name)
     }
 
     /// Pushes to all connections of a device; answers how many took it.
@@ -252,49 +259,50 @@ impl InMemoryRelay {
     }
 
     /// Waits until `done` holds; woken by each change.
-    pub async fn until(&self, mut done: impl FnMut(&Self) -> bool) {
+    pub async fn wait_until(&self, mut condition: impl FnMut(&Self) -> bool) {
         let wait = async {
             loop {
                 let changed = self.changed.notified();
                 tokio::pin!(changed);
                 changed.as_mut().enable();
-                if done(self) {
+                if condition(self) {
                     return;
                 }
                 changed.await;
             }
         };
-        tokio::time::timeout(PATIENCE, wait).await.expect("the relay gets there");
+        tokio::time::timeout(TEST_TIMEOUT, wait).await.expect("the relay gets there");
     }
 
-    fn fault(&self) -> Result<(), RelayError> {
+    fn take_injected_error(&self) -> Result<(), RelayError> {
         self.state.lock().fail_next.pop_front().map_or(Ok(()), Err)
     }
 
-    fn store(&self, message: Outgoing) -> Result<Accepted, RelayError> {
+    fn store(&self, message: NewMessage) -> Result<Accepted, RelayError> {
         let mut state = self.state.lock();
         let id = (message.sender.clone(), message.recipient.clone(), message.message_id.clone());
-        if let Some((content, accepted)) = state.seen.get(&id) {
-            let same = *content == message.content.slice(message.annex_bytes as usize..);
+        if let Some((content, accepted)) = state.dedup.get(&id) {
+            let is_same_content =
+                *content == message.content.slice(message.metadata_bytes as usize..);
             let accepted = Accepted { duplicate: true, ..*accepted };
-            return if same { Ok(accepted) } else { Err(RelayError::MessageConflict) };
+            return if is_same_content { Ok(accepted) } else { Err(RelayError::MessageConflict) };
         }
         let sender = message.sender.clone();
-        let own = state.mailboxes.entry(sender.clone()).or_default();
-        if own.accepts == Accepts::Known {
-            own.contacts.entry(message.recipient.clone()).or_insert(ContactState::Approved);
+        let sender_mailbox = state.mailboxes.entry(sender.clone()).or_default();
+        if sender_mailbox.accept_policy == AcceptPolicy::Contacted {
+            sender_mailbox
+                .contacts
+                .entry(message.recipient.clone())
+                .or_insert(ContactState::Approved);
         }
         let mailbox = state.mailboxes.entry(message.recipient.clone()).or_default();
-        if !mailbox.takes(&message.recipient, &sender) {
+        if !mailbox.accepts_sender(&message.recipient, &sender) {
             return Err(RelayError::NotAccepted);
         }
         let next = &mut mailbox.next[usize::from(message.priority.level())];
         *next += 1;
-        let accepted = Accepted {
-            seq: *next,
-            accepted_ms: Surroundings::system().clock.wall_ms(),
-            duplicate: false,
-        };
+        let accepted =
+            Accepted { seq: *next, accepted_ms: Env::system().clock.wall_ms(), duplicate: false };
         let stored = Message {
             seq: accepted.seq,
             priority: message.priority,
@@ -306,27 +314,29 @@ impl InMemoryRelay {
             blob: None,
         };
         if let Some(receipt) = &message.receipt {
-            let receipt = Outgoing {
+            let receipt = NewMessage {
                 sender: message.recipient.clone(),
-                is_newcomer: false,
-                notes_contacts: false,
+                is_new_device: false,
+                auto_approves_contacts: false,
                 recipient: stored.sender.clone(),
                 message_id: MessageId::random(),
                 priority: message.priority,
                 ttl: None,
                 content: receipt.acknowledged.clone(),
-                annex_bytes: 0,
+                metadata_bytes: 0,
                 receipt: None,
             };
-            mailbox.receipts.insert(stored.place(), receipt);
+            mailbox.receipts.insert(stored.position(), receipt);
         }
         mailbox.pending.push(stored.clone());
-        let wakes = mailbox.wakes;
-        let copies = state.copies(&message.recipient, &stored);
-        state.seen.insert(id, (message.content.slice(message.annex_bytes as usize..), accepted));
-        let sessions = state.live(message.recipient.as_str());
-        if wakes && sessions.is_empty() {
-            state.asleep.push_back(message.recipient.clone());
+        let is_push_enabled = mailbox.is_push_enabled;
+        let copies = state.store_linked_copies(&message.recipient, &stored);
+        state
+            .dedup
+            .insert(id, (message.content.slice(message.metadata_bytes as usize..), accepted));
+        let sessions = state.active_sessions(message.recipient.as_str());
+        if is_push_enabled && sessions.is_empty() {
+            state.devices_to_wake.push_back(message.recipient.clone());
         }
         drop(state);
         for session in sessions {
@@ -340,98 +350,103 @@ impl InMemoryRelay {
     }
 }
 
-impl Subscription {
+impl FakeSession {
     fn offer(&self, messages: Vec<Arc<Message>>) {
-        self.offered.lock().extend(messages.iter().map(|m| m.place()));
-        let mut refused = self.refused.lock();
+        self.offered.lock().extend(messages.iter().map(|m| m.position()));
+        let mut deferred = self.deferred.lock();
         let push = Push::Messages(messages);
-        let pushed = if refused.is_empty() { self.sink.push(push) } else { Err(push) };
+        let pushed = if deferred.is_empty() { self.sink.push(push) } else { Err(push) };
         if let Err(push) = pushed {
-            assert!(self.sink.is_patient(), "within the window");
-            refused.push_back(push);
+            assert!(self.sink.supports_backpressure(), "within the window");
+            deferred.push_back(push);
         }
     }
 }
 
 impl State {
-    fn issue(&mut self, device: &DeviceId) -> ApiKey {
-        self.next_key += 1;
-        let text = format!("hg1_{:056}", self.next_key);
-        let (device, key_id) = (device.clone(), self.next_key);
-        let principal = Principal { device, key_id, registered_ms: 0, notes_contacts: false };
+    fn issue_key(&mut self, device: &DeviceId) -> ApiKey {
+        self.last_key_id += 1;
+        let text = format!("hg1_{:056}", self.last_key_id);
+        let (device, key_id) = (device.clone(), self.last_key_id);
+        let principal =
+            Principal { device, key_id, registered_ms: 0, auto_approves_contacts: false };
         self.keys.insert(text.clone(), principal);
         ApiKey::from_text(&text)
     }
 
-    fn facts(&self, device: &DeviceId) -> DeviceFacts {
+    fn device_info(&self, device: &DeviceId) -> DeviceInfo {
         let messages = self
             .mailboxes
             .get(device)
             .map_or(0, |mailbox| mailbox.pending.len() - mailbox.retained.len());
-        let keys = self.keys.values().filter(|who| who.device == *device).count();
-        DeviceFacts {
+        let keys = self.keys.values().filter(|holder| holder.device == *device).count();
+        DeviceInfo {
             device: device.clone(),
             pseudonym: format!("{:012x}", device.as_str().len()),
             registered_ms: 0,
             api_keys: keys as u32,
-            is_unused: self.fresh.contains(device),
+            is_unused: self.unused.contains(device),
             is_banned: self.banned.contains(device),
             is_connected: self
                 .sessions
                 .iter()
-                .any(|(who, one)| who.device == *device && one.strong_count() > 0),
+                .any(|(holder, item)| holder.device == *device && item.strong_count() > 0),
             messages: messages as u32,
             bytes: 0,
-            is_woken: self.mailboxes.get(device).is_some_and(|mailbox| mailbox.wakes),
+            is_push_enabled: self
+                .mailboxes
+                .get(device)
+                .is_some_and(|mailbox| mailbox.is_push_enabled),
         }
     }
 
     /// Forgets what the owner before said.
-    fn clear(&mut self, device: &DeviceId) {
+    fn reset_preferences(&mut self, device: &DeviceId) {
         if let Some(mailbox) = self.mailboxes.get_mut(device) {
-            (mailbox.accepts, mailbox.contacts, mailbox.wakes) = Default::default();
+            (mailbox.accept_policy, mailbox.contacts, mailbox.is_push_enabled) = Default::default();
         }
     }
 
     /// Of an id that is nobody's it knows no more than the default bound.
-    fn may_keep(&self, deposit: &Deposit) -> Result<Duration, RelayError> {
-        let Some(recipient) = &deposit.recipient else { return Ok(self.terms.ttl_max) };
+    fn check_quota(&self, request: &QuotaCheck) -> Result<Duration, RelayError> {
+        let Some(recipient) = &request.recipient else { return Ok(self.client_policy.max_ttl) };
         let mailbox = self.mailboxes.get(recipient);
-        if mailbox.is_some_and(|mailbox| !mailbox.takes(recipient, &deposit.sender)) {
+        if mailbox.is_some_and(|mailbox| !mailbox.accepts_sender(recipient, &request.sender)) {
             return Err(RelayError::NotAccepted);
         }
         match self.devices.contains_key(recipient) {
-            true => Ok(self.terms.ttl_max),
-            false if deposit.bytes > 1024 * 1024 => Err(RelayError::MailboxFull),
+            true => Ok(self.client_policy.max_ttl),
+            false if request.bytes > 1024 * 1024 => Err(RelayError::MailboxFull),
             false => Ok(Duration::from_secs(24 * 60 * 60)),
         }
     }
 
     /// What became of a message. Nobody is told whether it was delivered.
-    fn fate(&self, message: &MessageRef) -> Option<Fate> {
+    fn message_status(&self, message: &MessageRef) -> Option<MessageStatus> {
         let MessageRef { sender, recipient, message_id } = message;
         let id = (sender.clone(), recipient.clone(), message_id.clone());
-        let (_, accepted) = self.seen.get(&id)?;
+        let (_, accepted) = self.dedup.get(&id)?;
         let mailbox = self.mailboxes.get(recipient)?;
-        let is_it = |one: &Message| one.sender == *sender && one.message_id == *message_id;
-        Some(match mailbox.pending.iter().any(is_it) {
+        let is_match = |item: &Message| item.sender == *sender && item.message_id == *message_id;
+        Some(match mailbox.pending.iter().any(is_match) {
             true if mailbox
                 .pending
                 .iter()
-                .any(|one| is_it(one) && mailbox.retained.contains(&one.place())) =>
+                .any(|item| is_match(item) && mailbox.retained.contains(&item.position())) =>
             {
-                Fate::Delivered
+                MessageStatus::Delivered
             }
-            true => Fate::Queued,
-            false if mailbox.cancelled.contains(&accepted.seq) => Fate::Cancelled,
-            false => Fate::Acknowledged,
+            true => MessageStatus::Queued,
+            false if mailbox.cancelled.contains(&accepted.seq) => MessageStatus::Cancelled,
+            false => MessageStatus::Acknowledged,
         })
     }
 
-    fn live(&mut self, name: &str) -> Vec<Arc<Subscription>> {
+    fn active_sessions(&mut self, name: &str) -> Vec<Arc<FakeSession>> {
         self.sessions.retain(|(_, session)| session.strong_count() > 0);
-        let of_device = self.sessions.iter().filter(|(who, _)| who.device.as_str() == name);
-        of_device.filter_map(|(_, session)| session.upgrade()).collect()
+        let device_sessions =
+            self.sessions.iter().filter(|(holder, _)| holder.device.as_str() == name);
+        device_sessions.filter_map(|(_, session)| session.upgrade()).collect()
     }
 }
 
@@ -441,35 +456,35 @@ impl Relay for InMemoryRelay {
         request: Registration,
         _: Instant,
     ) -> BoxFuture<'_, Result<ApiKey, RelayError>> {
-        let result = self.fault().and_then(|()| {
+        let result = self.take_injected_error().and_then(|()| {
             let mut state = self.state.lock();
             let Registration { device, public_key, proof } = &request;
             if state.banned.contains(device) {
                 return Err(RelayError::Banned);
             }
-            let known = state.devices.get(device).copied();
-            let may_come = *proof != Proof::None || state.fresh.contains(device);
-            if known.is_some_and(|key| key != *public_key || !may_come) {
+            let registered_key = state.devices.get(device).copied();
+            let may_reregister = *proof != RegistrationProof::None || state.unused.contains(device);
+            if registered_key.is_some_and(|key| key != *public_key || !may_reregister) {
                 return Err(RelayError::DeviceTaken);
             }
-            if known.is_none() && *proof == Proof::None {
-                state.fresh.insert(device.clone());
+            if registered_key.is_none() && *proof == RegistrationProof::None {
+                state.unused.insert(device.clone());
             }
             if proof.is_signed() && state.unproven.remove(device) {
-                if !state.fresh.remove(device) && *proof == Proof::Signature {
-                    state.clear(device);
+                if !state.unused.remove(device) && *proof == RegistrationProof::Signature {
+                    state.reset_preferences(device);
                 }
-                state.keys.retain(|_, who| who.device != *device);
-            } else if known.is_none() && !proof.is_signed() {
+                state.keys.retain(|_, holder| holder.device != *device);
+            } else if registered_key.is_none() && !proof.is_signed() {
                 state.unproven.insert(device.clone());
             }
             state.devices.insert(request.device.clone(), request.public_key);
-            Ok(state.issue(&request.device))
+            Ok(state.issue_key(&request.device))
         });
         Box::pin(ready(result))
     }
 
-    fn release(
+    fn reassign_device(
         &self,
         device: &DeviceId,
         public_key: [u8; 32],
@@ -478,52 +493,54 @@ impl Relay for InMemoryRelay {
     ) -> BoxFuture<'_, Result<(), RelayError>> {
         let mut state = self.state.lock();
         state.unproven.insert(device.clone());
-        state.keys.retain(|_, who| who.device != *device);
-        state.codes.remove(device);
+        state.keys.retain(|_, holder| holder.device != *device);
+        state.recovery_codes.remove(device);
         state.links.remove(device);
-        state.clear(device);
+        state.reset_preferences(device);
         state.devices.insert(device.clone(), public_key);
-        state.fresh.insert(device.clone());
+        state.unused.insert(device.clone());
         Box::pin(ready(Ok(())))
     }
 
-    fn recover(
+    fn recover_device(
         &self,
         request: Registration,
         code: &RecoveryCode,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<ApiKey, RelayError>> {
-        self.take_over(request, code, deadline)
+        self.redeem_recovery_code(request, code, deadline)
     }
 
     fn set_recovery_code(
         &self,
         device: &DeviceId,
         code: &RecoveryCode,
-        right: &RecoveryRight,
+        proof: &RecoveryProof,
         _: Instant,
     ) -> BoxFuture<'_, Result<(), RelayError>> {
-        Box::pin(ready(self.fault().and_then(|()| self.set_code(device, code, right))))
+        Box::pin(ready(
+            self.take_injected_error().and_then(|()| self.set_code(device, code, proof)),
+        ))
     }
 
-    fn reserve(
+    fn reserve_device(
         &self,
         device: &DeviceId,
         public_key: [u8; 32],
         _: Instant,
     ) -> BoxFuture<'_, Result<bool, RelayError>> {
         let mut state = self.state.lock();
-        let kept = match state.devices.get(device) {
-            Some(known) if *known == public_key => Ok(false),
+        let result = match state.devices.get(device) {
+            Some(registered_key) if *registered_key == public_key => Ok(false),
             Some(_) => Err(RelayError::DeviceTaken),
             None => {
                 state.unproven.insert(device.clone());
                 state.devices.insert(device.clone(), public_key);
-                state.fresh.insert(device.clone());
+                state.unused.insert(device.clone());
                 Ok(true)
             }
         };
-        Box::pin(ready(kept))
+        Box::pin(ready(result))
     }
 
     fn authenticate(
@@ -534,45 +551,45 @@ impl Relay for InMemoryRelay {
         let mut state = self.state.lock();
         let principal = state.keys.get(key.expose()).cloned();
         if let Some(Principal { device, key_id, .. }) = &principal
-            && state.fresh.remove(device)
+            && state.unused.remove(device)
         {
             state.keys.retain(|_, other| other.device != *device || other.key_id == *key_id);
         }
-        if let Some(ends) = state.ending.remove(key.expose()) {
-            state.keys.retain(|_, other| other.key_id != ends);
+        if let Some(old_key_id) = state.revoke_on_first_use.remove(key.expose()) {
+            state.keys.retain(|_, other| other.key_id != old_key_id);
         }
         Box::pin(ready(principal.ok_or(RelayError::Unauthenticated)))
     }
 
-    fn rotate(
+    fn rotate_key(
         &self,
         principal: &Principal,
         _: Instant,
     ) -> BoxFuture<'_, Result<ApiKey, RelayError>> {
         let mut state = self.state.lock();
-        let key = state.issue(&principal.device);
-        state.ending.insert(key.expose().to_owned(), principal.key_id);
+        let key = state.issue_key(&principal.device);
+        state.revoke_on_first_use.insert(key.expose().to_owned(), principal.key_id);
         Box::pin(ready(Ok(key)))
     }
 
-    fn revoke(
+    fn revoke_keys(
         &self,
         principal: &Principal,
         scope: RevokeScope,
         _: Instant,
     ) -> BoxFuture<'_, Result<(), RelayError>> {
-        let result = self.fault().map(|()| {
-            let falls = |who: &Principal| {
-                who.device == principal.device
-                    && (scope == RevokeScope::EveryKey || who.key_id == principal.key_id)
+        let result = self.take_injected_error().map(|()| {
+            let is_revoked = |holder: &Principal| {
+                holder.device == principal.device
+                    && (scope == RevokeScope::AllKeys || holder.key_id == principal.key_id)
             };
             let mut state = self.state.lock();
-            state.keys.retain(|_, who| !falls(who));
-            if scope == RevokeScope::EveryKey {
+            state.keys.retain(|_, holder| !is_revoked(holder));
+            if scope == RevokeScope::AllKeys {
                 state.links.remove(&principal.device);
             }
-            for (who, session) in &state.sessions {
-                if let Some(session) = session.upgrade().filter(|_| falls(who)) {
+            for (holder, session) in &state.sessions {
+                if let Some(session) = session.upgrade().filter(|_| is_revoked(holder)) {
                     let _ = session.sink.push(Push::Close(CloseReason::KeyRevoked));
                 }
             }
@@ -580,24 +597,24 @@ impl Relay for InMemoryRelay {
         Box::pin(ready(result))
     }
 
-    fn send(&self, message: Outgoing, _: Instant) -> BoxFuture<'_, Result<Accepted, RelayError>> {
+    fn send(&self, message: NewMessage, _: Instant) -> BoxFuture<'_, Result<Accepted, RelayError>> {
         Box::pin(async move {
-            assert_ne!(message.message_id.as_str(), PANIC, "as it was asked to");
+            assert_ne!(message.message_id.as_str(), PANIC_MESSAGE_ID, "as it was asked to");
             self.state.lock().sent_order.push(message.message_id.clone());
-            self.sends_begun.fetch_add(1, Ordering::SeqCst);
+            self.sends_started.fetch_add(1, Ordering::SeqCst);
             self.changed.notify_waiters();
-            let _held = self.hold.read().await;
-            self.fault()?;
+            let _guard = self.send_gate.read().await;
+            self.take_injected_error()?;
             self.store(message)
         })
     }
 
-    fn may_keep(
+    fn check_quota(
         &self,
-        deposit: Deposit,
+        request: QuotaCheck,
         _: Instant,
     ) -> BoxFuture<'_, Result<Duration, RelayError>> {
-        Box::pin(ready(self.state.lock().may_keep(&deposit)))
+        Box::pin(ready(self.state.lock().check_quota(&request)))
     }
 
     fn disk_used_percent(&self) -> u8 {
@@ -607,24 +624,24 @@ impl Relay for InMemoryRelay {
     fn receive(
         &self,
         device: &DeviceId,
-        fetch: Fetch,
+        options: FetchOptions,
         _: Instant,
     ) -> BoxFuture<'_, Result<Vec<Message>, RelayError>> {
         let device = device.clone();
         Box::pin(async move {
-            self.fault()?;
-            self.polls_begun.fetch_add(1, Ordering::SeqCst);
+            self.take_injected_error()?;
+            self.polls_started.fetch_add(1, Ordering::SeqCst);
             self.changed.notify_waiters();
-            let until = Instant::now() + fetch.wait;
+            let deadline = Instant::now() + options.wait;
             loop {
                 let changed = self.changed.notified();
                 tokio::pin!(changed);
                 changed.as_mut().enable();
-                let found = self.read(&device, fetch);
+                let found = self.read(&device, options);
                 if !found.is_empty() {
                     return Ok(found);
                 }
-                if tokio::time::timeout_at(until, changed).await.is_err() {
+                if tokio::time::timeout_at(deadline, changed).await.is_err() {
                     return Ok(Vec::new());
                 }
             }
@@ -637,38 +654,40 @@ impl Relay for InMemoryRelay {
         items: Vec<AckItem>,
         _: Instant,
     ) -> BoxFuture<'_, Result<u32, RelayError>> {
-        let result = self.fault().map(|()| {
+        let result = self.take_injected_error().map(|()| {
             let mut state = self.state.lock();
             let mailbox = state.mailboxes.entry(device.clone()).or_default();
-            let (taken, receipts) = mailbox.acknowledge(|message| names(&items, message));
+            let (count, receipts) = mailbox.acknowledge(|message| matches_ack(&items, message));
             drop(state);
             receipts.into_iter().for_each(|receipt| drop(self.store(receipt)));
-            taken as u32
+            count as u32
         });
         Box::pin(ready(result))
     }
 
-    fn change_contacts(
+    fn update_contacts(
         &self,
         device: &DeviceId,
         change: ContactChange,
         key_id: Option<u64>,
         _: Instant,
     ) -> BoxFuture<'_, Result<(), RelayError>> {
-        let result = self.fault().and_then(|()| {
+        let result = self.take_injected_error().and_then(|()| {
             let mut state = self.state.lock();
-            if key_id.is_some_and(|id| state.keys.values().all(|who| who.key_id != id)) {
+            if key_id.is_some_and(|id| state.keys.values().all(|holder| holder.key_id != id)) {
                 return Err(RelayError::Unauthenticated);
             }
             let mailbox = state.mailboxes.entry(device.clone()).or_default();
             match change {
-                ContactChange::Accept(accepts) => mailbox.accepts = accepts,
-                ContactChange::Wake(wakes) => mailbox.wakes = wakes,
-                ContactChange::Set(contact, Some(known)) => {
-                    mailbox.contacts.insert(contact, known);
+                ContactChange::SetPolicy(accept_policy) => mailbox.accept_policy = accept_policy,
+                ContactChange::SetPushEnabled(is_push_enabled) => {
+                    mailbox.is_push_enabled = is_push_enabled
+                }
+                ContactChange::Set(contact, Some(contact_state)) => {
+                    mailbox.contacts.insert(contact, contact_state);
                 }
                 ContactChange::Set(contact, None) => drop(mailbox.contacts.remove(&contact)),
-                ContactChange::Note(contact) => {
+                ContactChange::AutoApprove(contact) => {
                     mailbox.contacts.entry(contact).or_insert(ContactState::Approved);
                 }
             }
@@ -681,14 +700,14 @@ impl Relay for InMemoryRelay {
     fn contact(
         &self,
         device: &DeviceId,
-        of: &DeviceId,
+        contact: &DeviceId,
         _: Instant,
-    ) -> BoxFuture<'_, Result<(Accepts, Option<ContactState>), RelayError>> {
-        let result = self.fault().map(|()| {
+    ) -> BoxFuture<'_, Result<(AcceptPolicy, Option<ContactState>), RelayError>> {
+        let result = self.take_injected_error().map(|()| {
             let state = self.state.lock();
             let mailbox = state.mailboxes.get(device);
             mailbox.map_or_else(Default::default, |mailbox| {
-                (mailbox.accepts, mailbox.contacts.get(of).copied())
+                (mailbox.accept_policy, mailbox.contacts.get(contact).copied())
             })
         });
         Box::pin(ready(result))
@@ -698,10 +717,12 @@ impl Relay for InMemoryRelay {
         &self,
         device: &DeviceId,
         public_key: [u8; 32],
-        link: Link,
+        link: DeviceLink,
         _: Instant,
     ) -> BoxFuture<'_, Result<(), RelayError>> {
-        Box::pin(ready(self.fault().and_then(|()| self.add_link(device, public_key, link))))
+        Box::pin(ready(
+            self.take_injected_error().and_then(|()| self.add_link(device, public_key, link)),
+        ))
     }
 
     fn unlink(
@@ -716,17 +737,22 @@ impl Relay for InMemoryRelay {
         Box::pin(ready(Ok(())))
     }
 
-    fn links(&self, device: &DeviceId, _: Instant) -> BoxFuture<'_, Result<Vec<Link>, RelayError>> {
+    fn links(
+        &self,
+        device: &DeviceId,
+        _: Instant,
+    ) -> BoxFuture<'_, Result<Vec<DeviceLink>, RelayError>> {
         let links = self.state.lock().links.get(device).cloned().unwrap_or_default();
         Box::pin(ready(Ok(links)))
     }
 
-    fn fate(
+    fn message_status(
         &self,
         message: MessageRef,
         _: Instant,
-    ) -> BoxFuture<'_, Result<Option<Fate>, RelayError>> {
-        let result = self.fault().map(|()| self.state.lock().fate(&message));
+    ) -> BoxFuture<'_, Result<Option<MessageStatus>, RelayError>> {
+        let result =
+            self.take_injected_error().map(|()| self.state.lock().message_status(&message));
         Box::pin(ready(result))
     }
 
@@ -734,31 +760,31 @@ impl Relay for InMemoryRelay {
         &self,
         message: MessageRef,
         _: Instant,
-    ) -> BoxFuture<'_, Result<Option<Fate>, RelayError>> {
-        let result = self.fault().map(|()| {
+    ) -> BoxFuture<'_, Result<Option<MessageStatus>, RelayError>> {
+        let result = self.take_injected_error().map(|()| {
             let mut state = self.state.lock();
-            if state.fate(&message) == Some(Fate::Queued) {
+            if state.message_status(&message) == Some(MessageStatus::Queued) {
                 let mailbox = state.mailboxes.entry(message.recipient.clone()).or_default();
-                let is_it = |one: &Message| {
-                    one.sender == message.sender && one.message_id == message.message_id
+                let is_match = |item: &Message| {
+                    item.sender == message.sender && item.message_id == message.message_id
                 };
-                mailbox
-                    .cancelled
-                    .extend(mailbox.pending.iter().filter(|one| is_it(one)).map(|one| one.seq));
-                mailbox.pending.retain(|one| !is_it(one));
+                mailbox.cancelled.extend(
+                    mailbox.pending.iter().filter(|item| is_match(item)).map(|item| item.seq),
+                );
+                mailbox.pending.retain(|item| !is_match(item));
             }
-            state.fate(&message)
+            state.message_status(&message)
         });
         Box::pin(ready(result))
     }
 
-    fn next_asleep(&self) -> BoxFuture<'_, DeviceId> {
+    fn next_device_to_wake(&self) -> BoxFuture<'_, DeviceId> {
         Box::pin(async move {
             loop {
                 let changed = self.changed.notified();
                 tokio::pin!(changed);
                 changed.as_mut().enable();
-                if let Some(device) = self.state.lock().asleep.pop_front() {
+                if let Some(device) = self.state.lock().devices_to_wake.pop_front() {
                     return device;
                 }
                 changed.await;
@@ -766,15 +792,15 @@ impl Relay for InMemoryRelay {
         })
     }
 
-    fn devices(
+    fn list_devices(
         &self,
         _: DeviceCursor,
         _: Instant,
     ) -> BoxFuture<'_, Result<DevicePage, RelayError>> {
         let state = self.state.lock();
-        let mut names: Vec<_> = state.devices.keys().cloned().collect();
-        names.sort();
-        let devices = names.iter().map(|device| state.facts(device)).collect();
+        let mut ids: Vec<_> = state.devices.keys().cloned().collect();
+        ids.sort();
+        let devices = ids.iter().map(|device| state.device_info(device)).collect();
         Box::pin(ready(Ok(DevicePage { devices, next: None })))
     }
 
@@ -782,22 +808,22 @@ impl Relay for InMemoryRelay {
         &self,
         device: &DeviceId,
         _: Instant,
-    ) -> BoxFuture<'_, Result<Option<DeviceFacts>, RelayError>> {
+    ) -> BoxFuture<'_, Result<Option<DeviceInfo>, RelayError>> {
         let state = self.state.lock();
-        let facts = state.devices.contains_key(device).then(|| state.facts(device));
-        Box::pin(ready(Ok(facts)))
+        let info = state.devices.contains_key(device).then(|| state.device_info(device));
+        Box::pin(ready(Ok(info)))
     }
 
-    fn stored_by(
+    fn sender_usage(
         &self,
         devices: &[DeviceId],
         _: Instant,
-    ) -> BoxFuture<'_, Result<Vec<StoredFor>, RelayError>> {
+    ) -> BoxFuture<'_, Result<Vec<SenderUsage>, RelayError>> {
         let state = self.state.lock();
         let all = || state.mailboxes.values().flat_map(|mailbox| &mailbox.pending);
         let stored = devices.iter().map(|device| {
-            let own = all().filter(|message| message.sender == *device);
-            own.fold(StoredFor::default(), |sum, message| StoredFor {
+            let sent = all().filter(|message| message.sender == *device);
+            sent.fold(SenderUsage::default(), |sum, message| SenderUsage {
                 messages: sum.messages + 1,
                 bytes: sum.bytes + message.content.len() as u64,
             })
@@ -805,7 +831,7 @@ impl Relay for InMemoryRelay {
         Box::pin(ready(Ok(stored.collect())))
     }
 
-    fn ban(
+    fn set_banned(
         &self,
         device: &DeviceId,
         is_banned: bool,
@@ -813,14 +839,14 @@ impl Relay for InMemoryRelay {
     ) -> BoxFuture<'_, Result<u64, RelayError>> {
         let mut state = self.state.lock();
         state.devices.entry(device.clone()).or_default();
-        state.keys.retain(|_, who| who.device != *device);
-        for session in state.live(device.as_str()) {
+        state.keys.retain(|_, holder| holder.device != *device);
+        for session in state.active_sessions(device.as_str()) {
             let _ = session.sink.push(Push::Close(CloseReason::KeyRevoked));
         }
         let mut dropped = 0;
         if is_banned {
             state.banned.insert(device.clone());
-            state.codes.remove(device);
+            state.recovery_codes.remove(device);
             state.links.remove(device);
             for mailbox in state.mailboxes.values_mut() {
                 let before = mailbox.pending.len();
@@ -833,30 +859,34 @@ impl Relay for InMemoryRelay {
         Box::pin(ready(Ok(dropped)))
     }
 
-    fn addresses(&self) -> Vec<String> {
-        self.state.lock().next_home.clone().into_iter().collect()
+    fn websocket_urls(&self) -> Vec<String> {
+        self.state.lock().resume_url.clone().into_iter().collect()
     }
 
-    fn farewell(&self, principal: &Principal) -> Option<ResumeHint> {
+    fn resume_hint(&self, principal: &Principal) -> Option<ResumeHint> {
         let mut state = self.state.lock();
-        let url = state.next_home.clone()?;
+        let url = state.resume_url.clone()?;
         let ticket = format!("ticket-{}", state.tickets.len());
         state.tickets.insert(ticket.clone(), Some(principal.clone()));
         let ticket = ResumeTicket::from_text(&ticket);
         Some(ResumeHint { url, ticket, expires_in: Duration::from_secs(30) })
     }
 
-    fn resume(&self, ticket: &ResumeTicket) -> Result<Principal, RelayError> {
+    fn redeem_ticket(&self, ticket: &ResumeTicket) -> Result<Principal, RelayError> {
         let mut state = self.state.lock();
-        let bearer = state.tickets.get_mut(ticket.expose()).and_then(Option::take);
-        bearer.ok_or(RelayError::Unauthenticated)
+        let principal = state.tickets.get_mut(ticket.expose()).and_then(Option::take);
+        principal.ok_or(RelayError::Unauthenticated)
     }
 
-    fn confirm(&self, principal: &Principal, _: Instant) -> BoxFuture<'_, Result<(), RelayError>> {
+    fn verify_principal(
+        &self,
+        principal: &Principal,
+        _: Instant,
+    ) -> BoxFuture<'_, Result<(), RelayError>> {
         let principal = principal.clone();
         Box::pin(async move {
-            let _held = self.hold_keys.read().await;
-            let is_valid = self.state.lock().keys.values().any(|who| *who == principal);
+            let _guard = self.verify_gate.read().await;
+            let is_valid = self.state.lock().keys.values().any(|holder| *holder == principal);
             if is_valid { Ok(()) } else { Err(RelayError::Unauthenticated) }
         })
     }
@@ -865,25 +895,25 @@ impl Relay for InMemoryRelay {
         &self,
         principal: &Principal,
         received: &[(Priority, u64)],
-        _: Window,
+        _: DeliveryWindow,
         sink: Arc<dyn PushSink>,
     ) -> Arc<dyn Session> {
-        let session = Arc::new(Subscription {
+        let session = Arc::new(FakeSession {
             relay: self.clone(),
             device: principal.device.clone(),
             sink,
             state: Arc::clone(&self.state),
             changed: Arc::clone(&self.changed),
             offered: Mutex::new(received.to_vec()),
-            written: Mutex::default(),
-            refused: Mutex::default(),
+            delivered: Mutex::default(),
+            deferred: Mutex::default(),
         });
         self.state.lock().sessions.push((principal.clone(), Arc::downgrade(&session)));
-        let fetch = Fetch { limit: 1_000, wait: Duration::ZERO, after: None };
-        let mut backlog = self.read(&principal.device, fetch);
-        backlog.retain(|message| !received.contains(&message.place()));
+        let options = FetchOptions { limit: 1_000, wait: Duration::ZERO, after: None };
+        let mut backlog = self.read(&principal.device, options);
+        backlog.retain(|message| !received.contains(&message.position()));
         if let Some(mailbox) = self.state.lock().mailboxes.get(&principal.device) {
-            backlog.retain(|message| !mailbox.retained.contains(&message.place()));
+            backlog.retain(|message| !mailbox.retained.contains(&message.position()));
         }
         if !backlog.is_empty() {
             session.offer(backlog.into_iter().map(Arc::new).collect());
@@ -892,51 +922,59 @@ impl Relay for InMemoryRelay {
         session
     }
 
-    fn live(&self, frame: LiveFrame, _: Instant) -> BoxFuture<'_, Result<LiveOutcome, RelayError>> {
-        let result = self.fault().map(|()| {
-            let (is_taken, is_approved) = {
+    fn send_ephemeral(
+        &self,
+        frame: EphemeralFrame,
+        _: Instant,
+    ) -> BoxFuture<'_, Result<EphemeralOutcome, RelayError>> {
+        let result = self.take_injected_error().map(|()| {
+            let (is_accepted, is_approved) = {
                 let mut state = self.state.lock();
                 let mailbox = state.mailboxes.entry(frame.recipient.clone()).or_default();
                 let approved = mailbox.contacts.get(&frame.sender) == Some(&ContactState::Approved);
-                (mailbox.takes(&frame.recipient, &frame.sender), approved)
+                (mailbox.accepts_sender(&frame.recipient, &frame.sender), approved)
             };
-            let push = Push::Live(frame.payload.clone());
-            match is_taken && self.push(frame.recipient.as_str(), &push) > 0 {
-                true => LiveOutcome::Forwarded,
-                false if is_approved => LiveOutcome::Unavailable,
-                false => LiveOutcome::Untold,
+            let push = Push::Ephemeral(frame.payload.clone());
+            match is_accepted && self.push(frame.recipient.as_str(), &push) > 0 {
+                true => EphemeralOutcome::Forwarded,
+                false if is_approved => EphemeralOutcome::Unavailable,
+                false => EphemeralOutcome::Undisclosed,
             }
         });
         Box::pin(ready(result))
     }
 
     fn status(&self) -> RelayStatus {
-        let not_ready = self.state.lock().not_ready;
+        let not_ready_reason = self.state.lock().not_ready_reason;
         RelayStatus {
-            condition: if not_ready.is_some() { Condition::Degraded } else { Condition::Online },
+            health: if not_ready_reason.is_some() {
+                RelayHealth::Degraded
+            } else {
+                RelayHealth::Online
+            },
             shards_without_leader: 0,
-            not_ready,
+            not_ready_reason,
         }
     }
 
-    fn terms(&self) -> Terms {
+    fn client_policy(&self) -> ClientPolicy {
         let state = self.state.lock();
-        Terms { has_quotas: !state.quotas.is_empty(), ..state.terms }
+        ClientPolicy { has_quota_overrides: !state.quotas.is_empty(), ..state.client_policy }
     }
 
     fn quota(&self, device: &DeviceId) -> Quota {
         self.state.lock().quotas.get(device).copied().unwrap_or_default()
     }
 
-    fn is_shared(&self, address: IpAddr) -> bool {
+    fn is_shared_address(&self, address: IpAddr) -> bool {
         Subnet::any_contains(&self.state.lock().shared_networks, address)
     }
 
-    fn call_urls(&self) -> [Vec<String>; 2] {
-        self.state.lock().call_urls.clone()
+    fn ice_server_urls(&self) -> [Vec<String>; 2] {
+        self.state.lock().ice_server_urls.clone()
     }
 
-    fn is_banned(&self, address: IpAddr) -> bool {
+    fn is_banned_address(&self, address: IpAddr) -> bool {
         Subnet::any_contains(&self.state.lock().banned_networks, address)
     }
 }
@@ -959,20 +997,20 @@ impl InMemoryRelay {
     }
 
     /// Changes what clients may do.
-    pub fn set_terms(&self, change: impl FnOnce(&mut Terms)) {
-        change(&mut self.state.lock().terms);
+    pub fn update_client_policy(&self, update: impl FnOnce(&mut ClientPolicy)) {
+        update(&mut self.state.lock().client_policy);
     }
 
-    fn read(&self, device: &DeviceId, fetch: Fetch) -> Vec<Message> {
+    fn read(&self, device: &DeviceId, options: FetchOptions) -> Vec<Message> {
         let state = self.state.lock();
         let Some(mailbox) = state.mailboxes.get(device) else { return Vec::new() };
         let mut found: Vec<_> = mailbox.pending.clone();
         found.sort_by_key(|message| (std::cmp::Reverse(message.priority), message.seq));
-        let place = |priority: Priority, seq: u64| (std::cmp::Reverse(priority), seq);
-        if let Some((priority, seq)) = fetch.after {
-            found.retain(|m| place(m.priority, m.seq) > place(priority, seq));
+        let position = |priority: Priority, seq: u64| (std::cmp::Reverse(priority), seq);
+        if let Some((priority, seq)) = options.after {
+            found.retain(|m| position(m.priority, m.seq) > position(priority, seq));
         }
-        found.truncate(fetch.limit);
+        found.truncate(options.limit);
         found
     }
 }

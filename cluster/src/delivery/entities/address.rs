@@ -1,75 +1,93 @@
 //! From what a domain wants to a command: who is meant becomes where they live.
 
 use heliograph_contracts::{
-    Outgoing,
-    entities::{Change, EntityError, EntityId, Notice, Post, Proposal, index},
+    NewMessage,
+    entities::{
+        ChangeSet, EntityError, EntityId, EntityProposal, MailboxMessage, OutboxMessage, index,
+    },
 };
 
 use crate::{
     Topology,
-    delivery::outbound::enqueue,
-    machine::{EntityChange, EntityPlace, Origin, Parcel},
-    model::{ROW_CONTENT_BYTES_MAX, ShardId, Slot},
+    delivery::outbound::build_enqueue,
+    machine::{EntityAddress, EntityChange, MessageOrigin, RoutedMessage},
+    model::{MAX_INLINE_CONTENT_BYTES, ShardId, Slot},
 };
 
 /// Where an entity lives.
-pub(super) fn place(entity: &EntityId, topology: &Topology) -> EntityPlace {
+pub(super) fn locate(entity: &EntityId, topology: &Topology) -> EntityAddress {
     let slot = match index::shard(entity) {
         Some(shard) => topology.first_slot(ShardId(shard)),
         None => topology.key_hasher().slot(&entity.key),
     };
-    EntityPlace { slot, id: entity.clone() }
+    EntityAddress { slot, id: entity.clone() }
 }
 
 /// The command for a proposal, and the shard that it is for.
-pub(super) fn address(
+pub(super) fn route_proposal(
     entity: &EntityId,
-    proposal: Proposal,
+    proposal: EntityProposal,
     topology: &Topology,
 ) -> Result<(ShardId, EntityChange), EntityError> {
-    let entity = place(entity, topology);
-    let here = topology.shard_of(entity.slot);
-    let Proposal { cause, change, answer } = proposal;
-    let Change { read, rows, blobs, sums, timers, posts, index } = change;
-    let index = (!index.is_empty())
-        .then(|| Box::new((place(&index::of(entity.id.kind, here.0), topology), index)));
-    let parcels = posts.into_iter().map(|post| {
-        let (slot, parcel) = parcel(&entity.id, post, topology)?;
-        let shard = topology.shard_of(slot);
-        Ok(((shard != here).then_some(shard), parcel))
+    let entity = locate(entity, topology);
+    let local_shard = topology.shard_of(entity.slot);
+    let EntityProposal { cause, change, response } = proposal;
+    let ChangeSet { read_version, rows, blobs, increments, timers, outbox, index } = change;
+    let index = (!index.is_empty()).then(|| {
+        Box::new((locate(&index::entity_id(entity.id.kind, local_shard.0), topology), index))
     });
-    let parcels = parcels.collect::<Result<_, EntityError>>()?;
+    let messages = outbox.into_iter().map(|outgoing| {
+        let (slot, message) = route_message(&entity.id, outgoing, topology)?;
+        let shard = topology.shard_of(slot);
+        Ok(((shard != local_shard).then_some(shard), message))
+    });
+    let messages = messages.collect::<Result<_, EntityError>>()?;
     Ok((
-        here,
-        EntityChange { cause, answer, read, rows, sums, timers, parcels, blobs, index, entity },
+        local_shard,
+        EntityChange {
+            cause,
+            response,
+            read_version,
+            rows,
+            increments,
+            timers,
+            messages,
+            blobs,
+            index,
+            entity,
+        },
     ))
 }
 
-fn parcel(from: &EntityId, post: Post, topology: &Topology) -> Result<(Slot, Parcel), EntityError> {
-    Ok(match post {
-        Post::Entity(to, body) => {
-            let to = place(&to, topology);
-            (to.slot, Parcel::Entity { to, from: from.clone(), body })
+fn route_message(
+    from: &EntityId,
+    outgoing: OutboxMessage,
+    topology: &Topology,
+) -> Result<(Slot, RoutedMessage), EntityError> {
+    Ok(match outgoing {
+        OutboxMessage::Entity(to, body) => {
+            let to = locate(&to, topology);
+            (to.slot, RoutedMessage::Entity { to, from: from.clone(), body })
         }
-        Post::Mailbox(notice) => {
-            let Notice { recipient, sender, message_id, priority, ttl, content } = notice;
-            if content.len() > ROW_CONTENT_BYTES_MAX {
+        OutboxMessage::Mailbox(notice) => {
+            let MailboxMessage { recipient, sender, message_id, priority, ttl, content } = notice;
+            if content.len() > MAX_INLINE_CONTENT_BYTES {
                 return Err(EntityError::TooLarge);
             }
-            let message = Outgoing {
+            let message = NewMessage {
                 sender,
-                is_newcomer: false,
-                notes_contacts: false,
+                is_new_device: false,
+                auto_approves_contacts: false,
                 recipient,
                 message_id,
                 priority,
                 ttl,
                 content,
-                annex_bytes: 0,
+                metadata_bytes: 0,
                 receipt: None,
             };
-            let enqueue = enqueue(message, Origin::Domain, topology);
-            (enqueue.mailbox.slot(), Parcel::Mailbox(enqueue))
+            let enqueue = build_enqueue(message, MessageOrigin::Entity, topology);
+            (enqueue.mailbox.slot(), RoutedMessage::Mailbox(enqueue))
         }
     })
 }

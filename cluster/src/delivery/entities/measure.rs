@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use heliograph_contracts::admin::StuckReason;
+use heliograph_contracts::admin::IssueKind;
 
 use crate::{
     context::Context,
@@ -11,27 +11,31 @@ use crate::{
 };
 
 /// How often: a row of each shard is read.
-const INTERVAL: Duration = Duration::from_secs(5);
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Measures until dropped.
-pub(in crate::delivery) async fn measure(context: Arc<Context>) {
+pub(in crate::delivery) async fn report_gauges(context: Arc<Context>) {
     loop {
-        tokio::time::sleep(INTERVAL).await;
-        let led = context.shards.all().into_iter().filter(|shard| shard.fence().is_some());
+        tokio::time::sleep(REPORT_INTERVAL).await;
+        let led_shards = context.shards.all().into_iter().filter(|shard| shard.fence().is_some());
         // Whoever cannot read its rows is told of elsewhere.
-        let counts = led.filter_map(|shard| shard.read(|rows| queries::counts(rows)).ok());
-        let EntityCounts { waiting, remembered, unsent, aside: [refused, faulty] } =
-            counts.fold(EntityCounts::default(), EntityCounts::plus);
-        ::metrics::gauge!(metrics::ENTITY_INBOX).set(waiting as f64);
-        ::metrics::gauge!(metrics::ENTITY_OUTBOX).set(unsent as f64);
-        ::metrics::gauge!(metrics::ENTITY_REMEMBERED).set(remembered as f64);
-        for reason in StuckReason::ALL {
+        let counts = led_shards.filter_map(|shard| shard.read(|rows| queries::counts(rows)).ok());
+        let EntityCounts {
+            inbox_len,
+            idempotency_keys,
+            outbox_len,
+            dead_letters: [rejected, faulty],
+        } = counts.fold(EntityCounts::default(), EntityCounts::merge);
+        ::metrics::gauge!(metrics::ENTITY_INBOX).set(inbox_len as f64);
+        ::metrics::gauge!(metrics::ENTITY_OUTBOX).set(outbox_len as f64);
+        ::metrics::gauge!(metrics::ENTITY_IDEMPOTENCY_KEYS).set(idempotency_keys as f64);
+        for reason in IssueKind::ALL {
             let count = match reason {
-                StuckReason::MessageRefused => refused,
-                StuckReason::MessageFaulty => faulty,
-                StuckReason::DiskSpace => context.fitness.is_short().into(),
+                IssueKind::MessageRejected => rejected,
+                IssueKind::MessageFaulty => faulty,
+                IssueKind::DiskSpace => context.disk_health.is_low_on_space().into(),
             };
-            ::metrics::gauge!(metrics::STUCK, "reason" => reason.name()).set(count as f64);
+            ::metrics::gauge!(metrics::PENDING_ISSUES, "reason" => reason.name()).set(count as f64);
         }
     }
 }

@@ -11,15 +11,15 @@ mod service;
 mod turns;
 mod watches;
 
-pub(super) use courier::Courier;
-pub(super) use measure::measure;
-pub(super) use port::ClusterPort;
-pub(super) use watches::Watches;
+pub(super) use courier::OutboxDispatcher;
+pub(super) use measure::report_gauges;
+pub(super) use port::ClusterEntityBackend;
+pub(super) use watches::WatchClient;
 
 /// What a leader keeps for entities beside their rows. Nothing is lost with it.
 #[derive(Debug, Default)]
-pub(super) struct Desk {
-    turns: turns::Turns,
-    pub(super) bell: courier::Bell,
-    pub(super) lookouts: lookouts::Lookouts,
+pub(super) struct EntityLeaderState {
+    write_queue: turns::WriteQueue,
+    pub(super) dispatch_signal: courier::DispatchSignal,
+    pub(super) watch_registry: lookouts::WatchRegistry,
 }

@@ -3,23 +3,24 @@
 use std::{sync::Arc, time::Duration};
 
 use heliograph_contracts::{
-    RelayError, Surroundings,
+    Env, RelayError,
     entities::{
-        Cause, EntityError, EntityId, EntityPort, Once, Proposal, Verdict, View, Want, Watch,
+        ChangeCause, CommitOutcome, EntityBackend, EntityError, EntityId, EntityProposal,
+        EntityView, EntityWatch, IdempotencyKey, RowRange,
     },
 };
 use heliograph_transport::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    Watches,
-    address::{address, place},
+    WatchClient,
+    address::{locate, route_proposal},
 };
 use crate::{
     Topology,
     delivery::{
-        router::{Kind, Router},
-        wire::{RelayAnswer, RelayRequest},
+        router::{RequestClass, ShardRouter},
+        wire::{RelayRequest, RelayResponse},
     },
     features::Feature,
     machine::{EntityCommand, EntityOutcome, Outcome},
@@ -28,61 +29,64 @@ use crate::{
 };
 
 /// See the module.
-pub(in crate::delivery) struct ClusterPort {
-    pub(in crate::delivery) router: Arc<Router>,
-    pub(in crate::delivery) surroundings: Surroundings,
-    pub(in crate::delivery) watches: Arc<Watches>,
+pub(in crate::delivery) struct ClusterEntityBackend {
+    pub(in crate::delivery) router: Arc<ShardRouter>,
+    pub(in crate::delivery) env: Env,
+    pub(in crate::delivery) watches: Arc<WatchClient>,
 }
 
 /// How long a request waits for that: a moment, in a cluster that has just formed.
-const READ_BY_ALL: Duration = Duration::from_secs(2);
+const FEATURE_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl ClusterPort {
+impl ClusterEntityBackend {
     /// Waits for [`Self::topology`].
-    async fn formed(&self, deadline: Instant) -> Result<Arc<Topology>, EntityError> {
+    async fn wait_for_topology(&self, deadline: Instant) -> Result<Arc<Topology>, EntityError> {
         if let Ok(topology) = self.topology() {
             return Ok(topology);
         }
-        let until = deadline.min(Instant::now() + READ_BY_ALL);
-        let formed = self.router.formed(|topology| topology.has(Feature::Entities));
-        timeout_at(until, formed).await.ok().flatten().ok_or(EntityError::Unavailable)
+        let wait_deadline = deadline.min(Instant::now() + FEATURE_WAIT_TIMEOUT);
+        let ready =
+            self.router.wait_for_topology(|topology| topology.has_feature(Feature::Entities));
+        timeout_at(wait_deadline, ready).await.ok().flatten().ok_or(EntityError::Unavailable)
     }
 
     /// Entities wait until every node of the cluster reads what the log says of them.
     fn topology(&self) -> Result<Arc<Topology>, EntityError> {
         let topology = self.router.topology().ok();
-        topology.filter(|topology| topology.has(Feature::Entities)).ok_or(EntityError::Unavailable)
+        topology
+            .filter(|topology| topology.has_feature(Feature::Entities))
+            .ok_or(EntityError::Unavailable)
     }
 
-    async fn ask(
+    async fn call(
         &self,
         shard: ShardId,
         request: RelayRequest,
         deadline: Instant,
-    ) -> Result<RelayAnswer, EntityError> {
-        let routed = self.router.ask_shard(shard, Kind::Prompt, &request, deadline).await;
-        routed.map(|routed| routed.answer).map_err(|error| match error {
+    ) -> Result<RelayResponse, EntityError> {
+        let routed = self.router.call_shard(shard, RequestClass::Normal, &request, deadline).await;
+        routed.map(|routed| routed.response).map_err(|error| match error {
             RelayError::Overloaded => EntityError::Overloaded,
             _ => EntityError::Unavailable,
         })
     }
 }
 
-impl EntityPort for ClusterPort {
+impl EntityBackend for ClusterEntityBackend {
     fn read<'a>(
         &'a self,
         entity: &'a EntityId,
-        wants: Vec<Want>,
-        turn: Option<Cause>,
+        ranges: Vec<RowRange>,
+        lock_for: Option<ChangeCause>,
         deadline: Instant,
-    ) -> BoxFuture<'a, Result<View, EntityError>> {
+    ) -> BoxFuture<'a, Result<EntityView, EntityError>> {
         Box::pin(async move {
-            let topology = self.formed(deadline).await?;
-            let entity = place(entity, &topology);
+            let topology = self.wait_for_topology(deadline).await?;
+            let entity = locate(entity, &topology);
             let shard = topology.shard_of(entity.slot);
-            let request = RelayRequest::ReadEntity { entity, wants, turn };
-            match self.ask(shard, request, deadline).await? {
-                RelayAnswer::View(view) => Ok(view),
+            let request = RelayRequest::ReadEntity { entity, ranges, lock_for };
+            match self.call(shard, request, deadline).await? {
+                RelayResponse::View(view) => Ok(view),
                 _ => Err(EntityError::Unavailable),
             }
         })
@@ -91,34 +95,35 @@ impl EntityPort for ClusterPort {
     fn propose<'a>(
         &'a self,
         entity: &'a EntityId,
-        proposal: Proposal,
+        proposal: EntityProposal,
         deadline: Instant,
-    ) -> BoxFuture<'a, Result<Verdict, EntityError>> {
+    ) -> BoxFuture<'a, Result<CommitOutcome, EntityError>> {
         Box::pin(async move {
-            let topology = self.formed(deadline).await?;
-            let (shard, change) = address(entity, proposal, &topology)?;
+            let topology = self.wait_for_topology(deadline).await?;
+            let (shard, change) = route_proposal(entity, proposal, &topology)?;
             let command = Box::new(EntityCommand::Change(change));
             let request = RelayRequest::Entities { shard, command };
-            let verdict = match self.ask(shard, request, deadline).await {
-                Ok(RelayAnswer::Done(Outcome::Entities(EntityOutcome::Change(verdict)))) => {
-                    Ok(verdict)
+            let result = match self.call(shard, request, deadline).await {
+                Ok(RelayResponse::Done(Outcome::Entities(EntityOutcome::Change(result)))) => {
+                    Ok(result)
                 }
                 Ok(_) => Err(EntityError::Unavailable),
                 Err(error) => Err(error),
             };
-            let outcome = outcome(&verdict);
-            ::metrics::counter!(metrics::ENTITY_CHANGES_TOTAL, "outcome" => outcome).increment(1);
-            verdict
+            let outcome_label = outcome_label(&result);
+            ::metrics::counter!(metrics::ENTITY_CHANGES_TOTAL, "outcome" => outcome_label)
+                .increment(1);
+            result
         })
     }
 
-    fn watch(&self, entity: &EntityId) -> Result<Watch, EntityError> {
+    fn watch(&self, entity: &EntityId) -> Result<EntityWatch, EntityError> {
         let topology = self.topology()?;
-        let entity = place(entity, &topology);
+        let entity = locate(entity, &topology);
         self.watches.watch(topology.shard_of(entity.slot), entity)
     }
 
-    fn shards(&self) -> Result<u16, EntityError> {
+    fn shard_count(&self) -> Result<u16, EntityError> {
         Ok(u16::try_from(self.topology()?.shards.len()).expect("there are 256 at most"))
     }
 
@@ -126,24 +131,30 @@ impl EntityPort for ClusterPort {
         self.router.topology().map_or(0, |topology| topology.features)
     }
 
-    fn draw(&self) -> Once {
-        let mut once = Once::default();
-        self.surroundings.entropy.fill(&mut once.0);
-        once
+    fn new_idempotency_key(&self) -> IdempotencyKey {
+        let mut key = IdempotencyKey::default();
+        self.env.entropy.fill(&mut key.0);
+        key
     }
 
-    fn named(&self, who: &str, name: &str) -> Result<Once, EntityError> {
-        Ok(Once::named(&self.topology()?.settings.secret_key, who, name))
+    fn derive_idempotency_key(
+        &self,
+        caller: &str,
+        name: &str,
+    ) -> Result<IdempotencyKey, EntityError> {
+        Ok(IdempotencyKey::derive(&self.topology()?.settings.secret_key, caller, name))
     }
 }
 
 /// How [`metrics::ENTITY_CHANGES_TOTAL`] counts it.
-fn outcome(verdict: &Result<Verdict, EntityError>) -> &'static str {
-    match verdict {
-        Ok(Verdict::Done) => "done",
-        Ok(Verdict::Known(_)) => "known",
-        Ok(Verdict::Stale) => "stale",
-        Ok(Verdict::OutOfBounds | Verdict::TooLarge | Verdict::NotUploaded) => "refused",
+fn outcome_label(result: &Result<CommitOutcome, EntityError>) -> &'static str {
+    match result {
+        Ok(CommitOutcome::Applied) => "done",
+        Ok(CommitOutcome::Duplicate(_)) => "known",
+        Ok(CommitOutcome::Conflict) => "stale",
+        Ok(CommitOutcome::OutOfBounds | CommitOutcome::TooLarge | CommitOutcome::NotUploaded) => {
+            "refused"
+        }
         Err(EntityError::Overloaded) => "overloaded",
         Err(_) => "unavailable",
     }

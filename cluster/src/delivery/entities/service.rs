@@ -2,7 +2,7 @@
 
 use std::{pin::pin, time::Duration};
 
-use heliograph_contracts::entities::{Cause, View, Want};
+use heliograph_contracts::entities::{ChangeCause, EntityView, RowRange};
 use heliograph_storage::{self as storage, RowsRead};
 use heliograph_transport::NodeId;
 use tokio::time::Instant;
@@ -10,62 +10,68 @@ use tokio::time::Instant;
 use crate::{
     ShardHandle,
     delivery::{
-        service::{Service, unreadable},
-        wire::{Failure, RelayAnswer, WatchStep},
+        service::{ShardService, storage_error},
+        wire::{LeaderError, RelayResponse, WatchRequest},
     },
-    machine::{Command, EntityCommand, EntityPlace, Outcome, entities::queries},
+    machine::{Command, EntityAddress, EntityCommand, Outcome, entities::queries},
     model::ShardId,
 };
 
 /// What a shard has room for.
 #[derive(Clone, Copy)]
-struct Room {
+struct EntityLimits {
     /// Things done once that it remembers; more changes are refused until a day has passed over the oldest.
-    remembered: u64,
+    max_idempotency_keys: u64,
     /// Messages that may wait for its entities before it takes in no more from others.
-    waiting: u64,
+    max_inbox_messages: u64,
     /// Messages that may wait to be sent to another shard before changes that would send it more are refused;
     /// also what waits here then refuses them. What a domain does about a message is never refused: two shards
     /// would wait for each other.
-    unsent: u64,
+    max_outbox_messages: u64,
 }
 
 /// 5 million things: 58 changes a second all day, and a GB of rows. 100,000 messages: some minutes of work for their
 /// domains.
-const ROOM: Room = Room { remembered: 5_000_000, waiting: 100_000, unsent: 20_000 };
+const LIMITS: EntityLimits = EntityLimits {
+    max_idempotency_keys: 5_000_000,
+    max_inbox_messages: 100_000,
+    max_outbox_messages: 20_000,
+};
 /// How long a node that watches entities waits for a change before it is answered that there was none.
-pub(super) const WATCH_WAIT: Duration = Duration::from_secs(7);
+pub(super) const WATCH_POLL_TIMEOUT: Duration = Duration::from_secs(7);
 
-impl Service {
+impl ShardService {
     /// Reads rows of an entity, once it is the turn of whoever asks for one.
     pub(in crate::delivery) async fn read_entity(
         &self,
-        entity: &EntityPlace,
-        wants: &[Want],
-        turn: Option<Cause>,
+        entity: &EntityAddress,
+        ranges: &[RowRange],
+        lock_for: Option<ChangeCause>,
         deadline: Instant,
-    ) -> Result<RelayAnswer, Failure> {
-        self.acting_for(entity.slot)?;
-        if let Some(cause) = turn {
-            self.take_turn(entity, cause, deadline).await?;
+    ) -> Result<RelayResponse, LeaderError> {
+        self.require_slot_leader(entity.slot)?;
+        if let Some(cause) = lock_for {
+            self.acquire_write_lock(entity, cause, deadline).await?;
         }
         // It may have waited for long.
-        let (shard, _) = self.acting_for(entity.slot)?;
+        let (shard, _) = self.require_slot_leader(entity.slot)?;
         let (now_ms, offsets) = (shard.now_ms(), shard.calendar().offsets());
-        let view = shard.read(|rows| queries::view(rows, entity, wants, now_ms));
-        view.map(|view| RelayAnswer::View(View { offsets, ..view })).map_err(unreadable)
+        let view = shard.read(|rows| queries::view(rows, entity, ranges, now_ms));
+        view.map(|view| RelayResponse::View(EntityView { offsets, ..view })).map_err(storage_error)
     }
 
-    async fn take_turn(
+    async fn acquire_write_lock(
         &self,
-        entity: &EntityPlace,
-        cause: Cause,
+        entity: &EntityAddress,
+        cause: ChangeCause,
         deadline: Instant,
-    ) -> Result<(), Failure> {
-        match tokio::time::timeout_at(deadline, self.entities.turns.take(entity, cause)).await {
+    ) -> Result<(), LeaderError> {
+        match tokio::time::timeout_at(deadline, self.entities.write_queue.acquire(entity, cause))
+            .await
+        {
             Ok(true) => Ok(()),
-            Ok(false) => Err(Failure::Overloaded),
-            Err(_) => Err(Failure::NotActing),
+            Ok(false) => Err(LeaderError::Overloaded),
+            Err(_) => Err(LeaderError::NotReady),
         }
     }
 
@@ -75,24 +81,24 @@ impl Service {
         shard: ShardId,
         command: Box<EntityCommand>,
         deadline: Instant,
-    ) -> Result<RelayAnswer, Failure> {
-        let (handle, _) = self.acting_in(shard)?;
-        if !handle.read(|rows| has_room(rows, &command, ROOM)).map_err(unreadable)? {
-            return Err(Failure::Overloaded);
+    ) -> Result<RelayResponse, LeaderError> {
+        let (handle, _) = self.require_leader(shard)?;
+        if !handle.read(|rows| has_capacity(rows, &command, LIMITS)).map_err(storage_error)? {
+            return Err(LeaderError::Overloaded);
         }
-        let turn = match &*command {
+        let lock_for = match &*command {
             EntityCommand::Change(change) => Some((change.entity.clone(), change.cause)),
             _ => None,
         };
         // It may have read without one. Else a stream of such would keep whoever reads twice from ever being done.
-        if let Some((entity, cause @ Cause::Ensured(_))) = &turn {
-            self.take_turn(entity, *cause, deadline).await?;
+        if let Some((entity, cause @ ChangeCause::Ensure(_))) = &lock_for {
+            self.acquire_write_lock(entity, *cause, deadline).await?;
         }
-        let outcome = self.propose_in(&handle, Command::Entities(command), deadline).await?;
-        if let Some((entity, cause)) = turn {
-            self.entities.turns.leave(&entity, cause);
+        let outcome = self.propose_to(&handle, Command::Entities(command), deadline).await?;
+        if let Some((entity, cause)) = lock_for {
+            self.entities.write_queue.release(&entity, cause);
         }
-        Ok(RelayAnswer::Done(outcome))
+        Ok(RelayResponse::Done(outcome))
     }
 
     /// Tells a node of changes of the entities that it watches, once there are some.
@@ -100,74 +106,80 @@ impl Service {
         &self,
         from: NodeId,
         shard: ShardId,
-        step: &WatchStep,
-    ) -> Result<RelayAnswer, Failure> {
-        let (_, fence) = self.acting_in(shard)?;
-        let lookouts = &self.entities.lookouts;
-        let Some(news) = lookouts.step(from, fence, step, Instant::now()) else {
-            return Ok(RelayAnswer::UnknownLease);
+        request: &WatchRequest,
+    ) -> Result<RelayResponse, LeaderError> {
+        let (_, fence) = self.require_leader(shard)?;
+        let registry = &self.entities.watch_registry;
+        let Some(notify) = registry.update(from, fence, request, Instant::now()) else {
+            return Ok(RelayResponse::UnknownLease);
         };
-        let mut waits = step.waits;
-        let mut over = pin!(tokio::time::sleep(WATCH_WAIT));
+        let mut long_poll = request.long_poll;
+        let mut poll_timeout = pin!(tokio::time::sleep(WATCH_POLL_TIMEOUT));
         loop {
             // Counts from here on, so that no change slips between the look and the wait.
-            let mut woken = pin!(news.notified());
-            woken.as_mut().enable();
-            match lookouts.untold(from, shard, step.lease) {
-                None => return Ok(RelayAnswer::UnknownLease),
-                Some(changes) if !waits || !changes.entities.is_empty() => {
-                    return Ok(RelayAnswer::Changed(changes));
+            let mut notified = pin!(notify.notified());
+            notified.as_mut().enable();
+            match registry.unacked(from, shard, request.lease) {
+                None => return Ok(RelayResponse::UnknownLease),
+                Some(changes) if !long_poll || !changes.entities.is_empty() => {
+                    return Ok(RelayResponse::Changed(changes));
                 }
                 Some(_) => {}
             }
             tokio::select! {
                 biased; // a change first
-                () = woken => {}
-                () = &mut over => waits = false,
+                () = notified => {}
+                () = &mut poll_timeout => long_poll = false,
             }
         }
     }
 
     /// The same for the courier of this node, which leads the shard.
-    pub(super) async fn settle_entities(
+    pub(super) async fn propose_entity_command(
         &self,
         shard: &ShardHandle,
         command: EntityCommand,
         deadline: Instant,
-    ) -> Result<Outcome, Failure> {
-        self.propose_in(shard, Command::Entities(Box::new(command)), deadline).await
+    ) -> Result<Outcome, LeaderError> {
+        self.propose_to(shard, Command::Entities(Box::new(command)), deadline).await
     }
 }
 
 /// Whether the shard's rows have room for what comes of a command. What was done before needs none: whoever lost the
 /// answer gets it again.
-fn has_room(
+fn has_capacity(
     rows: &dyn RowsRead,
     command: &EntityCommand,
-    room: Room,
+    limits: EntityLimits,
 ) -> Result<bool, storage::Error> {
     match command {
         EntityCommand::Change(change) => {
-            let once = match change.cause {
-                Cause::Once(once) => Some(once),
-                Cause::Ensured(_) => None,
-                Cause::Message(_) => return Ok(true),
+            let key = match change.cause {
+                ChangeCause::Request(key) => Some(key),
+                ChangeCause::Ensure(_) => None,
+                ChangeCause::Message(_) => return Ok(true),
             };
             let counts = queries::counts(rows)?;
-            let is_remembered = once.is_some() && change.answer.is_some();
-            let mut has_room = !is_remembered || counts.remembered < room.remembered;
-            if !change.parcels.is_empty() {
-                has_room &= counts.waiting < room.unsent;
+            let stores_result = key.is_some() && change.response.is_some();
+            let mut has_capacity =
+                !stores_result || counts.idempotency_keys < limits.max_idempotency_keys;
+            if !change.messages.is_empty() {
+                has_capacity &= counts.inbox_len < limits.max_outbox_messages;
             }
-            for to in change.parcels.iter().filter_map(|(to, _)| *to) {
-                has_room = has_room && queries::unsent(rows, to)? < room.unsent;
+            for to in change.messages.iter().filter_map(|(to, _)| *to) {
+                has_capacity =
+                    has_capacity && queries::outbox_len(rows, to)? < limits.max_outbox_messages;
             }
-            match once {
-                Some(once) if !has_room => queries::is_known(rows, &change.entity, once),
-                _ => Ok(has_room),
+            match key {
+                Some(key) if !has_capacity => {
+                    queries::has_idempotency_key(rows, &change.entity, key)
+                }
+                _ => Ok(has_capacity),
             }
         }
-        EntityCommand::Arrive { .. } => Ok(queries::counts(rows)?.waiting < room.waiting),
+        EntityCommand::Receive { .. } => {
+            Ok(queries::counts(rows)?.inbox_len < limits.max_inbox_messages)
+        }
         _ => Ok(true),
     }
 }
@@ -175,36 +187,41 @@ fn has_room(
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use heliograph_contracts::entities::{EntityId, EntityKind, Once};
+    use heliograph_contracts::entities::{EntityId, EntityKind, IdempotencyKey};
 
     use super::*;
     use crate::{
-        machine::{EntityChange, Limits, test_support::Bench},
+        machine::{EntityChange, ShardConfig, test_support::TestShard},
         model::Slot,
     };
 
     #[test]
-    fn who_lost_an_answer_gets_it_where_there_is_room_for_nothing_more() {
+    fn retried_change_is_admitted_when_idempotency_keys_are_full() {
         let id = EntityId::new(EntityKind(1), "x").unwrap();
         let change = |number| EntityChange {
-            entity: EntityPlace { slot: Slot(5), id: id.clone() },
-            cause: Cause::Once(Once([number; 16])),
-            answer: Some(Bytes::new()),
-            read: None,
+            entity: EntityAddress { slot: Slot(5), id: id.clone() },
+            cause: ChangeCause::Request(IdempotencyKey([number; 16])),
+            response: Some(Bytes::new()),
+            read_version: None,
             rows: Vec::new(),
-            sums: Vec::new(),
+            increments: Vec::new(),
             timers: Vec::new(),
-            parcels: Vec::new(),
+            messages: Vec::new(),
             blobs: Vec::new(),
             index: None,
         };
-        let mut bench = Bench::new(Limits::default());
-        bench.one(Command::Entities(Box::new(EntityCommand::Change(change(1)))));
-        let has_room = |number, remembered| {
+        let mut bench = TestShard::new(ShardConfig::default());
+        bench.apply_one(Command::Entities(Box::new(EntityCommand::Change(change(1)))));
+        let has_capacity = |number, max_idempotency_keys| {
             let command = EntityCommand::Change(change(number));
-            has_room(&bench.current(), &command, Room { remembered, ..ROOM }).unwrap()
+            has_capacity(
+                &bench.merged_rows(),
+                &command,
+                EntityLimits { max_idempotency_keys, ..LIMITS },
+            )
+            .unwrap()
         };
-        assert!(has_room(2, 2) && !has_room(2, 1));
-        assert!(has_room(1, 1), "it was done before");
+        assert!(has_capacity(2, 2) && !has_capacity(2, 1));
+        assert!(has_capacity(1, 1), "it was done before");
     }
 }

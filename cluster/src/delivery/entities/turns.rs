@@ -6,42 +6,42 @@ use std::{
     time::Duration,
 };
 
-use heliograph_contracts::entities::Cause;
+use heliograph_contracts::entities::ChangeCause;
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::Instant};
 
-use crate::machine::EntityPlace;
+use crate::machine::EntityAddress;
 
 /// How long a turn lasts at most: a change takes some milliseconds, and who died must not hold up those
 /// behind.
-const TURN: Duration = Duration::from_millis(100);
+const LOCK_TTL: Duration = Duration::from_millis(100);
 /// Those who may wait for one entity: they are served within seconds.
-const WAITING_MAX: usize = 256;
+const MAX_WAITERS: usize = 256;
 /// Entities whose last turn may lie about until somebody looks: 1 MB.
-const IDLE_MAX: usize = 8192;
+const MAX_IDLE_LOCKS: usize = 8192;
 
 /// The turns of one entity.
 #[derive(Debug)]
-struct Queue {
-    holder: Cause,
-    since: Instant,
-    waiting: VecDeque<(Cause, oneshot::Sender<()>)>,
+struct EntityLock {
+    holder: ChangeCause,
+    acquired_at: Instant,
+    waiters: VecDeque<(ChangeCause, oneshot::Sender<()>)>,
 }
 
-impl Queue {
-    fn new(holder: Cause) -> Self {
-        Self { holder, since: Instant::now(), waiting: VecDeque::new() }
+impl EntityLock {
+    fn new(holder: ChangeCause) -> Self {
+        Self { holder, acquired_at: Instant::now(), waiters: VecDeque::new() }
     }
 
-    fn lapses(&self) -> Instant {
-        self.since + TURN
+    fn expires_at(&self) -> Instant {
+        self.acquired_at + LOCK_TTL
     }
 
     /// Gives the turn to the next one who still waits; `false` where nobody does.
-    fn pass_on(&mut self) -> bool {
-        while let Some((next, granted)) = self.waiting.pop_front() {
+    fn grant_next(&mut self) -> bool {
+        while let Some((next, granted)) = self.waiters.pop_front() {
             if granted.send(()).is_ok() {
-                (self.holder, self.since) = (next, Instant::now());
+                (self.holder, self.acquired_at) = (next, Instant::now());
                 return true;
             }
         }
@@ -51,68 +51,72 @@ impl Queue {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(in crate::delivery) struct Turns(Mutex<BTreeMap<EntityPlace, Queue>>);
+pub(in crate::delivery) struct WriteQueue(Mutex<BTreeMap<EntityAddress, EntityLock>>);
 
-impl Turns {
+impl WriteQueue {
     /// Waits for the turn of `cause`; `false` where too many do.
-    pub(super) async fn take(&self, entity: &EntityPlace, cause: Cause) -> bool {
-        let Some(mut granted) = self.enter(entity, cause) else { return true };
+    pub(super) async fn acquire(&self, entity: &EntityAddress, cause: ChangeCause) -> bool {
+        let Some(mut granted) = self.acquire_or_enqueue(entity, cause) else { return true };
         loop {
-            let Some(lapses) = self.look(entity) else { return true };
+            let Some(expires_at) = self.check_expiry(entity) else { return true };
             tokio::select! {
                 biased; // a turn that is there counts
                 granted = &mut granted => return granted.is_ok(),
-                () = tokio::time::sleep_until(lapses) => {}
+                () = tokio::time::sleep_until(expires_at) => {}
             }
         }
     }
 
     /// Ends the turn of `cause`, if it has it.
-    pub(super) fn leave(&self, entity: &EntityPlace, cause: Cause) {
-        let mut queues = self.0.lock();
-        if let Some(queue) = queues.get_mut(entity)
-            && queue.holder == cause
-            && !queue.pass_on()
+    pub(super) fn release(&self, entity: &EntityAddress, cause: ChangeCause) {
+        let mut locks = self.0.lock();
+        if let Some(lock) = locks.get_mut(entity)
+            && lock.holder == cause
+            && !lock.grant_next()
         {
-            queues.remove(entity);
+            locks.remove(entity);
         }
     }
 
     /// Takes the turn at once, for `None`, or a place in the queue.
-    fn enter(&self, entity: &EntityPlace, cause: Cause) -> Option<oneshot::Receiver<()>> {
+    fn acquire_or_enqueue(
+        &self,
+        entity: &EntityAddress,
+        cause: ChangeCause,
+    ) -> Option<oneshot::Receiver<()>> {
         let now = Instant::now();
-        let mut queues = self.0.lock();
-        if queues.len() >= IDLE_MAX {
-            queues.retain(|_, queue| !queue.waiting.is_empty() || now < queue.lapses());
+        let mut locks = self.0.lock();
+        if locks.len() >= MAX_IDLE_LOCKS {
+            locks.retain(|_, lock| !lock.waiters.is_empty() || now < lock.expires_at());
         }
-        let queue = match queues.entry(entity.clone()) {
+        let lock = match locks.entry(entity.clone()) {
             Entry::Vacant(entry) => {
-                entry.insert(Queue::new(cause));
+                entry.insert(EntityLock::new(cause));
                 return None;
             }
             Entry::Occupied(entry) => entry.into_mut(),
         };
-        if queue.holder == cause || (queue.waiting.is_empty() && queue.lapses() <= now) {
-            (queue.holder, queue.since) = (cause, now);
+        if lock.holder == cause || (lock.waiters.is_empty() && lock.expires_at() <= now) {
+            (lock.holder, lock.acquired_at) = (cause, now);
             return None;
         }
         let (grant, granted) = oneshot::channel();
-        if queue.waiting.len() < WAITING_MAX {
-            queue.waiting.push_back((cause, grant));
+        if lock.waiters.len() < MAX_WAITERS {
+            lock.waiters.push_back((cause, grant));
         }
         // Where there is no room `grant` ends here, and tells so.
         Some(granted)
     }
 
     /// Passes on a turn that has lapsed; answers when the present one will.
-    fn look(&self, entity: &EntityPlace) -> Option<Instant> {
-        let mut queues = self.0.lock();
-        let queue = queues.get_mut(entity)?;
-        if queue.lapses() <= Instant::now() && !queue.pass_on() {
-            queues.remove(entity);
+    fn check_expiry(&self, entity: &EntityAddress) -> Option<Instant> {
+        let mut locks = self.0.lock();
+        let lock = locks.get_mut(entity)?;
+        if lock.expires_at() <= Instant::now() && !lock.grant_next() {
+            locks.remove(entity);
             return None;
         }
-        Some(queue.lapses())
+        Some(lock.expires_at())
     }
 }
 
@@ -125,57 +129,59 @@ mod tests {
     use super::*;
     use crate::model::Slot;
 
-    fn entity() -> EntityPlace {
-        EntityPlace { slot: Slot(1), id: EntityId::new(EntityKind(1), "x").unwrap() }
+    fn entity() -> EntityAddress {
+        EntityAddress { slot: Slot(1), id: EntityId::new(EntityKind(1), "x").unwrap() }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn each_comes_to_it_in_order() {
-        let turns = Arc::new(Turns::default());
+    async fn lock_is_granted_in_fifo_order() {
+        let queue = Arc::new(WriteQueue::default());
         let entity = entity();
-        assert!(turns.take(&entity, Cause::Message(0)).await);
+        assert!(queue.acquire(&entity, ChangeCause::Message(0)).await);
         let order = Arc::new(Mutex::new(Vec::new()));
-        let mut waiting = Vec::new();
+        let mut waiters = Vec::new();
         for number in 1..5 {
-            let (turns, order, entity) = (Arc::clone(&turns), Arc::clone(&order), entity.clone());
-            waiting.push(tokio::spawn(async move {
-                assert!(turns.take(&entity, Cause::Message(number)).await);
+            let (queue, order, entity) = (Arc::clone(&queue), Arc::clone(&order), entity.clone());
+            waiters.push(tokio::spawn(async move {
+                assert!(queue.acquire(&entity, ChangeCause::Message(number)).await);
                 order.lock().push(number);
-                turns.leave(&entity, Cause::Message(number));
+                queue.release(&entity, ChangeCause::Message(number));
             }));
             tokio::task::yield_now().await;
         }
-        let began = Instant::now();
-        turns.leave(&entity, Cause::Message(0));
-        for one in waiting {
-            one.await.unwrap();
+        let started = Instant::now();
+        queue.release(&entity, ChangeCause::Message(0));
+        for waiter in waiters {
+            waiter.await.unwrap();
         }
         assert_eq!(*order.lock(), [1, 2, 3, 4]);
-        assert_eq!(began.elapsed(), Duration::ZERO);
-        assert!(turns.0.lock().is_empty());
+        assert_eq!(started.elapsed(), Duration::ZERO);
+        assert!(queue.0.lock().is_empty());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_does_nothing_with_a_turn_loses_it() {
-        let turns = Turns::default();
-        let began = Instant::now();
-        assert!(turns.take(&entity(), Cause::Message(0)).await);
-        assert!(turns.take(&entity(), Cause::Message(0)).await, "it has the turn already");
-        assert!(turns.take(&entity(), Cause::Message(1)).await);
-        assert!(began.elapsed() >= TURN && began.elapsed() < TURN * 2);
+    async fn unreleased_lock_expires() {
+        let queue = WriteQueue::default();
+        let started = Instant::now();
+        assert!(queue.acquire(&entity(), ChangeCause::Message(0)).await);
+        assert!(queue.acquire(&entity(), ChangeCause::Message(0)).await, "it has the turn already");
+        assert!(queue.acquire(&entity(), ChangeCause::Message(1)).await);
+        assert!(started.elapsed() >= LOCK_TTL && started.elapsed() < LOCK_TTL * 2);
         // Whoever comes late ends nobody else's turn.
-        turns.leave(&entity(), Cause::Message(0));
-        assert_eq!(turns.0.lock().len(), 1);
+        queue.release(&entity(), ChangeCause::Message(0));
+        assert_eq!(queue.0.lock().len(), 1);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_queue_is_bounded() {
-        let turns = Turns::default();
-        assert!(turns.take(&entity(), Cause::Message(0)).await);
-        let places = (1..=WAITING_MAX as u64).map(|number| {
-            turns.enter(&entity(), Cause::Message(number)).expect("it is another's turn")
+    async fn full_queue_rejects_new_waiters() {
+        let queue = WriteQueue::default();
+        assert!(queue.acquire(&entity(), ChangeCause::Message(0)).await);
+        let receivers = (1..=MAX_WAITERS as u64).map(|number| {
+            queue
+                .acquire_or_enqueue(&entity(), ChangeCause::Message(number))
+                .expect("it is another's turn")
         });
-        let _waiting: Vec<_> = places.collect();
-        assert!(!turns.take(&entity(), Cause::Message(u64::MAX)).await);
+        let _waiters: Vec<_> = receivers.collect();
+        assert!(!queue.acquire(&entity(), ChangeCause::Message(u64::MAX)).await);
     }
 }

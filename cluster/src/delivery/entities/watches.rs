@@ -13,137 +13,143 @@ use std::{
 };
 
 use futures_util::{Stream, StreamExt, task::AtomicWaker};
-use heliograph_contracts::entities::{EntityError, Watch};
+use heliograph_contracts::entities::{EntityError, EntityWatch};
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
 use crate::{
     delivery::{
-        router::{Kind, Router},
-        sessions::Sessions,
-        wire::{Changes, RelayAnswer, RelayRequest, WatchStep},
+        router::{RequestClass, ShardRouter},
+        sessions::SessionManager,
+        wire::{EntityChanges, RelayRequest, RelayResponse, WatchRequest},
     },
-    machine::EntityPlace,
+    machine::EntityAddress,
     metrics,
     model::ShardId,
 };
 
 /// Watches of a node; one more is refused. Twice the connections that a node is sized for, and 50 MB.
-const WATCHES_MAX: usize = 100_000;
+const MAX_WATCHES: usize = 100_000;
 /// Entities named in one request: 600 KiB at most.
-const NAMED_MAX: usize = 4096;
-/// How long a leader may take to answer, who answers within [`super::service::WATCH_WAIT`].
-const PATIENCE: Duration = Duration::from_secs(10);
+const MAX_ENTITIES_PER_REQUEST: usize = 4096;
+/// How long a leader may take to answer, who answers within [`super::service::WATCH_POLL_TIMEOUT`].
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Before a leader is asked again that could not answer at once.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
 /// What tells one watch of a change. Small: each gateway of radios has one.
 #[derive(Debug)]
-struct Bell {
-    has_rung: AtomicBool,
+struct ChangeSignal {
+    has_changed: AtomicBool,
     waker: AtomicWaker,
 }
 
 /// What is watched of one shard.
 #[derive(Debug, Default)]
-struct Shelf {
+struct ShardWatches {
     /// By entity, and by the number of the watch.
-    watched: BTreeMap<(EntityPlace, u64), Arc<Bell>>,
+    watched: BTreeMap<(EntityAddress, u64), Arc<ChangeSignal>>,
     /// Of these the leader does not know yet.
-    added: BTreeSet<EntityPlace>,
+    added: BTreeSet<EntityAddress>,
     /// These it may forget.
-    removed: BTreeSet<EntityPlace>,
+    removed: BTreeSet<EntityAddress>,
     /// Wakes the shard's task: there are such.
-    news: Arc<Notify>,
+    notify: Arc<Notify>,
 }
 
-impl Shelf {
-    fn bells(&self, entity: &EntityPlace) -> impl Iterator<Item = &Bell> {
-        let all = (entity.clone(), 0)..=(entity.clone(), u64::MAX);
-        self.watched.range(all).map(|(_, bell)| &**bell)
+impl ShardWatches {
+    fn signals(&self, entity: &EntityAddress) -> impl Iterator<Item = &ChangeSignal> {
+        let range = (entity.clone(), 0)..=(entity.clone(), u64::MAX);
+        self.watched.range(range).map(|(_, signal)| &**signal)
     }
 }
 
 #[derive(Debug, Default)]
-struct Shelves {
+struct WatchState {
     /// Counts all watches that there ever were.
-    numbers: u64,
-    shards: BTreeMap<ShardId, Shelf>,
-    watches: usize,
+    last_id: u64,
+    shards: BTreeMap<ShardId, ShardWatches>,
+    count: usize,
 }
 
 /// See the module.
-pub(in crate::delivery) struct Watches {
-    router: Arc<Router>,
-    sessions: Arc<Sessions>,
-    shelves: Mutex<Shelves>,
+pub(in crate::delivery) struct WatchClient {
+    router: Arc<ShardRouter>,
+    sessions: Arc<SessionManager>,
+    state: Mutex<WatchState>,
 }
 
-impl Watches {
-    pub(in crate::delivery) fn new(router: Arc<Router>, sessions: Arc<Sessions>) -> Arc<Self> {
-        Arc::new(Self { router, sessions, shelves: Mutex::default() })
+impl WatchClient {
+    pub(in crate::delivery) fn new(
+        router: Arc<ShardRouter>,
+        sessions: Arc<SessionManager>,
+    ) -> Arc<Self> {
+        Arc::new(Self { router, sessions, state: Mutex::default() })
     }
 
     /// Watches an entity until the answer is dropped.
     pub(super) fn watch(
         self: &Arc<Self>,
         shard: ShardId,
-        entity: EntityPlace,
-    ) -> Result<Watch, EntityError> {
-        let mut shelves = self.shelves.lock();
-        if shelves.watches >= WATCHES_MAX {
+        entity: EntityAddress,
+    ) -> Result<EntityWatch, EntityError> {
+        let mut state = self.state.lock();
+        if state.count >= MAX_WATCHES {
             return Err(EntityError::Overloaded);
         }
-        shelves.watches += 1;
-        ::metrics::gauge!(metrics::ENTITY_WATCHES).set(shelves.watches as f64);
-        shelves.numbers += 1;
-        let number = shelves.numbers;
-        let is_new = !shelves.shards.contains_key(&shard);
-        let shelf = shelves.shards.entry(shard).or_default();
-        if shelf.bells(&entity).next().is_none() {
-            shelf.removed.remove(&entity);
-            shelf.added.insert(entity.clone());
-            shelf.news.notify_one();
+        state.count += 1;
+        ::metrics::gauge!(metrics::ENTITY_WATCHES).set(state.count as f64);
+        state.last_id += 1;
+        let id = state.last_id;
+        let is_new = !state.shards.contains_key(&shard);
+        let shard_watches = state.shards.entry(shard).or_default();
+        if shard_watches.signals(&entity).next().is_none() {
+            shard_watches.removed.remove(&entity);
+            shard_watches.added.insert(entity.clone());
+            shard_watches.notify.notify_one();
         }
         // Others have watched it for a while: what it is now counts as news.
-        let has_rung = AtomicBool::new(!shelf.added.contains(&entity));
-        let bell = Arc::new(Bell { has_rung, waker: AtomicWaker::new() });
-        shelf.watched.insert((entity.clone(), number), Arc::clone(&bell));
-        drop(shelves);
+        let has_changed = AtomicBool::new(!shard_watches.added.contains(&entity));
+        let signal = Arc::new(ChangeSignal { has_changed, waker: AtomicWaker::new() });
+        shard_watches.watched.insert((entity.clone(), id), Arc::clone(&signal));
+        drop(state);
         if is_new {
-            self.sessions.spawn(Arc::clone(self).keep(shard));
+            self.sessions.spawn(Arc::clone(self).run_shard_watch(shard));
         }
-        Ok(Watch::new(Eye { watches: Arc::clone(self), shard, entity, number, bell }.boxed()))
+        Ok(EntityWatch::new(
+            WatchStream { client: Arc::clone(self), shard, entity, id, signal }.boxed(),
+        ))
     }
 
     /// Has the shard's leader tell of changes, until nothing of the shard is watched any more.
-    async fn keep(self: Arc<Self>, shard: ShardId) {
-        let (mut lease, mut is_first, mut heard) = (self.router.random(), true, 0);
+    async fn run_shard_watch(self: Arc<Self>, shard: ShardId) {
+        let (mut lease, mut is_first, mut acked_seq) = (self.router.random(), true, 0);
         loop {
-            let Some((added, removed, news)) = self.next_step(shard) else { return };
-            let waits = added.is_empty() && removed.is_empty();
-            let step = WatchStep { lease, is_first, heard, added, removed, waits };
-            let request = RelayRequest::Watch { shard, step };
-            let deadline = Instant::now() + PATIENCE;
-            let asked = self.router.ask_shard(shard, Kind::Internal, &request, deadline);
-            let answer = tokio::select! {
+            let Some((added, removed, notify)) = self.next_request(shard) else { return };
+            let long_poll = added.is_empty() && removed.is_empty();
+            let watch_request =
+                WatchRequest { lease, is_first, acked_seq, added, removed, long_poll };
+            let request = RelayRequest::Watch { shard, request: watch_request };
+            let deadline = Instant::now() + REQUEST_TIMEOUT;
+            let call = self.router.call_shard(shard, RequestClass::Internal, &request, deadline);
+            let response = tokio::select! {
                 biased; // what was told is taken first
-                answer = asked => answer.map(|routed| routed.answer),
+                response = call => response.map(|routed| routed.response),
                 // Whoever only waits is asked anew; who was told something answers at once.
-                () = news.notified(), if waits => continue,
+                () = notify.notified(), if long_poll => continue,
             };
-            let RelayRequest::Watch { step, .. } = request else { return };
-            match answer {
-                Ok(RelayAnswer::Changed(changes)) => {
-                    (is_first, heard) = (false, changes.upto);
-                    self.tell(shard, &step, &changes);
+            let RelayRequest::Watch { request: watch_request, .. } = request else { return };
+            match response {
+                Ok(RelayResponse::Changed(changes)) => {
+                    (is_first, acked_seq) = (false, changes.last_seq);
+                    self.notify_watchers(shard, &watch_request, &changes);
                 }
-                answer => {
+                response => {
                     // Another leader, or one that forgot us.
-                    (lease, is_first, heard) = (self.router.random(), true, 0);
-                    self.begin_anew(shard);
-                    if answer != Ok(RelayAnswer::UnknownLease) {
-                        tokio::time::sleep(PAUSE).await;
+                    (lease, is_first, acked_seq) = (self.router.random(), true, 0);
+                    self.reset_shard(shard);
+                    if response != Ok(RelayResponse::UnknownLease) {
+                        tokio::time::sleep(RETRY_BACKOFF).await;
                     }
                 }
             }
@@ -151,79 +157,85 @@ impl Watches {
     }
 
     /// What the leader is to be told next; `None` where nothing is watched any more.
-    fn next_step(
+    fn next_request(
         &self,
         shard: ShardId,
-    ) -> Option<(Vec<EntityPlace>, Vec<EntityPlace>, Arc<Notify>)> {
-        let mut shelves = self.shelves.lock();
-        let shelf = shelves.shards.get_mut(&shard)?;
-        if shelf.watched.is_empty() {
+    ) -> Option<(Vec<EntityAddress>, Vec<EntityAddress>, Arc<Notify>)> {
+        let mut state = self.state.lock();
+        let shard_watches = state.shards.get_mut(&shard)?;
+        if shard_watches.watched.is_empty() {
             // The leader's board lapses.
-            shelves.shards.remove(&shard);
+            state.shards.remove(&shard);
             return None;
         }
-        let added = shelf.added.iter().take(NAMED_MAX).cloned().collect();
-        let mut removed = std::mem::take(&mut shelf.removed);
-        if let Some(further) = removed.iter().nth(NAMED_MAX).cloned() {
-            shelf.removed = removed.split_off(&further);
+        let added = shard_watches.added.iter().take(MAX_ENTITIES_PER_REQUEST).cloned().collect();
+        let mut removed = std::mem::take(&mut shard_watches.removed);
+        if let Some(first_remaining) = removed.iter().nth(MAX_ENTITIES_PER_REQUEST).cloned() {
+            shard_watches.removed = removed.split_off(&first_remaining);
         }
-        Some((added, removed.into_iter().collect(), Arc::clone(&shelf.news)))
+        Some((added, removed.into_iter().collect(), Arc::clone(&shard_watches.notify)))
     }
 
-    fn tell(&self, shard: ShardId, step: &WatchStep, changes: &Changes) {
-        let mut shelves = self.shelves.lock();
-        let Some(shelf) = shelves.shards.get_mut(&shard) else { return };
-        for entity in &step.added {
-            shelf.added.remove(entity);
+    fn notify_watchers(
+        &self,
+        shard: ShardId,
+        watch_request: &WatchRequest,
+        changes: &EntityChanges,
+    ) {
+        let mut state = self.state.lock();
+        let Some(shard_watches) = state.shards.get_mut(&shard) else { return };
+        for entity in &watch_request.added {
+            shard_watches.added.remove(entity);
         }
-        for entity in step.added.iter().chain(&changes.entities) {
-            for bell in shelf.bells(entity) {
-                bell.has_rung.store(true, Ordering::Release);
-                bell.waker.wake();
+        for entity in watch_request.added.iter().chain(&changes.entities) {
+            for signal in shard_watches.signals(entity) {
+                signal.has_changed.store(true, Ordering::Release);
+                signal.waker.wake();
             }
         }
     }
 
     /// The next leader has to be told everything.
-    fn begin_anew(&self, shard: ShardId) {
-        let mut shelves = self.shelves.lock();
-        let Some(shelf) = shelves.shards.get_mut(&shard) else { return };
-        shelf.added = shelf.watched.keys().map(|(entity, _)| entity.clone()).collect();
-        shelf.removed.clear();
+    fn reset_shard(&self, shard: ShardId) {
+        let mut state = self.state.lock();
+        let Some(shard_watches) = state.shards.get_mut(&shard) else { return };
+        shard_watches.added =
+            shard_watches.watched.keys().map(|(entity, _)| entity.clone()).collect();
+        shard_watches.removed.clear();
     }
 }
 
 /// One watch.
-struct Eye {
-    watches: Arc<Watches>,
+struct WatchStream {
+    client: Arc<WatchClient>,
     shard: ShardId,
-    entity: EntityPlace,
-    number: u64,
-    bell: Arc<Bell>,
+    entity: EntityAddress,
+    id: u64,
+    signal: Arc<ChangeSignal>,
 }
 
-impl Stream for Eye {
+impl Stream for WatchStream {
     type Item = ();
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<()>> {
         // First, so that no change slips between the look and the wait.
-        self.bell.waker.register(cx.waker());
-        let has_rung = self.bell.has_rung.swap(false, Ordering::AcqRel);
-        if has_rung { Poll::Ready(Some(())) } else { Poll::Pending }
+        self.signal.waker.register(cx.waker());
+        let has_changed = self.signal.has_changed.swap(false, Ordering::AcqRel);
+        if has_changed { Poll::Ready(Some(())) } else { Poll::Pending }
     }
 }
 
-impl Drop for Eye {
+impl Drop for WatchStream {
     fn drop(&mut self) {
-        let mut shelves = self.watches.shelves.lock();
-        shelves.watches -= 1;
-        ::metrics::gauge!(metrics::ENTITY_WATCHES).set(shelves.watches as f64);
-        let Some(shelf) = shelves.shards.get_mut(&self.shard) else { return };
-        shelf.watched.remove(&(self.entity.clone(), self.number));
-        if shelf.bells(&self.entity).next().is_none() {
-            shelf.added.remove(&self.entity);
-            shelf.removed.insert(self.entity.clone());
-            shelf.news.notify_one();
+        let mut state = self.client.state.lock();
+        state.count -= 1;
+        ::metrics::gauge!(metrics::ENTITY_WATCHES).set(state.count as f64);
+        let Some(shard_watches) = state.shards.get_mut(&self.shard) else { return };
+        shard_watches.watched.remove(&(self.entity.clone(), self.id));
+        if shard_watches.signals(&self.entity).next().is_none() {
+            shard_watches.added.remove(&self.entity);
+            shard_watches.removed.insert(self.entity.clone());
+            shard_watches.notify.notify_one();
         }
     }
 }

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::delivery::sums::ShardSums;
+use crate::delivery::sums::ShardUsageReport;
 use crate::{
     Fence,
-    machine::Removal,
+    machine::RemovalReason,
     model::{MailboxKey, Message, Priority},
 };
 
@@ -18,43 +18,48 @@ pub(crate) enum RelayNotice {
     /// From a mailbox actor to a connection.
     Deliver(Deliver),
     /// Subscriptions ended at the leader: subscribe again.
-    Gone {
+    #[serde(rename = "Gone")]
+    Unsubscribed {
         /// (number, generation)
         subscriptions: Vec<(u64, u32)>,
     },
     /// The device has too many connections: this one is to be closed.
-    Dropped {
+    #[serde(rename = "Dropped")]
+    Evicted {
         /// The connection.
-        number: u64,
+        session_id: u64,
         /// Its subscription.
         generation: u32,
     },
     /// A live frame for the connections of a device.
-    Live {
+    #[serde(rename = "Live")]
+    Ephemeral {
         /// The device's mailbox.
         mailbox: MailboxKey,
         /// The frame.
         payload: Bytes,
     },
-    /// The answer to [`RelayNotice::Live`] where no connection is left.
-    LiveGone {
+    /// The answer to [`RelayNotice::Ephemeral`] where no connection is left.
+    #[serde(rename = "LiveGone")]
+    RecipientOffline {
         /// The device's mailbox.
         mailbox: MailboxKey,
     },
     /// To the leader: there is no such connection.
     Orphaned {
         /// Its number.
-        number: u64,
+        session_id: u64,
     },
     /// From a leader to all nodes: of whom much waits in its shard.
-    Sums(ShardSums),
+    #[serde(rename = "Sums")]
+    SenderUsage(ShardUsageReport),
 }
 
 /// See [`RelayNotice::Deliver`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Deliver {
     /// The connection's number on its node.
-    pub(crate) number: u64,
+    pub(crate) session_id: u64,
     /// Which of its subscriptions.
     pub(crate) generation: u32,
     /// Counts deliveries of the subscription from 1: a gap shows a loss.
@@ -62,12 +67,12 @@ pub(crate) struct Deliver {
     /// The leader's licence.
     pub(crate) fence: Fence,
     /// What is delivered.
-    pub(crate) parcel: Parcel,
+    pub(crate) payload: DeliveryPayload,
 }
 
 /// What a delivery holds.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) enum Parcel {
+pub(crate) enum DeliveryPayload {
     /// Messages in the order of delivery.
     Messages(Vec<Arc<Message>>),
     /// Numbers that will never come.
@@ -79,6 +84,6 @@ pub(crate) enum Parcel {
         /// Last number.
         to: u64,
         /// Why.
-        reason: Removal,
+        reason: RemovalReason,
     },
 }

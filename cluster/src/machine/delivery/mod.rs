@@ -1,15 +1,15 @@
 //! The pure core of a mailbox actor: who gets which message when.
 //!
-//! The mailbox actor on the shard's leader owns a [`Delivery`] while somebody listens. It feeds
-//! what happens ([`Input`]) and does what comes back ([`Output`]). Promises:
+//! The mailbox actor on the shard's leader owns a [`DeliveryState`] while somebody listens. It feeds
+//! what happens ([`DeliveryInput`]) and does what comes back ([`DeliveryOutput`]). Promises:
 //!
 //! - Only the newest subscription is served. When a newer one appears it starts at the oldest
 //!   pending message and so takes over what the older has in flight; when it goes, the older goes
 //!   on where it was. Nothing is lost with a subscription, since what it had stays pending.
 //! - A subscription gets ascending numbers within a priority, a higher priority first, no number
-//!   twice, and for numbers that will never come a [`Output::Skipped`] in their place.
+//!   twice, and for numbers that will never come a [`DeliveryOutput::Skipped`] in their place.
 //! - At most the window is pushed and not written, at most
-//!   [`DeliveryLimits::unacknowledged_max`] pushed and not acknowledged.
+//!   [`DeliveryLimits::max_unacknowledged`] pushed and not acknowledged.
 //! - An acknowledgement passes only for what was offered.
 
 mod lane;
@@ -19,14 +19,14 @@ mod subscription;
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use heliograph_contracts::{AckItem, Window};
-use lane::{Lane, Next};
-use offers::Offers;
-pub use resting::Resting;
+use heliograph_contracts::{AckItem, DeliveryWindow};
+use lane::{PriorityQueue, QueueHead};
+use offers::OfferedMessages;
+pub use resting::PassivatedDelivery;
 use subscription::Subscription;
 
-use super::{Found, LaneRead, MailboxCounts, Removal};
-use crate::model::{Message, PRIORITIES, Priority};
+use super::{MailboxCounts, MessageSummary, QueuePage, RemovalReason};
+use crate::model::{Message, PRIORITY_COUNT, Priority};
 
 /// A connection's subscription, unique in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -37,33 +37,33 @@ pub struct SubscriptionId {
     pub number: u64,
 }
 
-/// The bounds of a [`Delivery`].
+/// The bounds of a [`DeliveryState`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeliveryLimits {
     /// Messages pushed to a subscription and not acknowledged. 2,048 at some 50 ms from push to
     /// committed acknowledgement is 40,000 messages a second, more than a shard takes in.
-    pub unacknowledged_max: usize,
+    pub max_unacknowledged: usize,
     /// Messages a read asks for, and a lane buffers. 128 small ones are an eighth of a window; larger ones
-    /// meet `read_bytes_max` first.
-    pub read_messages_max: usize,
+    /// meet `max_read_bytes` first.
+    pub max_read_messages: usize,
     /// Bytes a read asks for, and a lane buffers: 1 MiB holds at least 16 of the largest.
-    pub read_bytes_max: usize,
+    pub max_read_bytes: usize,
     /// Subscriptions of one mailbox; past it the oldest is dropped. 16: a device has one, or a
     /// few half-dead ones while it moves between networks.
-    pub subscriptions_max: usize,
+    pub max_subscriptions: usize,
     /// Offered numbers remembered for acknowledgements by id. Never reached while it exceeds the
     /// mailbox's limit of pending messages.
-    pub offers_max: usize,
+    pub max_offers: usize,
 }
 
 impl Default for DeliveryLimits {
     fn default() -> Self {
         Self {
-            unacknowledged_max: 2048,
-            read_messages_max: 128,
-            read_bytes_max: 1024 * 1024,
-            subscriptions_max: 16,
-            offers_max: 16_384,
+            max_unacknowledged: 2048,
+            max_read_messages: 128,
+            max_read_bytes: 1024 * 1024,
+            max_subscriptions: 16,
+            max_offers: 16_384,
         }
     }
 }
@@ -71,7 +71,7 @@ impl Default for DeliveryLimits {
 /// What a connection already has when it subscribes again after a leader change. Empty for a new
 /// connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Resume {
+pub struct SubscriptionResume {
     /// Pushed to it and not yet written: (priority, number, bytes of content).
     pub in_flight: Vec<(Priority, u64, u32)>,
     /// Written and not acknowledged.
@@ -82,24 +82,24 @@ pub struct Resume {
 
 /// What happened.
 #[derive(Clone, Debug)]
-pub enum Input {
-    /// A message was accepted (`Effect::Arrived`).
-    Arrived(Arc<Message>),
+pub enum DeliveryInput {
+    /// A message was accepted (`Effect::Enqueued`).
+    Enqueued(Arc<Message>),
     /// Messages left the mailbox (`Effect::Removed`).
     Removed {
         /// Which.
         items: Vec<(Priority, u64)>,
         /// Why.
-        reason: Removal,
+        reason: RemovalReason,
     },
-    /// The answer to [`Output::Read`]: `queries::read_lane`, done after the output was received.
-    Rows {
+    /// The answer to [`DeliveryOutput::Read`]: `queries::read_lane`, done after the output was received.
+    ReadCompleted {
         /// From the output.
-        ticket: u64,
+        read_id: u64,
         /// From the output.
         priority: Priority,
         /// The rows.
-        read: LaneRead,
+        page: QueuePage,
     },
     /// A connection subscribes, or subscribes again (which replaces what was known of it).
     Subscribe {
@@ -108,9 +108,9 @@ pub enum Input {
         /// When it connected, milliseconds since the Unix epoch: the greatest is the newest.
         connected_ms: u64,
         /// Its window.
-        window: Window,
+        window: DeliveryWindow,
         /// What it already has.
-        resume: Resume,
+        resume: SubscriptionResume,
     },
     /// A connection is gone.
     Unsubscribe(SubscriptionId),
@@ -134,7 +134,7 @@ pub enum Input {
 
 /// What the actor has to do, in this order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Output {
+pub enum DeliveryOutput {
     /// Send messages to a connection.
     Push {
         /// Who.
@@ -153,12 +153,12 @@ pub enum Output {
         /// Last number.
         to: u64,
         /// Expired or cancelled.
-        reason: Removal,
+        reason: RemovalReason,
     },
-    /// Read rows and answer with [`Input::Rows`].
+    /// Read rows and answer with [`DeliveryInput::ReadCompleted`].
     Read {
         /// For the answer.
-        ticket: u64,
+        read_id: u64,
         /// Which priority.
         priority: Priority,
         /// From which number.
@@ -166,7 +166,7 @@ pub enum Output {
         /// At most so many messages.
         limit: usize,
         /// At most so many bytes, but at least one message.
-        bytes_max: usize,
+        max_bytes: usize,
     },
     /// Propose `Command::Acknowledge`. The connection's acknowledgement is confirmed once that is
     /// applied.
@@ -177,128 +177,138 @@ pub enum Output {
         items: Vec<(Priority, u64)>,
     },
     /// Too many subscriptions: this one, the oldest, is forgotten; close its connection.
-    Dropped(SubscriptionId),
+    Evicted(SubscriptionId),
 }
 
 /// See the module.
 #[derive(Debug)]
-pub struct Delivery {
+pub struct DeliveryState {
     limits: DeliveryLimits,
     /// Offers of messages accepted at or after this shard time are all in `offers`.
-    complete_since_ms: u64,
+    offers_complete_since_ms: u64,
     /// By priority level; what they buffer is for the active subscription.
-    lanes: [Lane; PRIORITIES],
+    queues: [PriorityQueue; PRIORITY_COUNT],
     subscriptions: BTreeMap<SubscriptionId, Subscription>,
     active: Option<SubscriptionId>,
-    offers: Offers,
-    ticket: u64,
+    offers: OfferedMessages,
+    last_read_id: u64,
 }
 
-impl Delivery {
+impl DeliveryState {
     /// For a mailbox that holds `counts`, read after this leader's term began. From
-    /// `complete_since_ms` on (shard time) every offer to the device went through this value:
+    /// `offers_complete_since_ms` on (shard time) every offer to the device went through this value:
     /// messages accepted before may have been offered by someone else.
-    pub fn new(limits: DeliveryLimits, counts: &MailboxCounts, complete_since_ms: u64) -> Self {
+    pub fn new(
+        limits: DeliveryLimits,
+        counts: &MailboxCounts,
+        offers_complete_since_ms: u64,
+    ) -> Self {
         Self {
             limits,
-            complete_since_ms,
-            lanes: std::array::from_fn(|level| Lane::new(counts.lanes[level].next_seq)),
+            offers_complete_since_ms,
+            queues: std::array::from_fn(|level| PriorityQueue::new(counts.queues[level].next_seq)),
             subscriptions: BTreeMap::new(),
             active: None,
-            offers: Offers::new(limits.offers_max),
-            ticket: 0,
+            offers: OfferedMessages::new(limits.max_offers),
+            last_read_id: 0,
         }
     }
 
     /// Takes what happened at shard time `now_ms`; answers what to do.
-    pub fn handle(&mut self, input: Input, now_ms: u64) -> Vec<Output> {
+    pub fn handle(&mut self, input: DeliveryInput, now_ms: u64) -> Vec<DeliveryOutput> {
         let mut outputs = Vec::new();
         match input {
-            Input::Arrived(message) => {
+            DeliveryInput::Enqueued(message) => {
                 let limits = self.limits;
-                self.lane_mut(message.priority).arrived(message, &limits);
+                self.queue_mut(message.priority).on_enqueued(message, &limits);
             }
-            Input::Removed { items, reason } => self.removed(&items, reason),
-            Input::Rows { ticket, priority, read } => self.rows(ticket, priority, read),
-            Input::Subscribe { id, connected_ms, window, resume } => {
+            DeliveryInput::Removed { items, reason } => self.on_removed(&items, reason),
+            DeliveryInput::ReadCompleted { read_id, priority, page } => {
+                self.on_read_completed(read_id, priority, page)
+            }
+            DeliveryInput::Subscribe { id, connected_ms, window, resume } => {
                 self.subscribe(id, connected_ms, window, resume, &mut outputs);
             }
-            Input::Unsubscribe(id) => {
+            DeliveryInput::Unsubscribe(id) => {
                 self.subscriptions.remove(&id);
-                self.choose_active();
+                self.select_active();
             }
-            Input::Written { id, items } => {
+            DeliveryInput::Written { id, items } => {
                 if let Some(subscription) = self.subscriptions.get_mut(&id) {
-                    subscription.written(&items);
+                    subscription.on_written(&items);
                 }
             }
-            Input::Acked { id, items } => {
+            DeliveryInput::Acked { id, items } => {
                 if let Some(subscription) = self.subscriptions.get_mut(&id) {
-                    let items = subscription.acked(&items);
+                    let items = subscription.on_acked(&items);
                     if !items.is_empty() {
-                        outputs.push(Output::Acknowledge { id, items });
+                        outputs.push(DeliveryOutput::Acknowledge { id, items });
                     }
                 }
             }
-            Input::Tick => {}
+            DeliveryInput::Tick => {}
         }
-        self.pump(now_ms, &mut outputs);
+        self.dispatch(now_ms, &mut outputs);
         outputs
     }
 
     /// Remembers what a REST reader is given, so that it can acknowledge it.
-    pub fn offer(&mut self, messages: &[Arc<Message>]) {
+    pub fn record_offers(&mut self, messages: &[Arc<Message>]) {
         for message in messages {
-            self.offers.note(message);
-            self.offers.read(message.place());
+            self.offers.insert(message);
+            self.offers.mark_read(message.position());
         }
     }
 
     /// Finds what an acknowledgement over REST means among the offers. The second list is what is
     /// not known here: look each up (`queries::find_by_id`, `queries::find`) and ask
-    /// [`Delivery::settle`].
-    pub fn resolve(&self, items: &[AckItem]) -> (Vec<(Priority, u64)>, Vec<AckItem>) {
-        let mut places = Vec::with_capacity(items.len());
+    /// [`DeliveryState::resolve_untracked_ack`].
+    pub fn resolve_acks(&self, items: &[AckItem]) -> (Vec<(Priority, u64)>, Vec<AckItem>) {
+        let mut positions = Vec::with_capacity(items.len());
         let mut unknown = Vec::new();
         for item in items {
-            let place = match item {
+            let position = match item {
                 AckItem::Id(id) => self.offers.by_id(id),
                 AckItem::Seq(priority, seq) => {
-                    let place = (*priority, *seq);
-                    let offered = self.offers.contains(place)
-                        || self.subscriptions.values().any(|one| one.has(place));
-                    offered.then_some(place)
+                    let position = (*priority, *seq);
+                    let offered = self.offers.contains(position)
+                        || self
+                            .subscriptions
+                            .values()
+                            .any(|subscription| subscription.contains(position));
+                    offered.then_some(position)
                 }
             };
-            match place {
-                Some(place) => places.push(place),
+            match position {
+                Some(position) => positions.push(position),
                 None => unknown.push(item.clone()),
             }
         }
-        (places, unknown)
+        (positions, unknown)
     }
 
     /// Where the message is that an acknowledgement means which is not in the offers, if an earlier leader may have
     /// offered it. A retained message was always offered.
-    pub fn settle(&self, found: &Found) -> Option<(Priority, u64)> {
-        let is_older = found.accepted_ms < self.complete_since_ms;
-        (is_older || found.is_retained).then_some((found.priority, found.seq))
+    pub fn resolve_untracked_ack(&self, summary: &MessageSummary) -> Option<(Priority, u64)> {
+        let is_older = summary.accepted_ms < self.offers_complete_since_ms;
+        (is_older || summary.is_retained).then_some((summary.priority, summary.seq))
     }
 
     /// Returns whether a subscription has received a message and not yet acknowledged it.
-    pub fn is_unacknowledged(&self, id: SubscriptionId, place: (Priority, u64)) -> bool {
-        self.subscriptions.get(&id).is_some_and(|subscription| subscription.has(place))
+    pub fn is_unacknowledged(&self, id: SubscriptionId, position: (Priority, u64)) -> bool {
+        self.subscriptions.get(&id).is_some_and(|subscription| subscription.contains(position))
     }
 
     /// Whether somebody has this pending message: it was written to a connection, or read over REST.
-    pub fn is_delivered(&self, place: (Priority, u64)) -> bool {
-        self.offers.is_read(place) || self.subscriptions.values().any(|one| one.has_written(place))
+    pub fn is_delivered(&self, position: (Priority, u64)) -> bool {
+        self.offers.is_read(position)
+            || self.subscriptions.values().any(|subscription| subscription.has_written(position))
     }
 
     /// Whether there is something that may be pushed once other messages leave, or places in the
     /// window become free.
-    pub fn has_waiting(&self) -> bool {
-        !self.lanes.iter().all(Lane::is_at_rest)
+    pub fn has_backlog(&self) -> bool {
+        !self.queues.iter().all(PriorityQueue::is_idle)
     }
 
     /// Whether nobody subscribes and nothing is remembered as offered.
@@ -312,32 +322,32 @@ impl Delivery {
     }
 
     /// How many messages `id` has and did not acknowledge, and how many of them it did not write.
-    pub fn load(&self, id: SubscriptionId) -> Option<(usize, usize)> {
-        self.subscriptions.get(&id).map(Subscription::load)
+    pub fn outstanding(&self, id: SubscriptionId) -> Option<(usize, usize)> {
+        self.subscriptions.get(&id).map(Subscription::outstanding)
     }
 
-    fn lane_mut(&mut self, priority: Priority) -> &mut Lane {
-        &mut self.lanes[usize::from(priority.level())]
+    fn queue_mut(&mut self, priority: Priority) -> &mut PriorityQueue {
+        &mut self.queues[usize::from(priority.level())]
     }
 
-    fn removed(&mut self, items: &[(Priority, u64)], reason: Removal) {
-        for &place in items {
-            self.offers.forget(place);
+    fn on_removed(&mut self, items: &[(Priority, u64)], reason: RemovalReason) {
+        for &position in items {
+            self.offers.remove(position);
             for subscription in self.subscriptions.values_mut() {
-                subscription.removed(place);
+                subscription.on_removed(position);
             }
-            self.lane_mut(place.0).left(place.1, reason);
+            self.queue_mut(position.0).on_removed(position.1, reason);
         }
     }
 
-    fn rows(&mut self, ticket: u64, priority: Priority, read: LaneRead) {
+    fn on_read_completed(&mut self, read_id: u64, priority: Priority, page: QueuePage) {
         let Some(active) = self.active.and_then(|id| self.subscriptions.get_mut(&id)) else {
             return;
         };
-        let lane = &mut self.lanes[usize::from(priority.level())];
-        if lane.is_awaited(ticket) {
-            active.retain_pending(priority, &read);
-            lane.rows(read);
+        let queue = &mut self.queues[usize::from(priority.level())];
+        if queue.is_current_read(read_id) {
+            active.retain_pending(priority, &page);
+            queue.on_read_completed(page);
         }
     }
 
@@ -345,106 +355,118 @@ impl Delivery {
         &mut self,
         id: SubscriptionId,
         connected_ms: u64,
-        window: Window,
-        resume: Resume,
-        outputs: &mut Vec<Output>,
+        window: DeliveryWindow,
+        resume: SubscriptionResume,
+        outputs: &mut Vec<DeliveryOutput>,
     ) {
         if !resume.unconfirmed.is_empty() {
-            outputs.push(Output::Acknowledge { id, items: resume.unconfirmed.clone() });
+            outputs.push(DeliveryOutput::Acknowledge { id, items: resume.unconfirmed.clone() });
         }
         self.subscriptions.insert(id, Subscription::new(connected_ms, window, resume));
-        if self.subscriptions.len() > self.limits.subscriptions_max {
-            let oldest = self.subscriptions.iter().map(|(id, one)| (one.connected_ms, *id)).min();
+        if self.subscriptions.len() > self.limits.max_subscriptions {
+            let oldest = self
+                .subscriptions
+                .iter()
+                .map(|(id, subscription)| (subscription.connected_ms, *id))
+                .min();
             if let Some((_, oldest)) = oldest {
                 self.subscriptions.remove(&oldest);
-                outputs.push(Output::Dropped(oldest));
+                outputs.push(DeliveryOutput::Evicted(oldest));
             }
         }
         // Even where the same one stays active: its cursors start anew.
         self.active = None;
-        self.choose_active();
+        self.select_active();
     }
 
     fn newest(&self) -> Option<SubscriptionId> {
-        let newest = self.subscriptions.iter().map(|(id, one)| (one.connected_ms, *id)).max();
+        let newest = self
+            .subscriptions
+            .iter()
+            .map(|(id, subscription)| (subscription.connected_ms, *id))
+            .max();
         newest.map(|(_, id)| id)
     }
 
-    fn choose_active(&mut self) {
+    fn select_active(&mut self) {
         let newest = self.newest();
         if newest == self.active {
             return;
         }
         self.active = newest;
-        let next = newest.and_then(|id| self.subscriptions.get(&id)).map(|one| one.next);
-        for (level, lane) in self.lanes.iter_mut().enumerate() {
-            lane.restart(next.map(|next| next[level]));
+        let next_seq = newest
+            .and_then(|id| self.subscriptions.get(&id))
+            .map(|subscription| subscription.next_seq);
+        for (level, queue) in self.queues.iter_mut().enumerate() {
+            queue.restart(next_seq.map(|next_seq| next_seq[level]));
         }
     }
 
     /// Pushes what may be pushed to the active subscription; asks for the rows it lacks.
-    fn pump(&mut self, now_ms: u64, outputs: &mut Vec<Output>) {
+    fn dispatch(&mut self, now_ms: u64, outputs: &mut Vec<DeliveryOutput>) {
         let Some(id) = self.active else { return };
         let Some(subscription) = self.subscriptions.get_mut(&id) else { return };
         let mut batch = Vec::new();
-        'lanes: for priority in Priority::ALL {
+        'queues: for priority in Priority::ALL {
             let level = usize::from(priority.level());
-            let lane = &mut self.lanes[level];
+            let queue = &mut self.queues[level];
             loop {
-                if let Some(place) = lane.front().filter(|place| subscription.has(*place)) {
-                    lane.pop();
-                    subscription.next[level] = place.1 + 1;
+                if let Some(position) =
+                    queue.front().filter(|position| subscription.contains(*position))
+                {
+                    queue.pop();
+                    subscription.next_seq[level] = position.1 + 1;
                     continue;
                 }
-                if subscription.is_full(self.limits.unacknowledged_max) {
-                    break 'lanes;
+                if subscription.is_full(self.limits.max_unacknowledged) {
+                    break 'queues;
                 }
-                match lane.next(now_ms) {
-                    Next::Nothing => break,
+                match queue.peek(now_ms) {
+                    QueueHead::Empty => break,
                     // What is on its way may be of this priority: the lower ones wait.
-                    Next::Awaited => break 'lanes,
-                    Next::Unread => {
-                        self.ticket += 1;
-                        let from = lane.ask(self.ticket);
-                        outputs.extend(flush(id, &mut batch));
-                        outputs.push(Output::Read {
-                            ticket: self.ticket,
+                    QueueHead::ReadPending => break 'queues,
+                    QueueHead::NeedsRead => {
+                        self.last_read_id += 1;
+                        let from = queue.start_read(self.last_read_id);
+                        outputs.extend(take_push(id, &mut batch));
+                        outputs.push(DeliveryOutput::Read {
+                            read_id: self.last_read_id,
                             priority,
                             from,
-                            limit: self.limits.read_messages_max,
-                            bytes_max: self.limits.read_bytes_max,
+                            limit: self.limits.max_read_messages,
+                            max_bytes: self.limits.max_read_bytes,
                         });
-                        break 'lanes;
+                        break 'queues;
                     }
-                    Next::Skip(gap) => {
-                        lane.pop();
-                        subscription.next[level] = gap.to + 1;
-                        outputs.extend(flush(id, &mut batch));
+                    QueueHead::Skip(gap) => {
+                        queue.pop();
+                        subscription.next_seq[level] = gap.to + 1;
+                        outputs.extend(take_push(id, &mut batch));
                         let (from, to, reason) = (gap.from, gap.to, gap.reason);
-                        outputs.push(Output::Skipped { id, priority, from, to, reason });
+                        outputs.push(DeliveryOutput::Skipped { id, priority, from, to, reason });
                     }
-                    Next::Message(message) => {
-                        let place = message.place();
+                    QueueHead::Message(message) => {
+                        let position = message.position();
                         let bytes = message.content_bytes();
-                        if !subscription.admits(bytes) {
-                            break 'lanes;
+                        if !subscription.fits_window(bytes) {
+                            break 'queues;
                         }
-                        subscription.pushed(place, bytes);
-                        self.offers.note(message);
+                        subscription.on_pushed(position, bytes);
+                        self.offers.insert(message);
                         batch.push(Arc::clone(message));
-                        lane.pop();
-                        subscription.next[level] = place.1 + 1;
+                        queue.pop();
+                        subscription.next_seq[level] = position.1 + 1;
                     }
                 }
             }
         }
-        outputs.extend(flush(id, &mut batch));
+        outputs.extend(take_push(id, &mut batch));
     }
 }
 
-fn flush(id: SubscriptionId, batch: &mut Vec<Arc<Message>>) -> Option<Output> {
+fn take_push(id: SubscriptionId, batch: &mut Vec<Arc<Message>>) -> Option<DeliveryOutput> {
     let messages = std::mem::take(batch);
-    (!messages.is_empty()).then_some(Output::Push { id, messages })
+    (!messages.is_empty()).then_some(DeliveryOutput::Push { id, messages })
 }
 
 #[cfg(test)]

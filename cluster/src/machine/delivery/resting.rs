@@ -1,61 +1,70 @@
-//! A [`Delivery`] with nothing under way, in as few bytes as it takes to go on from there: what a
+//! A [`DeliveryState`] with nothing under way, in as few bytes as it takes to go on from there: what a
 //! mailbox that is listened to costs while nothing comes.
 
 use std::collections::BTreeMap;
 
-use heliograph_contracts::Window;
+use heliograph_contracts::DeliveryWindow;
 
-use super::{Delivery, DeliveryLimits, Lane, Offers, Subscription, SubscriptionId};
-use crate::model::PRIORITIES;
+use super::{
+    DeliveryLimits, DeliveryState, OfferedMessages, PriorityQueue, Subscription, SubscriptionId,
+};
+use crate::model::PRIORITY_COUNT;
 
 /// A subscription that has nothing unacknowledged.
 #[derive(Clone, Copy, Debug)]
-struct RestingSubscription {
+struct PassivatedSubscription {
     id: SubscriptionId,
     connected_ms: u64,
-    next: [u64; PRIORITIES],
-    window: Window,
+    next_seq: [u64; PRIORITY_COUNT],
+    window: DeliveryWindow,
 }
 
 /// See the module.
 #[derive(Clone, Debug)]
-pub struct Resting {
-    complete_since_ms: u64,
-    ticket: u64,
+pub struct PassivatedDelivery {
+    offers_complete_since_ms: u64,
+    last_read_id: u64,
     /// By priority level: the number the next message to be accepted gets.
-    tails: [u64; PRIORITIES],
-    subscriptions: Box<[RestingSubscription]>,
+    tails: [u64; PRIORITY_COUNT],
+    subscriptions: Box<[PassivatedSubscription]>,
 }
 
-impl Delivery {
+impl DeliveryState {
     /// What is left of it where nothing is under way: all that was accepted is settled, all that
     /// was asked for is answered. `None` otherwise, and where nobody subscribes.
-    pub fn rest(&self) -> Option<Resting> {
-        let is_at_rest = !self.subscriptions.is_empty()
+    pub fn passivate(&self) -> Option<PassivatedDelivery> {
+        let is_idle = !self.subscriptions.is_empty()
             && self.offers.is_empty()
-            && !self.has_waiting()
-            && self.subscriptions.values().all(Subscription::is_at_rest);
-        is_at_rest.then(|| Resting {
-            complete_since_ms: self.complete_since_ms,
-            ticket: self.ticket,
-            tails: std::array::from_fn(|level| self.lanes[level].tail()),
-            subscriptions: self.subscriptions.iter().map(|(id, one)| one.rest(*id)).collect(),
+            && !self.has_backlog()
+            && self.subscriptions.values().all(Subscription::is_idle);
+        is_idle.then(|| PassivatedDelivery {
+            offers_complete_since_ms: self.offers_complete_since_ms,
+            last_read_id: self.last_read_id,
+            tails: std::array::from_fn(|level| self.queues[level].tail()),
+            subscriptions: self
+                .subscriptions
+                .iter()
+                .map(|(id, subscription)| subscription.passivate(*id))
+                .collect(),
         })
     }
 
     /// Goes on where `resting` was taken, as if it had never been.
-    pub fn wake(limits: DeliveryLimits, resting: &Resting) -> Self {
-        let subscriptions: BTreeMap<_, _> =
-            resting.subscriptions.iter().map(|one| (one.id, Subscription::wake(one))).collect();
+    pub fn activate(limits: DeliveryLimits, passivated: &PassivatedDelivery) -> Self {
+        let subscriptions: BTreeMap<_, _> = passivated
+            .subscriptions
+            .iter()
+            .map(|subscription| (subscription.id, Subscription::activate(subscription)))
+            .collect();
         let mut delivery = Self {
             limits,
-            complete_since_ms: resting.complete_since_ms,
+            offers_complete_since_ms: passivated.offers_complete_since_ms,
             // Whoever is served has had everything: a lane begins at its tail.
-            lanes: resting.tails.map(Lane::new),
+            queues: passivated.tails.map(PriorityQueue::new),
             subscriptions,
             active: None,
-            offers: Offers::new(limits.offers_max),
-            ticket: resting.ticket,
+            offers: OfferedMessages::new(limits.max_offers),
+            last_read_id: passivated.last_read_id,
         };
         delivery.active = delivery.newest();
         delivery
@@ -63,15 +72,16 @@ impl Delivery {
 }
 
 impl Subscription {
-    fn rest(&self, id: SubscriptionId) -> RestingSubscription {
-        let Self { connected_ms, next, window, .. } = *self;
-        RestingSubscription { id, connected_ms, next, window }
+    fn passivate(&self, id: SubscriptionId) -> PassivatedSubscription {
+        let Self { connected_ms, next_seq, window, .. } = *self;
+        PassivatedSubscription { id, connected_ms, next_seq, window }
     }
 
-    fn wake(resting: &RestingSubscription) -> Self {
-        let RestingSubscription { connected_ms, next, window, .. } = *resting;
-        let mut subscription = Self::new(connected_ms, window, super::Resume::default());
-        subscription.next = next;
+    fn activate(passivated: &PassivatedSubscription) -> Self {
+        let PassivatedSubscription { connected_ms, next_seq, window, .. } = *passivated;
+        let mut subscription =
+            Self::new(connected_ms, window, super::SubscriptionResume::default());
+        subscription.next_seq = next_seq;
         subscription
     }
 }

@@ -2,34 +2,38 @@
 
 use bytes::Bytes;
 use heliograph_contracts::entities::{
-    Cause, ROW_BYTES_MAX, ROW_KEY_BYTES_MAX, Sum, Timer, Verdict, Want, decode, index,
+    ChangeCause, CommitOutcome, Increment, MAX_ROW_BYTES, MAX_ROW_KEY_BYTES, RowRange, TimerUpdate,
+    decode, index,
 };
 use heliograph_storage::{self as storage, BlobId, RowsWrite};
 
 use super::{
-    EntityChange, EntityCommand, EntityOutcome, EntityPlace, Parcel, layout,
-    letters::{Letters, Trouble},
-    rows::{self, CountsRow, HeadRow, HeldRow, OnceRow, TimerRow},
+    EntityAddress, EntityChange, EntityCommand, EntityOutcome, RoutedMessage, layout,
+    letters::{DeliveryFailure, Outbox},
+    rows::{self, BlobRefRow, CountsRow, HeadRow, IdempotencyRow, TimerRow},
 };
 use crate::{
-    machine::{Copied, Enqueue, Holder, blobs::Blobs, calendar::Skipped, rows as shard_rows},
+    machine::{
+        BlobOwner, Enqueue, LinkedCopy, blobs::BlobTracker, calendar::SkippedTime,
+        rows as shard_rows,
+    },
     model::ShardId,
 };
 
 /// How long it is remembered what was done once, in milliseconds of shard time: a day, as the contract of
 /// `Idempotency-Key` says.
-pub(super) const ONCE_MS: u64 = 24 * 60 * 60 * 1000;
+pub(super) const IDEMPOTENCY_TTL_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// What applying a command did beside the rows of entities.
 #[derive(Debug)]
-pub(in crate::machine) struct Applied {
+pub(in crate::machine) struct EntityApplyResult {
     pub(in crate::machine) outcome: EntityOutcome,
     /// Messages that are for mailboxes of this shard.
-    pub(in crate::machine) mail: Vec<Enqueue>,
+    pub(in crate::machine) mailbox_messages: Vec<Enqueue>,
     /// Copies that are for mailboxes of this shard.
-    pub(in crate::machine) copies: Vec<Copied>,
+    pub(in crate::machine) copies: Vec<LinkedCopy>,
     /// Whether messages came that somebody has to see to.
-    pub(in crate::machine) is_posted: bool,
+    pub(in crate::machine) needs_dispatch: bool,
     /// Whether an entity, or its index, has other rows than before.
     pub(in crate::machine) is_changed: bool,
 }
@@ -37,208 +41,223 @@ pub(in crate::machine) struct Applied {
 /// Applies a command.
 pub(in crate::machine) fn apply(
     target: &mut (impl RowsWrite + ?Sized),
-    blobs: &mut Blobs,
+    blobs: &mut BlobTracker,
     time_ms: u64,
     command: &EntityCommand,
-) -> Result<Applied, storage::Error> {
-    let counts = rows::counts(target)?;
-    let mut letters = Letters::new(counts);
+) -> Result<EntityApplyResult, storage::Error> {
+    let counts = rows::read_counts(target)?;
+    let mut outbox = Outbox::new(counts);
     let outcome = match command {
-        EntityCommand::Change(change) => {
-            EntityOutcome::Change(self::change(target, (&mut letters, blobs), time_ms, change)?)
+        EntityCommand::Change(change) => EntityOutcome::Change(self::apply_change(
+            target,
+            (&mut outbox, blobs),
+            time_ms,
+            change,
+        )?),
+        EntityCommand::Receive { from, epoch, first_seq, messages } => {
+            outbox.receive(target, (blobs, time_ms), (*from, *epoch), (*first_seq, messages))?
         }
-        EntityCommand::Arrive { from, epoch, first, parcels } => {
-            letters.arrive(target, (blobs, time_ms), (*from, *epoch), (*first, parcels))?
+        EntityCommand::TruncateOutbox { to, last_seq } => {
+            outbox.truncate(target, (blobs, time_ms), *to, *last_seq)?
         }
-        EntityCommand::Sent { to, last } => letters.sent(target, (blobs, time_ms), *to, *last)?,
-        EntityCommand::SetAside { entity, number, attempts, reason, why } => {
-            let trouble = Trouble { at_ms: time_ms, attempts: *attempts, reason: *reason, why };
-            letters.set_aside(target, (entity, *number), &trouble)?
+        EntityCommand::DeadLetter { entity, seq, attempts, reason, detail } => {
+            let failure =
+                DeliveryFailure { at_ms: time_ms, attempts: *attempts, reason: *reason, detail };
+            outbox.dead_letter(target, (entity, *seq), &failure)?
         }
-        EntityCommand::Resolve { numbers, how } => letters.resolve(target, numbers, *how)?,
-        EntityCommand::BeginEpoch => {
-            letters.counts.epoch += 1;
+        EntityCommand::ResolveDeadLetters { seqs, resolution } => {
+            outbox.resolve_dead_letters(target, seqs, *resolution)?
+        }
+        EntityCommand::StartEpoch => {
+            outbox.counts.epoch += 1;
             EntityOutcome::Done
         }
     };
-    if letters.counts != counts {
-        rows::write(target, &layout::counts(), &letters.counts);
+    if outbox.counts != counts {
+        rows::write(target, &layout::counts(), &outbox.counts);
     }
-    let Letters { mail, copies, is_posted, .. } = letters;
+    let Outbox { mailbox_messages, copies, needs_dispatch, .. } = outbox;
     let is_changed = match command {
         EntityCommand::Change(change) => {
-            let writes =
-                !change.rows.is_empty() || !change.sums.is_empty() || change.index.is_some();
-            writes && outcome == EntityOutcome::Change(Verdict::Done)
+            let has_writes =
+                !change.rows.is_empty() || !change.increments.is_empty() || change.index.is_some();
+            has_writes && outcome == EntityOutcome::Change(CommitOutcome::Applied)
         }
         _ => false,
     };
-    Ok(Applied { outcome, mail, copies, is_posted, is_changed })
+    Ok(EntityApplyResult { outcome, mailbox_messages, copies, needs_dispatch, is_changed })
 }
 
-fn change(
+fn apply_change(
     target: &mut (impl RowsWrite + ?Sized),
-    (letters, blobs): (&mut Letters, &mut Blobs),
+    (outbox, blobs): (&mut Outbox, &mut BlobTracker),
     time_ms: u64,
     change: &EntityChange,
-) -> Result<Verdict, storage::Error> {
+) -> Result<CommitOutcome, storage::Error> {
     let entity = &change.entity;
     match change.cause {
-        Cause::Once(once) => {
-            if let Some(known) = rows::read::<OnceRow>(target, &layout::once(entity, once))? {
-                return Ok(Verdict::Known(known.answer));
+        ChangeCause::Request(idempotency_key) => {
+            if let Some(stored) =
+                rows::read::<IdempotencyRow>(target, &layout::idempotency(entity, idempotency_key))?
+            {
+                return Ok(CommitOutcome::Duplicate(stored.response));
             }
         }
-        Cause::Ensured(_) => {}
-        Cause::Message(number) => {
-            if target.get(&layout::inbox(entity, number))?.is_none() {
-                return Ok(Verdict::Known(None));
+        ChangeCause::Ensure(_) => {}
+        ChangeCause::Message(seq) => {
+            if target.get(&layout::inbox(entity, seq))?.is_none() {
+                return Ok(CommitOutcome::Duplicate(None));
             }
         }
     }
     let head: Option<HeadRow> = rows::read(target, &layout::head(entity))?;
     let version = head.map_or(0, |head| head.version);
-    if change.read.is_some_and(|read| read != version) {
-        return Ok(Verdict::Stale);
+    if change.read_version.is_some_and(|read_version| read_version != version) {
+        return Ok(CommitOutcome::Conflict);
     }
-    if change.answer.is_none() {
-        return Ok(Verdict::Done);
+    if change.response.is_none() {
+        return Ok(CommitOutcome::Applied);
     }
     // Whoever proposes checks before; this keeps a faulty proposal from stopping the shard.
     if !is_storable(change) {
-        return Ok(Verdict::TooLarge);
+        return Ok(CommitOutcome::TooLarge);
     }
-    for (at, (_, uploaded)) in change.blobs.iter().enumerate() {
-        let is_twice =
-            change.blobs[..at].iter().any(|(_, other)| other.blob.id == uploaded.blob.id);
-        if is_twice || !blobs.may_hold(target, time_ms, uploaded)? {
-            return Ok(Verdict::NotUploaded);
+    for (i, (_, uploaded)) in change.blobs.iter().enumerate() {
+        let is_duplicate =
+            change.blobs[..i].iter().any(|(_, other)| other.blob.id == uploaded.blob.id);
+        if is_duplicate || !blobs.can_acquire(target, time_ms, uploaded)? {
+            return Ok(CommitOutcome::NotUploaded);
         }
     }
-    let Some(sums) = sums(target, change)? else {
+    let Some(counters) = apply_increments(target, change)? else {
         // A copy that comes later, when there is room, must not be done any more.
-        remember(target, &mut letters.counts, time_ms, change, None);
-        return Ok(Verdict::OutOfBounds);
+        record_idempotency_key(target, &mut outbox.counts, time_ms, change, None);
+        return Ok(CommitOutcome::OutOfBounds);
     };
-    remember(target, &mut letters.counts, time_ms, change, change.answer.clone());
-    if let Cause::Message(number) = change.cause {
-        target.delete(&layout::inbox(entity, number));
-        letters.counts.waiting -= 1;
+    record_idempotency_key(target, &mut outbox.counts, time_ms, change, change.response.clone());
+    if let ChangeCause::Message(seq) = change.cause {
+        target.delete(&layout::inbox(entity, seq));
+        outbox.counts.inbox_len -= 1;
     }
-    let held = hold(target, blobs, time_ms, change, head.map_or(0, |head| head.blobs))?;
-    write_rows(target, &mut letters.counts, change, sums, held)?;
-    write_index(target, &mut letters.counts, change)?;
+    let blob_count =
+        update_blob_refs(target, blobs, time_ms, change, head.map_or(0, |head| head.blob_count))?;
+    write_rows(target, &mut outbox.counts, change, counters, blob_count)?;
+    write_index(target, &mut outbox.counts, change)?;
     for timer in &change.timers {
-        set(target, time_ms, entity, timer)?;
+        apply_timer(target, time_ms, entity, timer)?;
     }
-    for (shard, parcel) in &change.parcels {
-        letters.post(target, *shard, parcel)?;
+    for (shard, message) in &change.messages {
+        outbox.route(target, *shard, message)?;
     }
-    Ok(Verdict::Done)
+    Ok(CommitOutcome::Applied)
 }
 
 fn is_storable(change: &EntityChange) -> bool {
     let fits = |key: &Bytes, value: Option<&Bytes>| {
-        key.len() <= ROW_KEY_BYTES_MAX && value.is_none_or(|value| value.len() <= ROW_BYTES_MAX)
+        key.len() <= MAX_ROW_KEY_BYTES && value.is_none_or(|value| value.len() <= MAX_ROW_BYTES)
     };
     change.rows.iter().all(|(key, value)| fits(key, value.as_ref()))
-        && change.indexed().all(|key| key.len() < ROW_KEY_BYTES_MAX)
-        && change.sums.iter().all(|sum| fits(&sum.key, None))
+        && change.index_payloads().all(|key| key.len() < MAX_ROW_KEY_BYTES)
+        && change.increments.iter().all(|increment| fits(&increment.key, None))
         && change
             .timers
             .iter()
-            .all(|timer| fits(&timer.name, timer.set.as_ref().map(|(_, body)| body)))
-        && change.parcels.iter().all(|(_, parcel)| parcel.is_storable())
-        && change.answer.as_ref().is_none_or(|answer| answer.len() <= ROW_BYTES_MAX)
+            .all(|timer| fits(&timer.name, timer.schedule.as_ref().map(|(_, body)| body)))
+        && change.messages.iter().all(|(_, message)| message.is_storable())
+        && change.response.as_ref().is_none_or(|response| response.len() <= MAX_ROW_BYTES)
 }
 
 /// The rows that sums are in, as they will be; `None` where one would leave its bounds, or is no sum.
-fn sums(
+fn apply_increments(
     target: &(impl RowsWrite + ?Sized),
     change: &EntityChange,
 ) -> Result<Option<Vec<(Bytes, i64)>>, storage::Error> {
-    let mut sums: Vec<(Bytes, i64)> = Vec::new();
-    for Sum { key, by, min, max } in &change.sums {
-        let at = match sums.iter().position(|(known, _)| known == key) {
-            Some(at) => at,
+    let mut counters: Vec<(Bytes, i64)> = Vec::new();
+    for Increment { key, delta, min, max } in &change.increments {
+        let index = match counters.iter().position(|(other, _)| other == key) {
+            Some(index) => index,
             None => {
                 let written = change.rows.iter().rev().find(|(written, _)| written == key);
                 let value = match written {
                     Some((_, value)) => value.clone(),
                     None => target.get(&layout::row(&change.entity, key))?,
                 };
-                let Ok(before) = value.map_or(Ok(0), |value| decode(&value)) else {
+                let Ok(current) = value.map_or(Ok(0), |value| decode(&value)) else {
                     return Ok(None);
                 };
-                sums.push((key.clone(), before));
-                sums.len() - 1
+                counters.push((key.clone(), current));
+                counters.len() - 1
             }
         };
-        match sums[at].1.checked_add(*by) {
-            Some(sum) if (*min..=*max).contains(&sum) => sums[at].1 = sum,
+        match counters[index].1.checked_add(*delta) {
+            Some(total) if (*min..=*max).contains(&total) => counters[index].1 = total,
             _ => return Ok(None),
         }
     }
-    Ok(Some(sums))
+    Ok(Some(counters))
 }
 
 /// Lets go the blobs of rows that are deleted or get others, and takes the new ones. `held` is how many of the
 /// entity's rows hold some; answers how many do then.
-fn hold(
+fn update_blob_refs(
     target: &mut (impl RowsWrite + ?Sized),
-    blobs: &mut Blobs,
+    blobs: &mut BlobTracker,
     time_ms: u64,
     change: &EntityChange,
-    mut held: u32,
+    mut blob_count: u32,
 ) -> Result<u32, storage::Error> {
     let entity = &change.entity;
     let deleted = change.rows.iter().filter(|(_, value)| value.is_none()).map(|(key, _)| key);
     for key in deleted.chain(change.blobs.iter().map(|(key, _)| key)) {
-        if held == 0 {
+        if blob_count == 0 {
             break;
         }
-        if let Some(value) = target.take(&layout::held(entity, key))? {
-            let HeldRow { id, pieces } = shard_rows::decode(&value)?;
-            let holder = Holder::Row(entity.clone(), key.clone());
-            blobs.release(target, time_ms, (id, pieces), &holder)?;
-            held -= 1;
+        if let Some(value) = target.take(&layout::blob_ref(entity, key))? {
+            let BlobRefRow { id, chunks } = shard_rows::decode(&value)?;
+            let owner = BlobOwner::EntityRow(entity.clone(), key.clone());
+            blobs.release(target, time_ms, (id, chunks), &owner)?;
+            blob_count -= 1;
         }
     }
     for (key, uploaded) in &change.blobs {
-        Blobs::hold(target, uploaded, Holder::Row(entity.clone(), key.clone()))?;
-        if uploaded.of_newcomer {
-            blobs.newcomers_grown += uploaded.blob.bytes.cast_signed();
+        BlobTracker::acquire(target, uploaded, BlobOwner::EntityRow(entity.clone(), key.clone()))?;
+        if uploaded.from_new_device {
+            blobs.new_device_bytes_delta += uploaded.blob.bytes.cast_signed();
         }
-        let row = HeldRow { id: BlobId(uploaded.blob.id), pieces: uploaded.blob.pieces() };
-        rows::write(target, &layout::held(entity, key), &row);
-        held += 1;
+        let row = BlobRefRow { id: BlobId(uploaded.blob.id), chunks: uploaded.blob.chunk_count() };
+        rows::write(target, &layout::blob_ref(entity, key), &row);
+        blob_count += 1;
     }
-    Ok(held)
+    Ok(blob_count)
 }
 
 fn write_rows(
     target: &mut (impl RowsWrite + ?Sized),
     counts: &mut CountsRow,
     change: &EntityChange,
-    sums: Vec<(Bytes, i64)>,
-    blobs: u32,
+    counters: Vec<(Bytes, i64)>,
+    blob_count: u32,
 ) -> Result<(), storage::Error> {
     let entity = &change.entity;
-    if change.rows.is_empty() && sums.is_empty() {
+    if change.rows.is_empty() && counters.is_empty() {
         return Ok(());
     }
     put_all(target, entity, &change.rows);
-    for (key, sum) in sums {
-        target.put(&layout::row(entity, &key), heliograph_contracts::entities::encode(&sum));
+    for (key, total) in counters {
+        target.put(&layout::row(entity, &key), heliograph_contracts::entities::encode(&total));
     }
-    let (from, to) = layout::rows(entity, &Want::all());
+    let (from, to) = layout::row_range(entity, &RowRange::all());
     let deletes = change.rows.iter().any(|(_, value)| value.is_none());
     if deletes && target.scan(&from, &to, 1)?.is_empty() {
         target.delete(&layout::head(entity));
         return Ok(());
     }
-    counts.changes += 1;
-    rows::write(target, &layout::head(entity), &HeadRow { version: counts.changes, blobs });
+    counts.last_version += 1;
+    rows::write(
+        target,
+        &layout::head(entity),
+        &HeadRow { version: counts.last_version, blob_count },
+    );
     Ok(())
 }
 
@@ -247,19 +266,23 @@ fn write_index(
     counts: &mut CountsRow,
     change: &EntityChange,
 ) -> Result<(), storage::Error> {
-    let Some((place, indexing)) = change.index.as_deref() else { return Ok(()) };
-    let next = target.get(&layout::row(place, index::NEXT))?;
+    let Some((index_address, indexing)) = change.index.as_deref() else { return Ok(()) };
+    let next = target.get(&layout::row(index_address, index::NEXT_SEQ_KEY))?;
     let next = next.map_or(Ok(0), |next| decode::<i64>(&next));
-    let next = next.map_err(|_| shard_rows::damage("number of an index"))?;
-    put_all(target, place, &indexing.rows(&change.entity.id.key, next.cast_unsigned()));
-    counts.changes += 1;
-    rows::write(target, &layout::head(place), &HeadRow { version: counts.changes, blobs: 0 });
+    let next = next.map_err(|_| shard_rows::corruption("number of an index"))?;
+    put_all(target, index_address, &indexing.rows(&change.entity.id.key, next.cast_unsigned()));
+    counts.last_version += 1;
+    rows::write(
+        target,
+        &layout::head(index_address),
+        &HeadRow { version: counts.last_version, blob_count: 0 },
+    );
     Ok(())
 }
 
 fn put_all(
     target: &mut (impl RowsWrite + ?Sized),
-    entity: &EntityPlace,
+    entity: &EntityAddress,
     rows: &[(Bytes, Option<Bytes>)],
 ) {
     for (key, value) in rows {
@@ -271,34 +294,34 @@ fn put_all(
 }
 
 /// Keeps the answer to what was done once.
-fn remember(
+fn record_idempotency_key(
     target: &mut (impl RowsWrite + ?Sized),
     counts: &mut CountsRow,
     time_ms: u64,
     change: &EntityChange,
-    answer: Option<Bytes>,
+    response: Option<Bytes>,
 ) {
-    let Cause::Once(once) = change.cause else { return };
-    let key = layout::once(&change.entity, once);
-    rows::write(target, &key, &OnceRow { answer });
-    let due = layout::due(time_ms.saturating_add(ONCE_MS), &key);
-    target.put(&due, shard_rows::KEY_ONLY);
-    counts.remembered += 1;
+    let ChangeCause::Request(idempotency_key) = change.cause else { return };
+    let key = layout::idempotency(&change.entity, idempotency_key);
+    rows::write(target, &key, &IdempotencyRow { response });
+    let due_key = layout::due(time_ms.saturating_add(IDEMPOTENCY_TTL_MS), &key);
+    target.put(&due_key, shard_rows::KEY_ONLY);
+    counts.idempotency_keys += 1;
 }
 
 /// Sets a timer or takes it back.
-fn set(
+fn apply_timer(
     target: &mut (impl RowsWrite + ?Sized),
     time_ms: u64,
-    entity: &EntityPlace,
-    timer: &Timer,
+    entity: &EntityAddress,
+    timer: &TimerUpdate,
 ) -> Result<(), storage::Error> {
     let key = layout::timer(entity, &timer.name);
-    if let Some(earlier) = rows::read::<TimerRow>(target, &key)? {
-        target.delete(&layout::due(earlier.due_ms, &key));
+    if let Some(previous) = rows::read::<TimerRow>(target, &key)? {
+        target.delete(&layout::due(previous.due_ms, &key));
         target.delete(&key);
     }
-    if let Some((after_ms, body)) = &timer.set {
+    if let Some((after_ms, body)) = &timer.schedule {
         let due_ms = time_ms.saturating_add(*after_ms);
         rows::write(target, &key, &TimerRow { due_ms, body: body.clone(), set_ms: None });
         target.put(&layout::due(due_ms, &key), shard_rows::KEY_ONLY);
@@ -324,61 +347,61 @@ pub(in crate::machine) fn stamp_timers(
 /// Fires the timers that were set before a confirmed clock jump and are due in the skipped time.
 ///
 /// Checks up to `limit` index entries, starting at the key `from`. Returns the key to continue at.
-pub(in crate::machine) fn ring_skipped(
+pub(in crate::machine) fn fire_skipped_timers(
     target: &mut (impl RowsWrite + ?Sized),
-    skipped: Skipped,
+    skipped: SkippedTime,
     from: &[u8],
     limit: usize,
 ) -> Result<Option<Bytes>, storage::Error> {
-    let counts = rows::counts(target)?;
-    let mut letters = Letters::new(counts);
+    let counts = rows::read_counts(target)?;
+    let mut outbox = Outbox::new(counts);
     let first = layout::due_from(0);
-    let end = layout::due_from(skipped.due_until_ms.saturating_add(1));
+    let end = layout::due_from(skipped.expired_until_ms.saturating_add(1));
     let entries = target.scan(from.max(&first), &end, limit + 1)?;
     for (entry, _) in entries.iter().take(limit) {
-        let (_, key, what) = layout::due_entry(entry).ok_or(shard_rows::damage("due entry"))?;
-        let layout::DueRow::Timer(entity) = what else { continue };
-        let timer: TimerRow =
-            rows::read(target, key)?.ok_or(shard_rows::damage("due entry without its timer"))?;
+        let (_, key, kind) = layout::parse_due(entry).ok_or(shard_rows::corruption("due entry"))?;
+        let layout::DueKind::Timer(entity) = kind else { continue };
+        let timer: TimerRow = rows::read(target, key)?
+            .ok_or(shard_rows::corruption("due entry without its timer"))?;
         if timer.set_ms.is_none_or(|set_ms| set_ms < skipped.written_before_ms) {
-            letters.put(target, &entity, entity.id.clone(), timer.body);
+            outbox.push_inbox(target, &entity, entity.id.clone(), timer.body);
             target.delete(key);
             target.delete(entry);
         }
     }
-    if letters.counts != counts {
-        rows::write(target, &layout::counts(), &letters.counts);
+    if outbox.counts != counts {
+        rows::write(target, &layout::counts(), &outbox.counts);
     }
     Ok(entries.get(limit).map(|(entry, _)| Bytes::copy_from_slice(entry)))
 }
 
-/// What [`ring`] did.
+/// What [`process_due`] did.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::machine) struct Rung {
+pub(in crate::machine) struct DueResult {
     /// Whether more is due.
-    pub(in crate::machine) more: bool,
-    /// See [`Applied`].
-    pub(in crate::machine) is_posted: bool,
+    pub(in crate::machine) has_more: bool,
+    /// See [`EntityApplyResult`].
+    pub(in crate::machine) needs_dispatch: bool,
 }
 
 /// Does what is due, at most `limit` rows: timers become messages, what was done once is forgotten.
-pub(in crate::machine) fn ring(
+pub(in crate::machine) fn process_due(
     target: &mut (impl RowsWrite + ?Sized),
     time_ms: u64,
     limit: usize,
-) -> Result<Rung, storage::Error> {
-    let counts = rows::counts(target)?;
-    let mut letters = Letters::new(counts);
-    let more = letters.ring(target, time_ms, limit)?;
-    if letters.counts != counts {
-        rows::write(target, &layout::counts(), &letters.counts);
+) -> Result<DueResult, storage::Error> {
+    let counts = rows::read_counts(target)?;
+    let mut outbox = Outbox::new(counts);
+    let has_more = outbox.process_due(target, time_ms, limit)?;
+    if outbox.counts != counts {
+        rows::write(target, &layout::counts(), &outbox.counts);
     }
-    Ok(Rung { more, is_posted: letters.is_posted })
+    Ok(DueResult { has_more, needs_dispatch: outbox.needs_dispatch })
 }
 
-impl Letters {
-    /// See [`ring`]; answers whether there is more.
-    fn ring(
+impl Outbox {
+    /// See [`process_due`]; answers whether there is more.
+    fn process_due(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
         time_ms: u64,
@@ -389,69 +412,70 @@ impl Letters {
             return Ok(false);
         }
         let end = layout::due_from(time_ms.saturating_add(1));
-        let due = target.scan(&layout::due_from(0), &end, limit + 1)?;
-        for (entry, _) in due.iter().take(limit) {
-            let (_, key, what) = layout::due_entry(entry).ok_or(shard_rows::damage("due entry"))?;
-            match what {
-                layout::DueRow::Once => self.counts.remembered -= 1,
-                layout::DueRow::Timer(entity) => {
+        let entries = target.scan(&layout::due_from(0), &end, limit + 1)?;
+        for (entry, _) in entries.iter().take(limit) {
+            let (_, key, kind) =
+                layout::parse_due(entry).ok_or(shard_rows::corruption("due entry"))?;
+            match kind {
+                layout::DueKind::IdempotencyKey => self.counts.idempotency_keys -= 1,
+                layout::DueKind::Timer(entity) => {
                     let timer: TimerRow = rows::read(target, key)?
-                        .ok_or(shard_rows::damage("due entry without its timer"))?;
-                    self.put(target, &entity, entity.id.clone(), timer.body);
+                        .ok_or(shard_rows::corruption("due entry without its timer"))?;
+                    self.push_inbox(target, &entity, entity.id.clone(), timer.body);
                 }
             }
             target.delete(key);
             target.delete(entry);
         }
-        Ok(due.len() > limit)
+        Ok(entries.len() > limit)
     }
 }
 
-/// See [`EntityCommand::BeginEpoch`]: for who restores a shard, before anything is applied.
-pub(in crate::machine) fn begin_epoch(
+/// See [`EntityCommand::StartEpoch`]: for who restores a shard, before anything is applied.
+pub(in crate::machine) fn start_epoch(
     target: &mut (impl RowsWrite + ?Sized),
 ) -> Result<(), storage::Error> {
-    let mut counts = rows::counts(target)?;
+    let mut counts = rows::read_counts(target)?;
     counts.epoch += 1;
     rows::write(target, &layout::counts(), &counts);
     Ok(())
 }
 
 /// Counts a message that its mailbox did not take: it was full, as any sender may find it.
-pub(in crate::machine) fn note_refused(
+pub(in crate::machine) fn count_rejected(
     target: &mut (impl RowsWrite + ?Sized),
 ) -> Result<(), storage::Error> {
-    let mut counts = rows::counts(target)?;
-    counts.refused += 1;
+    let mut counts = rows::read_counts(target)?;
+    counts.rejected += 1;
     rows::write(target, &layout::counts(), &counts);
     Ok(())
 }
 
-/// What [`post`] left to be done.
+/// What [`route`] left to be done.
 #[derive(Debug)]
-pub(in crate::machine) struct Posted {
-    /// See [`Applied`].
-    pub(in crate::machine) mail: Vec<Enqueue>,
-    /// See [`Applied`].
-    pub(in crate::machine) copies: Vec<Copied>,
-    /// See [`Applied`].
-    pub(in crate::machine) is_posted: bool,
+pub(in crate::machine) struct RouteResult {
+    /// See [`EntityApplyResult`].
+    pub(in crate::machine) mailbox_messages: Vec<Enqueue>,
+    /// See [`EntityApplyResult`].
+    pub(in crate::machine) copies: Vec<LinkedCopy>,
+    /// See [`EntityApplyResult`].
+    pub(in crate::machine) needs_dispatch: bool,
 }
 
 /// Sends a message that no entity sends; `to` another shard, or to itself.
-pub(in crate::machine) fn post(
+pub(in crate::machine) fn route(
     target: &mut (impl RowsWrite + ?Sized),
     to: Option<ShardId>,
-    parcel: &Parcel,
-) -> Result<Posted, storage::Error> {
-    let counts = rows::counts(target)?;
-    let mut letters = Letters::new(counts);
-    letters.post(target, to, parcel)?;
-    if letters.counts != counts {
-        rows::write(target, &layout::counts(), &letters.counts);
+    message: &RoutedMessage,
+) -> Result<RouteResult, storage::Error> {
+    let counts = rows::read_counts(target)?;
+    let mut outbox = Outbox::new(counts);
+    outbox.route(target, to, message)?;
+    if outbox.counts != counts {
+        rows::write(target, &layout::counts(), &outbox.counts);
     }
-    let Letters { mail, copies, is_posted, .. } = letters;
-    Ok(Posted { mail, copies, is_posted })
+    let Outbox { mailbox_messages, copies, needs_dispatch, .. } = outbox;
+    Ok(RouteResult { mailbox_messages, copies, needs_dispatch })
 }
 
 /// When the next row is due.
@@ -460,6 +484,6 @@ pub(in crate::machine) fn next_due(
 ) -> Result<Option<u64>, storage::Error> {
     let first = source.scan(&layout::due_from(0), &layout::due_end(), 1)?;
     let Some((key, _)) = first.first() else { return Ok(None) };
-    let (at_ms, ..) = layout::due_entry(key).ok_or(shard_rows::damage("due entry"))?;
+    let (at_ms, ..) = layout::parse_due(key).ok_or(shard_rows::corruption("due entry"))?;
     Ok(Some(at_ms))
 }

@@ -2,19 +2,19 @@
 
 use bytes::Bytes;
 use heliograph_contracts::{
-    admin::{Resolution, StuckReason},
-    entities::{Cause, EntityId, Sum, Timer, Verdict, index::Indexing},
+    admin::{DeadLetterAction, IssueKind},
+    entities::{ChangeCause, CommitOutcome, EntityId, Increment, TimerUpdate, index::IndexUpdate},
 };
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    machine::{Copied, Enqueue},
-    model::{ShardId, Slot, Uploaded},
+    machine::{Enqueue, LinkedCopy},
+    model::{ShardId, Slot, UploadedBlob},
 };
 
 /// An entity and where it lives.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct EntityPlace {
+pub struct EntityAddress {
     /// Follows from the key, under the cluster's routing key.
     pub slot: Slot,
     /// The entity.
@@ -27,90 +27,95 @@ pub enum EntityCommand {
     /// Changes one entity, if it still is as it was read.
     Change(EntityChange),
     /// Takes in messages from another shard, in the order of their numbers: each once.
-    Arrive {
+    #[serde(rename = "Arrive")]
+    Receive {
         /// From which shard.
         from: ShardId,
         /// Its epoch.
-        epoch: Epoch,
+        epoch: OutboxEpoch,
         /// The number of the first one.
-        first: u64,
+        first_seq: u64,
         /// The messages.
-        parcels: Vec<Parcel>,
+        messages: Vec<RoutedMessage>,
     },
     /// Forgets messages that another shard has taken in (idempotent).
-    Sent {
+    #[serde(rename = "Sent")]
+    TruncateOutbox {
         /// Which shard.
         to: ShardId,
         /// The number of the last one.
-        last: u64,
+        last_seq: u64,
     },
     /// Takes a message that its entity cannot take out of the way of those behind it.
-    SetAside {
+    #[serde(rename = "SetAside")]
+    DeadLetter {
         /// Whose message.
-        entity: EntityPlace,
+        entity: EntityAddress,
         /// Its number.
-        number: u64,
+        seq: u64,
         /// How often it was tried since it last began to wait.
         attempts: u32,
         /// What kind of trouble it is.
-        reason: StuckReason,
+        reason: IssueKind,
         /// Why, in words for an operator.
-        why: String,
+        detail: String,
     },
     /// The shard goes on from a state that may be older than what others have seen of it: its messages get
     /// numbers of a new epoch.
-    BeginEpoch,
+    #[serde(rename = "BeginEpoch")]
+    StartEpoch,
     /// An operator decided about messages that were set aside.
-    Resolve {
+    #[serde(rename = "Resolve")]
+    ResolveDeadLetters {
         /// Their numbers; what is not set aside (any more) is passed over.
-        numbers: Vec<u64>,
+        seqs: Vec<u64>,
         /// What becomes of them.
-        how: Resolution,
+        resolution: DeadLetterAction,
     },
 }
 
 /// A run of numbers of messages from one shard to another. It ends when the shard goes on from an older
 /// state: numbers that it gave since then come again, for other messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Epoch {
+pub struct OutboxEpoch {
     /// Counts them.
     pub number: u64,
     /// The last number of the one before, as far as the shard knows.
-    pub since: u64,
+    pub previous_last_seq: u64,
 }
 
 /// See [`EntityCommand::Change`]; its parts are those of [`heliograph_contracts::entities::Change`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct EntityChange {
     /// The entity.
-    pub entity: EntityPlace,
+    pub entity: EntityAddress,
     /// What it happens for.
-    pub cause: Cause,
+    pub cause: ChangeCause,
     /// The answer to be kept with the cause; `None` where nothing is done.
-    pub answer: Option<Bytes>,
+    pub response: Option<Bytes>,
     /// The version that was read.
-    pub read: Option<u64>,
+    pub read_version: Option<u64>,
     /// Rows put, and deleted for `None`.
     pub rows: Vec<(Bytes, Option<Bytes>)>,
     /// What is added to rows.
-    pub sums: Vec<Sum>,
+    pub increments: Vec<Increment>,
     /// Timers set and taken back.
-    pub timers: Vec<Timer>,
+    pub timers: Vec<TimerUpdate>,
     /// Messages, each with the shard that it is for; `None` for this one.
-    pub parcels: Vec<(Option<ShardId>, Parcel)>,
+    pub messages: Vec<(Option<ShardId>, RoutedMessage)>,
     /// Blobs that rows hold from now on.
-    pub blobs: Vec<(Bytes, Uploaded)>,
+    pub blobs: Vec<(Bytes, UploadedBlob)>,
     /// The shard's index of the entity's kind, and what is done to it.
-    pub index: Option<Box<(EntityPlace, Indexing)>>,
+    pub index: Option<Box<(EntityAddress, IndexUpdate)>>,
 }
 
 /// A message on its way.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Parcel {
+pub enum RoutedMessage {
     /// To an entity.
     Entity {
         /// Which one.
-        to: EntityPlace,
+        to: EntityAddress,
         /// Who sent it.
         from: EntityId,
         /// What it says.
@@ -119,21 +124,24 @@ pub enum Parcel {
     /// Into a mailbox.
     Mailbox(Enqueue),
     /// A copy, into the mailbox of a linked device.
-    Copy(Box<Copied>),
+    #[serde(rename = "Copy")]
+    LinkedCopy(Box<LinkedCopy>),
 }
 
 /// What applying an [`EntityCommand`] answers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EntityOutcome {
     /// To a change.
-    Change(Verdict),
+    Change(CommitOutcome),
     /// To arriving messages: the last number that this shard has from the other one.
-    Arrived {
+    #[serde(rename = "Arrived")]
+    Received {
         /// Its number.
-        last: u64,
+        last_seq: u64,
     },
     /// To arriving messages of an epoch that is over: this shard has heard of a later one.
-    EpochOver,
+    #[serde(rename = "EpochOver")]
+    StaleEpoch,
     /// It is so now.
     Done,
     /// To an operator's decision.
@@ -148,56 +156,60 @@ impl EntityCommand {
     pub(crate) fn content_bytes(&self) -> usize {
         match self {
             Self::Change(change) => change.content_bytes(),
-            Self::Arrive { parcels, .. } => parcels.iter().map(Parcel::content_bytes).sum(),
-            Self::Sent { .. } | Self::BeginEpoch => 0,
-            Self::SetAside { why, .. } => why.len(),
-            Self::Resolve { numbers, .. } => numbers.len() * 9,
+            Self::Receive { messages, .. } => {
+                messages.iter().map(RoutedMessage::content_bytes).sum()
+            }
+            Self::TruncateOutbox { .. } | Self::StartEpoch => 0,
+            Self::DeadLetter { detail, .. } => detail.len(),
+            Self::ResolveDeadLetters { seqs, .. } => seqs.len() * 9,
         }
     }
 
     /// Whether the shard grows by it.
-    pub(crate) fn is_storing(&self) -> bool {
+    pub(crate) fn adds_data(&self) -> bool {
         match self {
-            Self::Change(change) => !matches!(change.cause, Cause::Message(_)),
-            Self::Arrive { .. } => true,
-            Self::Sent { .. } | Self::SetAside { .. } | Self::BeginEpoch | Self::Resolve { .. } => {
-                false
-            }
+            Self::Change(change) => !matches!(change.cause, ChangeCause::Message(_)),
+            Self::Receive { .. } => true,
+            Self::TruncateOutbox { .. }
+            | Self::DeadLetter { .. }
+            | Self::StartEpoch
+            | Self::ResolveDeadLetters { .. } => false,
         }
     }
 }
 
 impl EntityChange {
     /// Its keys and news for the index.
-    pub(super) fn indexed(&self) -> impl Iterator<Item = &Bytes> {
+    pub(super) fn index_payloads(&self) -> impl Iterator<Item = &Bytes> {
         let indexing = self.index.iter().map(|index| &index.1);
-        indexing.flat_map(|index| index.keys.iter().map(|(key, _)| key).chain(index.said()))
+        indexing
+            .flat_map(|index| index.keys.iter().map(|(key, _)| key).chain(index.feed_payloads()))
     }
 
     fn content_bytes(&self) -> usize {
         let bytes = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
         let rows = self.rows.iter().map(|(key, value)| key.len() + bytes(value));
         let timers = self.timers.iter().map(|timer| {
-            timer.name.len() + timer.set.as_ref().map_or(0, |(_, message)| message.len())
+            timer.name.len() + timer.schedule.as_ref().map_or(0, |(_, message)| message.len())
         });
-        let sums = self.sums.iter().map(|sum| sum.key.len() + 24);
-        let parcels = self.parcels.iter().map(|(_, parcel)| parcel.content_bytes());
-        let parcels = parcels.chain(self.blobs.iter().map(|(key, _)| key.len() + 128));
-        let rows = rows.chain(self.indexed().map(Bytes::len));
-        bytes(&self.answer) + rows.chain(timers).chain(sums).chain(parcels).sum::<usize>()
+        let increments = self.increments.iter().map(|increment| increment.key.len() + 24);
+        let messages = self.messages.iter().map(|(_, message)| message.content_bytes());
+        let messages = messages.chain(self.blobs.iter().map(|(key, _)| key.len() + 128));
+        let rows = rows.chain(self.index_payloads().map(Bytes::len));
+        bytes(&self.response) + rows.chain(timers).chain(increments).chain(messages).sum::<usize>()
     }
 }
 
-impl Parcel {
+impl RoutedMessage {
     /// Bytes of what it carries, about.
     pub(crate) fn content_bytes(&self) -> usize {
         /// Of names and numbers around it.
-        const HEAD_BYTES: usize = 64;
-        HEAD_BYTES
+        const OVERHEAD_BYTES: usize = 64;
+        OVERHEAD_BYTES
             + match self {
                 Self::Entity { body, .. } => body.len(),
                 Self::Mailbox(enqueue) => enqueue.content.len(),
-                Self::Copy(copied) => copied.letter.content.len(),
+                Self::LinkedCopy(copy) => copy.message.content.len(),
             }
     }
 }

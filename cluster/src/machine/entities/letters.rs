@@ -6,215 +6,224 @@
 
 use bytes::Bytes;
 use heliograph_contracts::{
-    admin::{Resolution, StuckReason},
-    entities::{EntityId, ROW_BYTES_MAX},
+    admin::{DeadLetterAction, IssueKind},
+    entities::{EntityId, MAX_ROW_BYTES},
 };
 use heliograph_storage::{self as storage, BlobId, RowsWrite};
 
 use super::{
-    EntityOutcome, EntityPlace, Epoch, Parcel, layout,
-    rows::{self, AsideRow, CountsRow, MessageRow, SentRow, TakenRow},
+    EntityAddress, EntityOutcome, OutboxEpoch, RoutedMessage, layout,
+    rows::{self, CountsRow, DeadLetterRow, InboxRow, ReceiveCursorRow, SendCursorRow},
 };
 use crate::{
-    machine::{Copied, Enqueue, Holder, blobs::Blobs, rows as shard_rows},
-    model::{ShardId, Uploaded},
+    machine::{BlobOwner, Enqueue, LinkedCopy, blobs::BlobTracker, rows as shard_rows},
+    model::{ShardId, UploadedBlob},
 };
 
 /// Why a message is set aside.
-pub(super) struct Trouble<'a> {
+pub(super) struct DeliveryFailure<'a> {
     pub(super) at_ms: u64,
     pub(super) attempts: u32,
-    pub(super) reason: StuckReason,
-    pub(super) why: &'a str,
+    pub(super) reason: IssueKind,
+    pub(super) detail: &'a str,
 }
 
 /// The messages of one command.
 #[derive(Debug)]
-pub(super) struct Letters {
+pub(super) struct Outbox {
     pub(super) counts: CountsRow,
     /// See [`super::apply::Applied`].
-    pub(super) mail: Vec<Enqueue>,
-    pub(super) copies: Vec<Copied>,
-    pub(super) is_posted: bool,
+    pub(super) mailbox_messages: Vec<Enqueue>,
+    pub(super) copies: Vec<LinkedCopy>,
+    pub(super) needs_dispatch: bool,
 }
 
-impl Letters {
+impl Outbox {
     pub(super) fn new(counts: CountsRow) -> Self {
-        Self { counts, mail: Vec::new(), copies: Vec::new(), is_posted: false }
+        Self { counts, mailbox_messages: Vec::new(), copies: Vec::new(), needs_dispatch: false }
     }
 
     /// Takes a message of this shard; `to` another one, or to itself.
-    pub(super) fn post(
+    pub(super) fn route(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
         to: Option<ShardId>,
-        parcel: &Parcel,
+        message: &RoutedMessage,
     ) -> Result<(), storage::Error> {
         let Some(to) = to else {
-            self.deliver(target, parcel);
+            self.deliver_local(target, message);
             return Ok(());
         };
-        let sent = layout::sent(to);
-        let row: SentRow = rows::read(target, &sent)?.unwrap_or_default();
-        let mut row = row.at(self.counts.epoch);
-        row.last += 1;
-        if let Some(uploaded) = parcel.blob() {
-            Blobs::hold(target, uploaded, Holder::Sent(to, row.last))?;
-            row.blobs += 1;
+        let cursor_key = layout::send_cursor(to);
+        let row: SendCursorRow = rows::read(target, &cursor_key)?.unwrap_or_default();
+        let mut row = row.for_epoch(self.counts.epoch);
+        row.last_seq += 1;
+        if let Some(uploaded) = message.blob() {
+            BlobTracker::acquire(target, uploaded, BlobOwner::Outbox(to, row.last_seq))?;
+            row.blob_count += 1;
         }
-        rows::write_new(target, &layout::outbox(to, row.last), parcel);
-        rows::write(target, &sent, &row);
-        self.counts.unsent += 1;
-        self.is_posted = true;
+        rows::write_new(target, &layout::outbox(to, row.last_seq), message);
+        rows::write(target, &cursor_key, &row);
+        self.counts.outbox_len += 1;
+        self.needs_dispatch = true;
         Ok(())
     }
 
-    /// See [`super::EntityCommand::Arrive`].
-    pub(super) fn arrive(
+    /// See [`super::EntityCommand::Receive`].
+    pub(super) fn receive(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
-        (blobs, time_ms): (&Blobs, u64),
-        (from, epoch): (ShardId, Epoch),
-        (first, parcels): (u64, &[Parcel]),
+        (blobs, time_ms): (&BlobTracker, u64),
+        (from, epoch): (ShardId, OutboxEpoch),
+        (first_seq, messages): (u64, &[RoutedMessage]),
     ) -> Result<EntityOutcome, storage::Error> {
-        let taken = layout::taken(from);
-        let before: TakenRow = rows::read(target, &taken)?.unwrap_or_default();
-        let mut row = before;
+        let cursor_key = layout::receive_cursor(from);
+        let previous: ReceiveCursorRow = rows::read(target, &cursor_key)?.unwrap_or_default();
+        let mut row = previous;
         if row.epoch < epoch.number {
             // What it has forgotten that it sent will not come, and has no numbers any more.
-            let waiting = first.saturating_sub(1);
-            let last = row.last.clamp(waiting, epoch.since.max(waiting));
-            row = TakenRow { last, epoch: epoch.number };
+            let confirmed_seq = first_seq.saturating_sub(1);
+            let last_seq =
+                row.last_seq.clamp(confirmed_seq, epoch.previous_last_seq.max(confirmed_seq));
+            row = ReceiveCursorRow { last_seq, epoch: epoch.number };
         }
-        for (number, parcel) in (first..).zip(parcels) {
-            if number == row.last + 1 && row.epoch == epoch.number {
-                if let Some(uploaded) = parcel.blob()
-                    && !blobs.may_hold(target, time_ms, uploaded)?
+        for (seq, message) in (first_seq..).zip(messages) {
+            if seq == row.last_seq + 1 && row.epoch == epoch.number {
+                if let Some(uploaded) = message.blob()
+                    && !blobs.can_acquire(target, time_ms, uploaded)?
                 {
                     // It comes again, with its content written anew.
                     break;
                 }
-                self.deliver(target, parcel);
-                row.last = number;
+                self.deliver_local(target, message);
+                row.last_seq = seq;
             }
         }
-        if row != before {
-            rows::write(target, &taken, &row);
+        if row != previous {
+            rows::write(target, &cursor_key, &row);
         }
         match row.epoch == epoch.number {
-            true => Ok(EntityOutcome::Arrived { last: row.last }),
-            false => Ok(EntityOutcome::EpochOver),
+            true => Ok(EntityOutcome::Received { last_seq: row.last_seq }),
+            false => Ok(EntityOutcome::StaleEpoch),
         }
     }
 
-    /// See [`super::EntityCommand::Sent`].
-    pub(super) fn sent(
+    /// See [`super::EntityCommand::TruncateOutbox`].
+    pub(super) fn truncate(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
-        (blobs, time_ms): (&mut Blobs, u64),
+        (blobs, time_ms): (&mut BlobTracker, u64),
         to: ShardId,
-        last: u64,
+        last_seq: u64,
     ) -> Result<EntityOutcome, storage::Error> {
-        let mut given: SentRow = rows::read(target, &layout::sent(to))?.unwrap_or_default();
-        let last = last.min(given.last);
-        let end = layout::outbox(to, last + 1);
+        let mut cursor: SendCursorRow =
+            rows::read(target, &layout::send_cursor(to))?.unwrap_or_default();
+        let last_seq = last_seq.min(cursor.last_seq);
+        let end = layout::outbox(to, last_seq + 1);
         if let Some((key, _)) = target.scan(&layout::outbox(to, 0), &end, 1)?.first() {
-            let (_, first) = layout::outbox_entry(key).ok_or(shard_rows::damage("outbox key"))?;
+            let (_, first_seq) =
+                layout::parse_outbox(key).ok_or(shard_rows::corruption("outbox key"))?;
             // They are without gaps.
-            for number in first..=last {
-                let key = layout::outbox(to, number);
-                if given.blobs > 0
-                    && let Some(parcel) = rows::read::<Parcel>(target, &key)?
-                    && let Some(Uploaded { blob, .. }) = parcel.blob()
+            for seq in first_seq..=last_seq {
+                let key = layout::outbox(to, seq);
+                if cursor.blob_count > 0
+                    && let Some(message) = rows::read::<RoutedMessage>(target, &key)?
+                    && let Some(UploadedBlob { blob, .. }) = message.blob()
                 {
-                    let released = (BlobId(blob.id), blob.pieces());
-                    blobs.release(target, time_ms, released, &Holder::Sent(to, number))?;
-                    given.blobs -= 1;
-                    rows::write(target, &layout::sent(to), &given);
+                    let released = (BlobId(blob.id), blob.chunk_count());
+                    blobs.release(target, time_ms, released, &BlobOwner::Outbox(to, seq))?;
+                    cursor.blob_count -= 1;
+                    rows::write(target, &layout::send_cursor(to), &cursor);
                 }
                 target.delete(&key);
             }
-            self.counts.unsent -= last + 1 - first;
+            self.counts.outbox_len -= last_seq + 1 - first_seq;
         }
         Ok(EntityOutcome::Done)
     }
 
-    /// See [`super::EntityCommand::SetAside`].
-    pub(super) fn set_aside(
+    /// See [`super::EntityCommand::DeadLetter`].
+    pub(super) fn dead_letter(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
-        (entity, number): (&EntityPlace, u64),
-        trouble: &Trouble<'_>,
+        (entity, seq): (&EntityAddress, u64),
+        failure: &DeliveryFailure<'_>,
     ) -> Result<EntityOutcome, storage::Error> {
-        let &Trouble { at_ms, attempts, reason, why } = trouble;
-        let key = layout::inbox(entity, number);
-        if let Some(mut message) = rows::read::<MessageRow>(target, &key)? {
+        let &DeliveryFailure { at_ms, attempts, reason, detail } = failure;
+        let key = layout::inbox(entity, seq);
+        if let Some(mut message) = rows::read::<InboxRow>(target, &key)? {
             message.attempts = message.attempts.saturating_add(attempts);
-            let (entity, why) = (entity.clone(), why.to_owned());
-            let aside = AsideRow { entity, message, at_ms, reason, why };
-            rows::write(target, &layout::aside(number), &aside);
+            let (entity, detail) = (entity.clone(), detail.to_owned());
+            let dead_letter = DeadLetterRow { entity, message, at_ms, reason, detail };
+            rows::write(target, &layout::dead_letter(seq), &dead_letter);
             target.delete(&key);
-            self.counts.waiting -= 1;
-            *self.counts.aside_mut(reason) += 1;
+            self.counts.inbox_len -= 1;
+            *self.counts.dead_letters_mut(reason) += 1;
             // What waits behind it may go on.
-            self.is_posted = true;
+            self.needs_dispatch = true;
         }
         Ok(EntityOutcome::Done)
     }
 
-    /// See [`super::EntityCommand::Resolve`]. Who has a message repeated has it come first again: it keeps
+    /// See [`super::EntityCommand::ResolveDeadLetters`]. Who has a message repeated has it come first again: it keeps
     /// its number.
-    pub(super) fn resolve(
+    pub(super) fn resolve_dead_letters(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
-        numbers: &[u64],
-        how: Resolution,
+        seqs: &[u64],
+        resolution: DeadLetterAction,
     ) -> Result<EntityOutcome, storage::Error> {
         let mut count = 0;
-        for number in numbers {
-            let key = layout::aside(*number);
-            let Some(aside) = rows::read::<AsideRow>(target, &key)? else { continue };
+        for seq in seqs {
+            let key = layout::dead_letter(*seq);
+            let Some(dead_letter) = rows::read::<DeadLetterRow>(target, &key)? else { continue };
             target.delete(&key);
-            *self.counts.aside_mut(aside.reason) -= 1;
+            *self.counts.dead_letters_mut(dead_letter.reason) -= 1;
             count += 1;
-            if how == Resolution::Repeat {
-                rows::write(target, &layout::inbox(&aside.entity, *number), &aside.message);
-                self.counts.waiting += 1;
-                self.is_posted = true;
+            if resolution == DeadLetterAction::Retry {
+                rows::write(
+                    target,
+                    &layout::inbox(&dead_letter.entity, *seq),
+                    &dead_letter.message,
+                );
+                self.counts.inbox_len += 1;
+                self.needs_dispatch = true;
             }
         }
         Ok(EntityOutcome::Resolved { count })
     }
 
-    fn deliver(&mut self, target: &mut (impl RowsWrite + ?Sized), parcel: &Parcel) {
-        match parcel {
-            Parcel::Entity { to, from, body } => self.put(target, to, from.clone(), body.clone()),
-            Parcel::Mailbox(enqueue) => self.mail.push(enqueue.clone()),
-            Parcel::Copy(copied) => self.copies.push((**copied).clone()),
+    fn deliver_local(&mut self, target: &mut (impl RowsWrite + ?Sized), message: &RoutedMessage) {
+        match message {
+            RoutedMessage::Entity { to, from, body } => {
+                self.push_inbox(target, to, from.clone(), body.clone())
+            }
+            RoutedMessage::Mailbox(enqueue) => self.mailbox_messages.push(enqueue.clone()),
+            RoutedMessage::LinkedCopy(copy) => self.copies.push((**copy).clone()),
         }
     }
 
     /// Puts a message into an entity's inbox.
-    pub(super) fn put(
+    pub(super) fn push_inbox(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
-        entity: &EntityPlace,
+        entity: &EntityAddress,
         from: EntityId,
         body: Bytes,
     ) {
-        self.counts.messages += 1;
-        self.counts.waiting += 1;
-        let key = layout::inbox(entity, self.counts.messages);
-        rows::write_new(target, &key, &MessageRow { from, body, attempts: 0 });
-        self.is_posted = true;
+        self.counts.last_inbox_seq += 1;
+        self.counts.inbox_len += 1;
+        let key = layout::inbox(entity, self.counts.last_inbox_seq);
+        rows::write_new(target, &key, &InboxRow { from, body, attempts: 0 });
+        self.needs_dispatch = true;
     }
 }
 
-impl Parcel {
+impl RoutedMessage {
     /// The content of a message that is too large for a row.
-    pub(crate) fn blob(&self) -> Option<&Uploaded> {
+    pub(crate) fn blob(&self) -> Option<&UploadedBlob> {
         match self {
-            Self::Copy(copied) => copied.letter.blob.as_deref(),
+            Self::LinkedCopy(copy) => copy.message.blob.as_deref(),
             Self::Entity { .. } | Self::Mailbox(_) => None,
         }
     }
@@ -222,9 +231,9 @@ impl Parcel {
     /// Whether it can be a row.
     pub(super) fn is_storable(&self) -> bool {
         match self {
-            Self::Entity { body, .. } => body.len() <= ROW_BYTES_MAX,
-            Self::Mailbox(enqueue) => enqueue.content.len() <= ROW_BYTES_MAX,
-            Self::Copy(copied) => copied.letter.content.len() <= ROW_BYTES_MAX,
+            Self::Entity { body, .. } => body.len() <= MAX_ROW_BYTES,
+            Self::Mailbox(enqueue) => enqueue.content.len() <= MAX_ROW_BYTES,
+            Self::LinkedCopy(copy) => copy.message.content.len() <= MAX_ROW_BYTES,
         }
     }
 }

@@ -11,12 +11,15 @@ mod letters;
 pub mod queries;
 mod rows;
 
-pub use command::{EntityChange, EntityCommand, EntityOutcome, EntityPlace, Epoch, Parcel};
+pub use command::{
+    EntityAddress, EntityChange, EntityCommand, EntityOutcome, OutboxEpoch, RoutedMessage,
+};
 
 pub(super) use apply::{
-    apply, begin_epoch, next_due, note_refused, post, ring, ring_skipped, stamp_timers,
+    apply, count_rejected, fire_skipped_timers, next_due, process_due, route, stamp_timers,
+    start_epoch,
 };
-pub(super) use layout::shard_rows;
+pub(super) use layout::shard_wide_range;
 
 #[cfg(test)]
 mod entities_test;

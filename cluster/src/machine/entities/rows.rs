@@ -1,38 +1,38 @@
 //! What the rows of entities say, but for those of their domains: `docs/reference/rows.md`.
 
 use bytes::Bytes;
-use heliograph_contracts::{admin::StuckReason, entities::EntityId};
+use heliograph_contracts::{admin::IssueKind, entities::EntityId};
 use heliograph_storage::{self as storage, BlobId, RowsRead, RowsWrite};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use super::{EntityPlace, Epoch, layout};
+use super::{EntityAddress, OutboxEpoch, layout};
 use crate::machine::rows;
 
 /// Numbers that count for the shard's entities together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct CountsRow {
     /// Changes of entities: their versions.
-    pub(super) changes: u64,
+    pub(super) last_version: u64,
     /// The last number given to a message that waits here.
-    pub(super) messages: u64,
+    pub(super) last_inbox_seq: u64,
     /// Messages that wait.
-    pub(super) waiting: u64,
+    pub(super) inbox_len: u64,
     /// Things done once that are remembered.
-    pub(super) remembered: u64,
+    pub(super) idempotency_keys: u64,
     /// Messages that mailboxes did not take.
-    pub(super) refused: u64,
+    pub(super) rejected: u64,
     /// How often this shard began anew from a state that may be older than what others saw of it.
     pub(super) epoch: u64,
     /// Messages that wait to be sent to other shards.
-    pub(super) unsent: u64,
+    pub(super) outbox_len: u64,
     /// Messages that were set aside: refused ones, and faulty ones.
-    pub(super) aside: [u64; 2],
+    pub(super) dead_letters: [u64; 2],
 }
 
 impl CountsRow {
     /// How many messages were set aside for `reason`.
-    pub(super) fn aside_mut(&mut self, reason: StuckReason) -> &mut u64 {
-        &mut self.aside[usize::from(reason != StuckReason::MessageRefused)]
+    pub(super) fn dead_letters_mut(&mut self, reason: IssueKind) -> &mut u64 {
+        &mut self.dead_letters[usize::from(reason != IssueKind::MessageRejected)]
     }
 }
 
@@ -42,19 +42,19 @@ pub(super) struct HeadRow {
     /// The shard's change that was its last.
     pub(super) version: u64,
     /// How many of its rows hold blobs.
-    #[serde(default, skip_serializing_if = "is_none")]
-    pub(super) blobs: u32,
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(super) blob_count: u32,
 }
 
-fn is_none(blobs: &u32) -> bool {
-    *blobs == 0
+fn is_zero(blob_count: &u32) -> bool {
+    *blob_count == 0
 }
 
 /// The blob that a row holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct HeldRow {
+pub(super) struct BlobRefRow {
     pub(super) id: BlobId,
-    pub(super) pieces: u32,
+    pub(super) chunks: u32,
 }
 
 /// A timer.
@@ -70,14 +70,14 @@ pub(super) struct TimerRow {
 
 /// Something that was done once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct OnceRow {
+pub(super) struct IdempotencyRow {
     /// What was answered; `None` where a sum would have left its bounds.
-    pub(super) answer: Option<Bytes>,
+    pub(super) response: Option<Bytes>,
 }
 
 /// A message that waits for its entity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct MessageRow {
+pub(super) struct InboxRow {
     pub(super) from: EntityId,
     pub(super) body: Bytes,
     /// How often it was tried in vain until an operator had it repeated.
@@ -86,46 +86,50 @@ pub(super) struct MessageRow {
 
 /// A message that was set aside.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct AsideRow {
-    pub(super) entity: EntityPlace,
-    pub(super) message: MessageRow,
+pub(super) struct DeadLetterRow {
+    pub(super) entity: EntityAddress,
+    pub(super) message: InboxRow,
     /// When, milliseconds of shard time since the Unix epoch.
     pub(super) at_ms: u64,
-    pub(super) reason: StuckReason,
+    pub(super) reason: IssueKind,
     /// In words for an operator.
-    pub(super) why: String,
+    pub(super) detail: String,
 }
 
 /// What was sent to another shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct SentRow {
+pub(super) struct SendCursorRow {
     /// The last number given.
-    pub(super) last: u64,
+    pub(super) last_seq: u64,
     /// In which epoch.
     epoch: u64,
     /// The last number of the epoch before.
-    since: u64,
+    previous_last_seq: u64,
     /// How many of those that wait to be sent hold blobs.
-    #[serde(default, skip_serializing_if = "is_none")]
-    pub(super) blobs: u32,
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(super) blob_count: u32,
 }
 
-impl SentRow {
+impl SendCursorRow {
     /// The row as of `epoch`.
-    pub(super) fn at(self, epoch: u64) -> Self {
-        if self.epoch == epoch { self } else { Self { epoch, since: self.last, ..self } }
+    pub(super) fn for_epoch(self, epoch: u64) -> Self {
+        if self.epoch == epoch {
+            self
+        } else {
+            Self { epoch, previous_last_seq: self.last_seq, ..self }
+        }
     }
 
-    pub(super) fn epoch(&self) -> Epoch {
-        Epoch { number: self.epoch, since: self.since }
+    pub(super) fn epoch(&self) -> OutboxEpoch {
+        OutboxEpoch { number: self.epoch, previous_last_seq: self.previous_last_seq }
     }
 }
 
 /// What was taken in from another shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct TakenRow {
+pub(super) struct ReceiveCursorRow {
     /// The last number.
-    pub(super) last: u64,
+    pub(super) last_seq: u64,
     /// The other shard's epoch.
     pub(super) epoch: u64,
 }
@@ -147,6 +151,6 @@ pub(super) fn write_new(target: &mut (impl RowsWrite + ?Sized), key: &[u8], row:
     target.put_new(key, rows::encode(row, 64));
 }
 
-pub(super) fn counts(source: &(impl RowsRead + ?Sized)) -> Result<CountsRow, storage::Error> {
+pub(super) fn read_counts(source: &(impl RowsRead + ?Sized)) -> Result<CountsRow, storage::Error> {
     Ok(read(source, &layout::counts())?.unwrap_or_default())
 }

@@ -3,188 +3,212 @@
 use bytes::Bytes;
 use heliograph_storage::{self as storage, RowsWrite};
 
-use super::ShardMachine;
+use super::ShardStateMachine;
 use crate::{
     machine::{
-        Effect, Enqueue, Holder, Outcome,
-        blobs::Blobs,
-        dedup::{Known, Remember},
-        fresh::FreshMessage,
+        BlobOwner, Effect, Enqueue, Outcome,
+        blobs::BlobTracker,
+        dedup::{DedupMatch, NewDedupEntry},
+        fresh::UnflushedMessage,
         layout,
-        linked::Way,
-        room::Room,
+        linked::EnqueuePath,
+        room::MailboxQuota,
         rows::{self, MessageRow},
-        senders::{self, SendersRow, Share},
-        target::Target,
+        senders::{self, SenderCharge, SendersRow},
+        target::ApplyContext,
     },
-    model::{CONTENT_BYTES_MAX, Message, Priority},
+    model::{MAX_CONTENT_BYTES, Message, Priority},
 };
 
 /// The most pending messages of other senders with one id, where a message is held back for them: more are an attack,
 /// and each takes room in its row.
-pub(super) const HELD_FOR_MAX: usize = 8;
+pub(super) const MAX_LEGACY_ID_COLLISIONS: usize = 8;
 /// Bytes of a message's row besides sender, id and content, at most.
-const MESSAGE_HEAD_BYTES: usize = 64;
+const MESSAGE_OVERHEAD_BYTES: usize = 64;
 
 /// Bytes of a receipt, about.
 const RECEIPT_BYTES: usize = 512;
 
-impl ShardMachine {
+impl ShardStateMachine {
     /// Stores a message if it is its turn.
-    pub(super) fn take_turn<R: RowsWrite + ?Sized>(
+    pub(super) fn enqueue_in_order<R: RowsWrite + ?Sized>(
         &mut self,
-        target: &mut Target<'_, R>,
+        ctx: &mut ApplyContext<'_, R>,
         enqueue: &Enqueue,
-        room: &Room,
+        quota: &MailboxQuota,
     ) -> Result<Outcome, storage::Error> {
-        if let Some(before) = enqueue.turn.after()
-            && !self.dedup.had_turn(before.0, enqueue.sender_fingerprint, before.1)
-            && !self.refused.iter().rev().any(|refused| *refused == before)
+        if let Some(predecessor) = enqueue.order.predecessor()
+            && !self.dedup.has_send_number(predecessor.0, enqueue.sender_fingerprint, predecessor.1)
+            && !self.rejected_in_batch.iter().rev().any(|rejected| *rejected == predecessor)
         {
-            return Ok(Outcome::OutOfTurn);
+            return Ok(Outcome::OutOfOrder);
         }
-        let outcome = self.enqueue(target, enqueue, room, Way::Sent)?;
-        let is_refused =
-            matches!(outcome, Outcome::TooLarge | Outcome::MailboxFull | Outcome::NotAccepted);
-        if is_refused && enqueue.turn.number > 0 {
-            self.refused.push((enqueue.fingerprint, enqueue.turn.number));
+        let outcome = self.enqueue(ctx, enqueue, quota, EnqueuePath::Direct)?;
+        let is_rejected = matches!(
+            outcome,
+            Outcome::TooLarge | Outcome::MailboxFull | Outcome::SenderNotAccepted
+        );
+        if is_rejected && enqueue.order.number > 0 {
+            self.rejected_in_batch.push((enqueue.fingerprint, enqueue.order.number));
         }
         Ok(outcome)
     }
 
     pub(in crate::machine) fn enqueue<R: RowsWrite + ?Sized>(
         &mut self,
-        target: &mut Target<'_, R>,
+        ctx: &mut ApplyContext<'_, R>,
         enqueue: &Enqueue,
-        room: &Room,
-        way: Way,
+        quota: &MailboxQuota,
+        path: EnqueuePath,
     ) -> Result<Outcome, storage::Error> {
         let blob = enqueue.blob.as_ref();
-        if enqueue.content.len() > way.content_bytes_max()
-            || blob.is_some_and(|uploaded| uploaded.blob.bytes > CONTENT_BYTES_MAX as u64)
+        if enqueue.content.len() > path.max_content_bytes()
+            || blob.is_some_and(|uploaded| uploaded.blob.bytes > MAX_CONTENT_BYTES as u64)
         {
             return Ok(Outcome::TooLarge);
         }
-        let known = self.dedup.known(enqueue.fingerprint, self.time_ms);
-        if let Some(own) = known.iter().find(|one| one.entry.sender == enqueue.sender_fingerprint) {
-            return Ok(self.enqueue_again(enqueue, own));
+        let duplicates = self.dedup.lookup(enqueue.fingerprint, self.time_ms);
+        if let Some(original) =
+            duplicates.iter().find(|duplicate| duplicate.entry.sender == enqueue.sender_fingerprint)
+        {
+            return Ok(self.handle_duplicate(enqueue, original));
         }
         if let Some(uploaded) = blob
-            && !way.may_hold(target.rows, (&self.blobs, self.time_ms), uploaded)?
+            && !path.can_acquire_blob(ctx.rows, (&self.blobs, self.time_ms), uploaded)?
         {
             return Ok(Outcome::NotUploaded);
         }
-        let (is_marked, held_for) = way.marks(enqueue, &known);
-        let mailbox = target.mailboxes.get(target.rows, &enqueue.mailbox)?;
-        let (known_senders, from) = (mailbox.row.senders.as_deref(), enqueue.sender_fingerprint);
-        let welcome = senders::welcome(target.rows, &enqueue.mailbox, known_senders, from)?;
-        if !welcome.is_accepted && way.needs_welcome(target.rows, enqueue)? {
-            return Ok(Outcome::NotAccepted);
+        let (has_suffix, blocked_by) = path.resolve_id_collision(enqueue, &duplicates);
+        let mailbox = ctx.mailboxes.get_mut(ctx.rows, &enqueue.mailbox)?;
+        let (senders_row, sender_fingerprint) =
+            (mailbox.row.senders.as_deref(), enqueue.sender_fingerprint);
+        let access =
+            senders::sender_access(ctx.rows, &enqueue.mailbox, senders_row, sender_fingerprint)?;
+        if !access.is_accepted && path.rejects_unaccepted_sender(ctx.rows, enqueue)? {
+            return Ok(Outcome::SenderNotAccepted);
         }
         let row = MessageRow {
             fingerprint: enqueue.fingerprint,
-            ordinal: mailbox.row.accepted,
+            ordinal: mailbox.row.total_accepted,
             accepted_ms: self.time_ms,
-            expires_ms: self.time_ms.saturating_add(enqueue.ttl_ms.clamp(1, room.ttl_ms)),
-            is_marked,
-            held_for,
+            expires_ms: self.time_ms.saturating_add(enqueue.ttl_ms.clamp(1, quota.max_ttl_ms)),
+            has_suffix,
+            blocked_by,
             sender: enqueue.sender.as_str(),
             message_id: enqueue.message_id.as_str(),
             content: &enqueue.content,
             blob: blob.map(|uploaded| uploaded.blob.clone()),
         };
         let value = encode_message(&row);
-        let sender = senders::hash(enqueue.sender.as_str());
-        let asked = (sender, enqueue.origin, row.bytes(&value) as u64);
-        let may_wait = row.held_for.len() < HELD_FOR_MAX;
-        let taken = may_wait.then(|| room.takes(&mut mailbox.row, asked, welcome)).flatten();
-        let Some(is_newcomer) = taken else { return Ok(Outcome::MailboxFull) };
-        if enqueue.origin.is_counted() {
-            self.tallies.add(target.rows, Share { sender, bytes: asked.2, is_newcomer })?;
+        let sender_hash = senders::hash(enqueue.sender.as_str());
+        let request = (sender_hash, enqueue.origin, row.bytes(&value) as u64);
+        let is_within_collision_limit = row.blocked_by.len() < MAX_LEGACY_ID_COLLISIONS;
+        let reservation = is_within_collision_limit
+            .then(|| quota.try_reserve(&mut mailbox.row, request, access))
+            .flatten();
+        let Some(is_new_device) = reservation else { return Ok(Outcome::MailboxFull) };
+        if enqueue.origin.counts_toward_sender_quota() {
+            self.sender_usage.add(
+                ctx.rows,
+                SenderCharge { sender: sender_hash, bytes: request.2, is_new_device },
+            )?;
         }
-        self.eviction_queue.extend(mailbox.row.has_retained().then_some((enqueue.mailbox, *room)));
-        let lane = mailbox.row.lane_mut(enqueue.priority);
-        lane.last_seq = lane.last_seq.max(self.numbers_above) + 1;
-        let (priority, seq, expires_ms) = (enqueue.priority, lane.last_seq, row.expires_ms);
+        self.eviction_queue.extend(mailbox.row.has_retained().then_some((enqueue.mailbox, *quota)));
+        let queue = mailbox.row.queue_mut(enqueue.priority);
+        queue.last_seq = queue.last_seq.max(self.seq_floor) + 1;
+        let (priority, seq, expires_ms) = (enqueue.priority, queue.last_seq, row.expires_ms);
         if let Some(uploaded) = blob {
-            Blobs::hold(target.rows, uploaded, Holder::Message(enqueue.mailbox, priority, seq))?;
+            BlobTracker::acquire(
+                ctx.rows,
+                uploaded,
+                BlobOwner::Message(enqueue.mailbox, priority, seq),
+            )?;
         }
         if let Some(receipt) = &enqueue.receipt {
             let key = layout::receipt(&enqueue.mailbox, (priority, seq));
-            target.rows.put(&key, rows::encode(&(from, receipt), RECEIPT_BYTES));
-            mailbox.row.senders.get_or_insert_default().receipts += 1;
+            ctx.rows.put(&key, rows::encode(&(sender_fingerprint, receipt), RECEIPT_BYTES));
+            mailbox.row.senders.get_or_insert_default().pending_receipts += 1;
         }
         let (fingerprint, blob) = (enqueue.fingerprint, row.blob.map(Box::new));
-        let says = |says: fn(&SendersRow) -> bool| mailbox.row.senders.as_deref().is_some_and(says);
-        let (wakes, has_links) = (says(|row| row.wakes), says(|row| row.has_links));
-        let location = self.remember(enqueue, (priority, seq), target.rows);
-        let fresh =
-            FreshMessage { priority, seq, expires_ms, fingerprint, value, blob, sender, location };
-        target.mailboxes.add(target.rows, &enqueue.mailbox, fresh)?;
-        target.tell(|| {
-            let message = message(enqueue, seq, (self.time_ms, expires_ms), is_marked).into();
-            Effect::Arrived { mailbox: enqueue.mailbox, message, wakes }
+        let flag = |flag: fn(&SendersRow) -> bool| mailbox.row.senders.as_deref().is_some_and(flag);
+        let (push_enabled, has_links) = (flag(|row| row.push_enabled), flag(|row| row.has_links));
+        let dedup_location = self.record_dedup(enqueue, (priority, seq), ctx.rows);
+        let unflushed = UnflushedMessage {
+            priority,
+            seq,
+            expires_ms,
+            fingerprint,
+            value,
+            blob,
+            sender_hash,
+            dedup_location,
+        };
+        ctx.mailboxes.insert_message(ctx.rows, &enqueue.mailbox, unflushed)?;
+        ctx.emit(|| {
+            let message =
+                build_message(enqueue, seq, (self.time_ms, expires_ms), has_suffix).into();
+            Effect::Enqueued { mailbox: enqueue.mailbox, message, push_enabled }
         });
-        if has_links && way == Way::Sent {
-            self.copy(target, enqueue)?;
+        if has_links && path == EnqueuePath::Direct {
+            self.send_copies(ctx, enqueue)?;
         }
-        Ok(self.enqueued(seq, self.time_ms, false))
+        Ok(self.enqueued_outcome(seq, self.time_ms, false))
     }
 
     /// Returns the outcome for a message that was accepted at shard time `time_ms`.
-    fn enqueued(&self, seq: u64, time_ms: u64, duplicate: bool) -> Outcome {
-        Outcome::Enqueued { seq, accepted_ms: self.calendar().date(time_ms), duplicate }
+    fn enqueued_outcome(&self, seq: u64, time_ms: u64, duplicate: bool) -> Outcome {
+        Outcome::Enqueued { seq, accepted_ms: self.calendar().to_date_ms(time_ms), duplicate }
     }
 
-    fn remember(
+    fn record_dedup(
         &mut self,
         enqueue: &Enqueue,
         (priority, seq): (Priority, u64),
         rows: &mut (impl RowsWrite + ?Sized),
     ) -> u64 {
-        let remember = Remember {
+        let entry = NewDedupEntry {
             fingerprint: enqueue.fingerprint,
             sender: enqueue.sender_fingerprint,
             content: enqueue.content_fingerprint,
             priority,
             seq,
-            turn: enqueue.turn.number,
+            send_number: enqueue.order.number,
         };
-        self.dedup.remember(remember, self.time_ms, rows)
+        self.dedup.insert(entry, self.time_ms, rows)
     }
 
     /// What a copy of a message from the same sender is answered.
-    fn enqueue_again(&mut self, enqueue: &Enqueue, own: &Known) -> Outcome {
-        if enqueue.turn.number > 0 {
-            let Enqueue { fingerprint, sender_fingerprint, turn, .. } = *enqueue;
-            self.dedup.take_turn(fingerprint, sender_fingerprint, turn.number);
+    fn handle_duplicate(&mut self, enqueue: &Enqueue, original: &DedupMatch) -> Outcome {
+        if enqueue.order.number > 0 {
+            let Enqueue { fingerprint, sender_fingerprint, order, .. } = *enqueue;
+            self.dedup.set_send_number(fingerprint, sender_fingerprint, order.number);
         }
-        if own.entry.content != enqueue.content_fingerprint {
+        if original.entry.content != enqueue.content_fingerprint {
             return Outcome::Conflict;
         }
-        self.enqueued(own.entry.seq, own.accepted_ms, true)
+        self.enqueued_outcome(original.entry.seq, original.accepted_ms, true)
     }
 }
 
 fn encode_message(row: &MessageRow<'_>) -> Bytes {
-    let names = row.sender.len() + row.message_id.len();
-    let bytes = MESSAGE_HEAD_BYTES + names + row.held_for.len() * 11 + row.content.len();
+    let id_bytes = row.sender.len() + row.message_id.len();
+    let bytes = MESSAGE_OVERHEAD_BYTES + id_bytes + row.blocked_by.len() * 11 + row.content.len();
     rows::encode(row, bytes)
 }
 
 /// The message as its recipient gets it.
-fn message(
+fn build_message(
     enqueue: &Enqueue,
     seq: u64,
     (accepted_ms, expires_ms): (u64, u64),
-    is_marked: bool,
+    has_suffix: bool,
 ) -> Message {
     let id = &enqueue.message_id;
     Message {
         seq,
         priority: enqueue.priority,
         sender: enqueue.sender.clone(),
-        message_id: if is_marked { id.marked(&enqueue.sender) } else { id.clone() },
+        message_id: if has_suffix { id.with_sender_suffix(&enqueue.sender) } else { id.clone() },
         accepted_ms,
         expires_ms,
         content: enqueue.content.clone(),

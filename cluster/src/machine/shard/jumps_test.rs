@@ -1,12 +1,15 @@
 //! Tests of how a shard applies jumps of the wall clock.
 
-use heliograph_contracts::entities::{Cause, EntityId, EntityKind, Once, Timer};
+use heliograph_contracts::entities::{
+    ChangeCause, EntityId, EntityKind, IdempotencyKey, TimerUpdate,
+};
 
 use super::*;
 use crate::{
     machine::{
-        Command, Enqueue, EntityChange, EntityPlace, Limits, Register, Rules, queries,
-        test_support::{Bench, mailbox, message},
+        Command, Enqueue, EntityAddress, EntityChange, Register, RegistrationRules, ShardConfig,
+        queries,
+        test_support::{TestShard, mailbox, message},
     },
     model::{DeviceId, Priority, Slot},
 };
@@ -14,195 +17,201 @@ use crate::{
 const HOUR: u64 = 60 * 60 * 1000;
 const DAY: u64 = 24 * HOUR;
 const YEAR: u64 = 365 * DAY;
-const NOON: u64 = 1_800_000_000_000;
+const BASE_MS: u64 = 1_800_000_000_000;
 
 const CONFIRM: Option<ClockAction> = Some(ClockAction::Confirm);
 const RESET: Option<ClockAction> = Some(ClockAction::Reset);
 
-fn shard_at(time_ms: u64) -> Bench {
-    let mut bench = Bench::new(Limits::default());
-    bench.at(time_ms);
-    bench
+fn shard_at(time_ms: u64) -> TestShard {
+    let mut shard = TestShard::new(ShardConfig::default());
+    shard.advance_to(time_ms);
+    shard
 }
 
 /// Applies a clock command and reloads the machine. Returns whether the confirmed date changed.
-fn clock(bench: &mut Bench, wall_ms: u64, action: Option<ClockAction>) -> bool {
-    let outcome = bench.one(Command::Clock(ClockCommand { wall_ms, action }));
-    bench.reload();
+fn report_clock(shard: &mut TestShard, wall_ms: u64, action: Option<ClockAction>) -> bool {
+    let outcome = shard.apply_one(Command::Clock(ClockCommand { wall_ms, action }));
+    shard.reload();
     outcome == Outcome::ClockAdjusted(true)
 }
 
 /// Stores a message and returns the date that its sender is given.
-fn send(bench: &mut Bench, id: &str, ttl_ms: u64) -> u64 {
-    match bench.one(Command::Enqueue(Enqueue { ttl_ms, ..message(1, "alice", id, "x") })) {
+fn send(shard: &mut TestShard, id: &str, ttl_ms: u64) -> u64 {
+    match shard.apply_one(Command::Enqueue(Enqueue { ttl_ms, ..message(1, "alice", id, "x") })) {
         Outcome::Enqueued { accepted_ms, .. } => accepted_ms,
         other => panic!("{other:?}"),
     }
 }
 
-fn set_timer(bench: &mut Bench, number: u8, after_ms: u64) {
+fn set_timer(shard: &mut TestShard, number: u8, after_ms: u64) {
     let change = EntityChange {
-        entity: EntityPlace { slot: Slot(5), id: EntityId::new(EntityKind(1), "x").unwrap() },
-        cause: Cause::Once(Once([number; 16])),
-        answer: Some(Bytes::new()),
-        read: None,
+        entity: EntityAddress { slot: Slot(5), id: EntityId::new(EntityKind(1), "x").unwrap() },
+        cause: ChangeCause::Request(IdempotencyKey([number; 16])),
+        response: Some(Bytes::new()),
+        read_version: None,
         rows: Vec::new(),
-        sums: Vec::new(),
-        timers: vec![Timer { name: vec![number].into(), set: Some((after_ms, Bytes::new())) }],
-        parcels: Vec::new(),
+        increments: Vec::new(),
+        timers: vec![TimerUpdate {
+            name: vec![number].into(),
+            schedule: Some((after_ms, Bytes::new())),
+        }],
+        messages: Vec::new(),
         blobs: Vec::new(),
         index: None,
     };
-    bench.one(Command::Entities(Box::new(EntityCommand::Change(change))));
+    shard.apply_one(Command::Entities(Box::new(EntityCommand::Change(change))));
 }
 
-fn timers_fired(bench: &Bench) -> u64 {
-    entities::queries::counts(&bench.current()).unwrap().waiting
+fn timers_fired(shard: &TestShard) -> u64 {
+    entities::queries::counts(&shard.merged_rows()).unwrap().inbox_len
 }
 
 /// Expires everything that is due at `time_ms`, one message at a time and across restarts.
-fn expire(bench: &mut Bench, time_ms: u64) {
-    bench.at(time_ms);
+fn expire(shard: &mut TestShard, time_ms: u64) {
+    shard.advance_to(time_ms);
     for _ in 0..20 {
-        let due_ms = bench.machine.next_expiry(&bench.rows).unwrap();
-        if due_ms.is_none_or(|due_ms| due_ms > bench.machine.time_ms()) {
+        let due_ms = shard.machine.next_expiry(&shard.rows).unwrap();
+        if due_ms.is_none_or(|due_ms| due_ms > shard.machine.time_ms()) {
             return;
         }
-        bench.one(Command::Expire { limit: 1 });
-        bench.reload();
+        shard.apply_one(Command::Expire { limit: 1 });
+        shard.reload();
     }
     panic!("expiry does not finish");
 }
 
 /// Returns the ids and dates of the waiting messages.
-fn waiting(bench: &Bench) -> (Vec<String>, Vec<u64>) {
-    let now_ms = bench.machine.time_ms();
+fn pending(shard: &TestShard) -> (Vec<String>, Vec<u64>) {
+    let now_ms = shard.machine.time_ms();
     let mut all =
-        queries::mailbox_pending(&bench.current(), &mailbox(1), None, 99, usize::MAX, now_ms)
+        queries::pending_messages(&shard.merged_rows(), &mailbox(1), None, 99, usize::MAX, now_ms)
             .unwrap();
-    bench.machine.calendar().date_messages(&mut all);
-    all.iter().map(|one| (one.message_id.as_str().to_owned(), one.accepted_ms)).unzip()
+    shard.machine.calendar().convert_message_dates(&mut all);
+    all.iter().map(|item| (item.message_id.as_str().to_owned(), item.accepted_ms)).unzip()
 }
 
 #[test]
-fn jump_that_is_undone_leaves_no_trace() {
-    let mut bench = shard_at(NOON);
-    send(&mut bench, "before", DAY);
-    set_timer(&mut bench, 1, DAY);
-    assert!(!clock(&mut bench, NOON + YEAR, None));
-    assert_eq!(send(&mut bench, "during", DAY), NOON + YEAR);
-    expire(&mut bench, NOON + 8_000);
-    assert_eq!(waiting(&bench).1, [NOON, NOON + YEAR]);
+fn reverted_jump_restores_calendar_and_expires_nothing() {
+    let mut shard = shard_at(BASE_MS);
+    send(&mut shard, "before", DAY);
+    set_timer(&mut shard, 1, DAY);
+    assert!(!report_clock(&mut shard, BASE_MS + YEAR, None));
+    assert_eq!(send(&mut shard, "during", DAY), BASE_MS + YEAR);
+    expire(&mut shard, BASE_MS + 8_000);
+    assert_eq!(pending(&shard).1, [BASE_MS, BASE_MS + YEAR]);
 
-    assert!(!clock(&mut bench, NOON + 8_000, CONFIRM), "there is nothing left to confirm");
-    assert_eq!(**bench.machine.calendar(), Calendar::default());
-    assert_eq!((waiting(&bench).1, timers_fired(&bench)), (vec![NOON, NOON + 1], 0));
-    expire(&mut bench, NOON + DAY + 1);
-    assert_eq!((waiting(&bench).0.len(), timers_fired(&bench)), (0, 1));
+    assert!(
+        !report_clock(&mut shard, BASE_MS + 8_000, CONFIRM),
+        "there is nothing left to confirm"
+    );
+    assert_eq!(**shard.machine.calendar(), Calendar::default());
+    assert_eq!((pending(&shard).1, timers_fired(&shard)), (vec![BASE_MS, BASE_MS + 1], 0));
+    expire(&mut shard, BASE_MS + DAY + 1);
+    assert_eq!((pending(&shard).0.len(), timers_fired(&shard)), (0, 1));
 }
 
 #[test]
-fn confirmation_expires_only_data_from_before_the_jump() {
-    let mut bench = shard_at(NOON);
+fn confirmation_expires_only_data_written_before_jump() {
+    let mut shard = shard_at(BASE_MS);
     for (number, id, ttl_ms) in [(1, "short", HOUR), (2, "medium", DAY), (3, "long", 3 * DAY)] {
-        send(&mut bench, id, ttl_ms);
-        set_timer(&mut bench, number, ttl_ms);
+        send(&mut shard, id, ttl_ms);
+        set_timer(&mut shard, number, ttl_ms);
     }
-    clock(&mut bench, NOON + 2 * DAY, None);
-    send(&mut bench, "during", HOUR / 2);
-    set_timer(&mut bench, 4, HOUR / 2);
-    assert!(!clock(&mut bench, NOON + 2 * DAY + 1, RESET), "a reset never moves forward");
-    assert!(clock(&mut bench, NOON + 2 * DAY + 2, CONFIRM));
-    send(&mut bench, "after", HOUR / 2);
-    set_timer(&mut bench, 5, HOUR / 2);
+    report_clock(&mut shard, BASE_MS + 2 * DAY, None);
+    send(&mut shard, "during", HOUR / 2);
+    set_timer(&mut shard, 4, HOUR / 2);
+    assert!(!report_clock(&mut shard, BASE_MS + 2 * DAY + 1, RESET), "a reset never moves forward");
+    assert!(report_clock(&mut shard, BASE_MS + 2 * DAY + 2, CONFIRM));
+    send(&mut shard, "after", HOUR / 2);
+    set_timer(&mut shard, 5, HOUR / 2);
 
-    expire(&mut bench, NOON + 1_000);
-    let (ids, dates) = waiting(&bench);
+    expire(&mut shard, BASE_MS + 1_000);
+    let (ids, dates) = pending(&shard);
     assert_eq!(ids, ["long", "during", "after"]);
-    assert_eq!(dates, [NOON, NOON + 2 * DAY, NOON + 2 * DAY + 2]);
-    assert_eq!(timers_fired(&bench), 2);
-    expire(&mut bench, NOON + HOUR);
-    assert_eq!((waiting(&bench).0, timers_fired(&bench)), (vec!["long".to_owned()], 4));
+    assert_eq!(dates, [BASE_MS, BASE_MS + 2 * DAY, BASE_MS + 2 * DAY + 2]);
+    assert_eq!(timers_fired(&shard), 2);
+    expire(&mut shard, BASE_MS + HOUR);
+    assert_eq!((pending(&shard).0, timers_fired(&shard)), (vec!["long".to_owned()], 4));
 }
 
 #[test]
-fn confirmation_does_not_end_the_retention_after_an_early_pong() {
-    let mut bench = shard_at(NOON);
-    send(&mut bench, "retained", 30 * DAY);
-    clock(&mut bench, NOON + 2 * DAY, None);
+fn confirmation_does_not_expire_retained_messages() {
+    let mut shard = shard_at(BASE_MS);
+    send(&mut shard, "retained", 30 * DAY);
+    report_clock(&mut shard, BASE_MS + 2 * DAY, None);
     let items = vec![(Priority::Normal, 1)];
     let retain = Command::Retain { mailbox: mailbox(1), items, retention_ms: DAY };
-    assert_eq!(bench.one(retain), Outcome::Acknowledged { count: 1 });
-    assert!(clock(&mut bench, NOON + 2 * DAY, CONFIRM));
-    expire(&mut bench, NOON + 1_000);
-    assert_eq!(waiting(&bench).0, ["retained"]);
+    assert_eq!(shard.apply_one(retain), Outcome::Acknowledged { count: 1 });
+    assert!(report_clock(&mut shard, BASE_MS + 2 * DAY, CONFIRM));
+    expire(&mut shard, BASE_MS + 1_000);
+    assert_eq!(pending(&shard).0, ["retained"]);
 }
 
 #[test]
-fn reset_corrects_dates_and_keeps_the_remaining_retention() {
+fn reset_corrects_dates_and_keeps_remaining_ttl() {
     // Release 0.2.0 followed a wrong clock. Messages from before then are still here only because
     // nothing has expired them yet.
-    let mut bench = shard_at(NOON + YEAR);
-    assert_eq!(send(&mut bench, "future", DAY), NOON + YEAR);
-    set_timer(&mut bench, 1, DAY);
-    assert!(!clock(&mut bench, NOON + 1, CONFIRM), "a confirmation never moves back");
-    assert!(!bench.machine.calendar().has_jump_held(NOON + 2 * YEAR, DAY));
-    assert_eq!(send(&mut bench, "corrected", 2 * DAY), NOON + 1);
-    assert!(clock(&mut bench, NOON + 2, RESET));
-    assert_eq!(bench.machine.calendar().skew_ms(NOON + YEAR + 2, NOON + 2), 0);
+    let mut shard = shard_at(BASE_MS + YEAR);
+    assert_eq!(send(&mut shard, "future", DAY), BASE_MS + YEAR);
+    set_timer(&mut shard, 1, DAY);
+    assert!(!report_clock(&mut shard, BASE_MS + 1, CONFIRM), "a confirmation never moves back");
+    assert!(!shard.machine.calendar().is_jump_stable(BASE_MS + 2 * YEAR, DAY));
+    assert_eq!(send(&mut shard, "corrected", 2 * DAY), BASE_MS + 1);
+    assert!(report_clock(&mut shard, BASE_MS + 2, RESET));
+    assert_eq!(shard.machine.calendar().skew_ms(BASE_MS + YEAR + 2, BASE_MS + 2), 0);
 
-    expire(&mut bench, NOON + YEAR + DAY - 1);
-    assert_eq!((waiting(&bench).1, timers_fired(&bench)), (vec![NOON, NOON + 1], 0));
-    expire(&mut bench, NOON + YEAR + DAY);
-    assert_eq!((waiting(&bench).0, timers_fired(&bench)), (vec!["corrected".to_owned()], 1));
+    expire(&mut shard, BASE_MS + YEAR + DAY - 1);
+    assert_eq!((pending(&shard).1, timers_fired(&shard)), (vec![BASE_MS, BASE_MS + 1], 0));
+    expire(&mut shard, BASE_MS + YEAR + DAY);
+    assert_eq!((pending(&shard).0, timers_fired(&shard)), (vec!["corrected".to_owned()], 1));
 }
 
 #[test]
-fn reset_after_a_mistaken_confirmation_stops_catching_up() {
-    let mut bench = shard_at(NOON);
-    send(&mut bench, "before", DAY);
-    clock(&mut bench, NOON + YEAR, CONFIRM);
-    send(&mut bench, "during", DAY);
-    assert!(clock(&mut bench, NOON + 2, RESET));
-    expire(&mut bench, NOON + 1_000);
-    assert_eq!(waiting(&bench).1, [NOON, NOON + 1]);
+fn reset_after_mistaken_confirmation_stops_catch_up() {
+    let mut shard = shard_at(BASE_MS);
+    send(&mut shard, "before", DAY);
+    report_clock(&mut shard, BASE_MS + YEAR, CONFIRM);
+    send(&mut shard, "during", DAY);
+    assert!(report_clock(&mut shard, BASE_MS + 2, RESET));
+    expire(&mut shard, BASE_MS + 1_000);
+    assert_eq!(pending(&shard).1, [BASE_MS, BASE_MS + 1]);
 }
 
 #[test]
-fn correcting_the_clock_after_a_mistaken_reset_expires_nothing() {
-    let mut bench = shard_at(NOON);
-    send(&mut bench, "before", DAY);
-    assert!(clock(&mut bench, NOON - YEAR, RESET));
-    assert!(clock(&mut bench, NOON + 2, CONFIRM));
-    expire(&mut bench, NOON + 1_000);
-    assert_eq!(waiting(&bench).0, ["before"]);
+fn clock_correction_after_mistaken_reset_expires_nothing() {
+    let mut shard = shard_at(BASE_MS);
+    send(&mut shard, "before", DAY);
+    assert!(report_clock(&mut shard, BASE_MS - YEAR, RESET));
+    assert!(report_clock(&mut shard, BASE_MS + 2, CONFIRM));
+    expire(&mut shard, BASE_MS + 1_000);
+    assert_eq!(pending(&shard).0, ["before"]);
 }
 
 #[test]
-fn jump_has_held_a_day_after_its_last_large_change() {
+fn jump_is_stable_one_day_after_last_large_change() {
     let mut calendar = Calendar::default();
-    calendar.observe(NOON, NOON + YEAR);
-    calendar.observe(NOON + HOUR, NOON + YEAR + HOUR + HOUR / 2);
-    assert!(!calendar.has_jump_held(NOON + DAY - 1, DAY));
-    assert!(calendar.has_jump_held(NOON + DAY, DAY));
-    calendar.observe(NOON + 2 * HOUR, NOON + 2 * YEAR);
-    assert!(!calendar.has_jump_held(NOON + DAY, DAY));
-    assert!(calendar.has_jump_held(NOON + 2 * HOUR + DAY, DAY));
+    calendar.observe(BASE_MS, BASE_MS + YEAR);
+    calendar.observe(BASE_MS + HOUR, BASE_MS + YEAR + HOUR + HOUR / 2);
+    assert!(!calendar.is_jump_stable(BASE_MS + DAY - 1, DAY));
+    assert!(calendar.is_jump_stable(BASE_MS + DAY, DAY));
+    calendar.observe(BASE_MS + 2 * HOUR, BASE_MS + 2 * YEAR);
+    assert!(!calendar.is_jump_stable(BASE_MS + DAY, DAY));
+    assert!(calendar.is_jump_stable(BASE_MS + 2 * HOUR + DAY, DAY));
 }
 
 #[test]
 fn calendar_stays_bounded_and_keeps_recent_dates() {
     let mut calendar = Calendar::default();
     for outage in 1..=1_000 {
-        calendar.observe(NOON + outage, NOON + outage + outage * DAY);
-        calendar.confirm(NOON + outage).unwrap();
+        calendar.observe(BASE_MS + outage, BASE_MS + outage + outage * DAY);
+        calendar.confirm(BASE_MS + outage).unwrap();
     }
     assert!(rows::encode(&calendar, 0).len() < 2_000);
-    assert_eq!(calendar.date(NOON + 990), NOON + 990 + 990 * DAY);
+    assert_eq!(calendar.to_date_ms(BASE_MS + 990), BASE_MS + 990 + 990 * DAY);
 }
 
 #[test]
-fn unused_id_and_its_api_key_expire_by_elapsed_time_only() {
+fn unused_registration_expires_by_elapsed_time_only() {
     let register = |owner: u8| {
         Command::Register(Register {
             mailbox: mailbox(1),
@@ -211,29 +220,31 @@ fn unused_id_and_its_api_key_expire_by_elapsed_time_only() {
             signed: false,
             key_id: owner.into(),
             key_hash: [owner; 32],
-            rules: Rules::FirstUse,
-            clears: false,
+            policy: RegistrationRules::FirstUse,
+            clears_contacts: false,
         })
     };
-    let mut bench = shard_at(NOON);
-    assert_eq!(bench.one(register(1)), Outcome::Registered);
-    for (wall_ms, action) in [(NOON + YEAR, None), (NOON + YEAR, CONFIRM), (NOON - YEAR, RESET)] {
-        clock(&mut bench, wall_ms, action);
-        assert_eq!(bench.one(register(2)), Outcome::DeviceTaken);
+    let mut shard = shard_at(BASE_MS);
+    assert_eq!(shard.apply_one(register(1)), Outcome::Registered);
+    for (wall_ms, action) in
+        [(BASE_MS + YEAR, None), (BASE_MS + YEAR, CONFIRM), (BASE_MS - YEAR, RESET)]
+    {
+        report_clock(&mut shard, wall_ms, action);
+        assert_eq!(shard.apply_one(register(2)), Outcome::DeviceTaken);
     }
-    bench.at(NOON + 7 * DAY);
-    assert_eq!(bench.one(register(2)), Outcome::Registered);
+    shard.advance_to(BASE_MS + 7 * DAY);
+    assert_eq!(shard.apply_one(register(2)), Outcome::Registered);
 }
 
 #[test]
-fn clock_command_and_calendar_row_keep_their_bytes() {
+fn clock_command_and_calendar_encodings_are_stable() {
     let command = Command::Clock(ClockCommand { wall_ms: 100_000, action: CONFIRM });
     assert_eq!(
         rmp_serde::to_vec(&command).unwrap(),
         b"\x81\xa5Clock\x92\xce\0\x01\x86\xa0\xa7confirm"
     );
-    let mut bench = shard_at(9);
-    bench.one(command);
-    let row = bench.rows.get(&layout::calendar()).unwrap().unwrap();
+    let mut shard = shard_at(9);
+    shard.apply_one(command);
+    let row = shard.rows.get(&layout::calendar()).unwrap().unwrap();
     assert_eq!(hex::encode(&row[1..]), "929391920ace00018696c00093920ace000186a0c400c400");
 }

@@ -4,120 +4,124 @@ use std::collections::BTreeMap;
 
 use heliograph_storage::{self as storage, BlobId, RowsWrite};
 
-use super::ShardMachine;
+use super::ShardStateMachine;
 use crate::machine::{
-    Effect, Holder, Outcome, Receipt, Removal,
-    entities::{self, Parcel},
+    BlobOwner, Effect, Outcome, ReceiptCommand, RemovalReason,
+    entities::{self, RoutedMessage},
     layout,
     rows::{self},
     senders::{self},
-    target::Target,
+    target::ApplyContext,
 };
 use crate::model::{MailboxKey, Priority};
 
-impl ShardMachine {
+impl ShardStateMachine {
     pub(super) fn acknowledge<R: RowsWrite + ?Sized>(
         &mut self,
-        target: &mut Target<'_, R>,
+        ctx: &mut ApplyContext<'_, R>,
         mailbox: &MailboxKey,
         items: &[(Priority, u64)],
     ) -> Result<Outcome, storage::Error> {
         let mut removed = Vec::with_capacity(items.len());
-        for &place in items {
-            if self.remove(target, mailbox, place, Removal::Acknowledged)?.is_some() {
-                removed.push(place);
+        for &position in items {
+            if self.remove(ctx, mailbox, position, RemovalReason::Acknowledged)?.is_some() {
+                removed.push(position);
             }
-            target.mailboxes.forget_gaps(target.rows, mailbox, place)?;
+            ctx.mailboxes.prune_gaps(ctx.rows, mailbox, position)?;
         }
         let count = u32::try_from(removed.len()).unwrap_or(u32::MAX);
         if count > 0 {
-            let reason = Removal::Acknowledged;
-            target.tell(|| Effect::Removed { mailbox: *mailbox, items: removed, reason });
+            let reason = RemovalReason::Acknowledged;
+            ctx.emit(|| Effect::Removed { mailbox: *mailbox, items: removed, reason });
         }
         Ok(Outcome::Acknowledged { count })
     }
 
     pub(super) fn expire<R: RowsWrite + ?Sized>(
         &mut self,
-        target: &mut Target<'_, R>,
+        ctx: &mut ApplyContext<'_, R>,
         limit: u32,
     ) -> Result<Outcome, storage::Error> {
-        target.mailboxes.write_fresh(target.rows);
+        ctx.mailboxes.flush_messages(ctx.rows);
         let end = layout::expiry_from(self.time_ms.saturating_add(1));
-        let asked = limit as usize + 1;
-        let due = target.rows.scan(&layout::expiry_from(0), &end, asked)?;
+        let scan_limit = limit as usize + 1;
+        let due = ctx.rows.scan(&layout::expiry_from(0), &end, scan_limit)?;
         let mut expired: BTreeMap<MailboxKey, Vec<(Priority, u64)>> = BTreeMap::new();
         for (key, _) in due.iter().take(limit as usize) {
             let (_, mailbox, priority, seq) =
-                layout::expiry_entry(key).ok_or(rows::damage("expiry key"))?;
-            let place = (priority, seq);
-            let reason = self.remove(target, &mailbox, place, Removal::Expired)?;
-            let reason = reason.ok_or(rows::damage("expiry entry without a message"))?;
-            if reason == Removal::Acknowledged {
-                target.tell(|| Effect::Removed { mailbox, items: vec![place], reason });
+                layout::parse_expiry(key).ok_or(rows::corruption("expiry key"))?;
+            let position = (priority, seq);
+            let reason = self.remove(ctx, &mailbox, position, RemovalReason::Expired)?;
+            let reason = reason.ok_or(rows::corruption("expiry entry without a message"))?;
+            if reason == RemovalReason::Acknowledged {
+                ctx.emit(|| Effect::Removed { mailbox, items: vec![position], reason });
                 continue;
             }
-            let left = (place, Removal::Expired);
-            target.mailboxes.add_gap(target.rows, &mailbox, left, self.limits.gaps_max)?;
-            expired.entry(mailbox).or_default().push(place);
+            let gap = (position, RemovalReason::Expired);
+            ctx.mailboxes.add_gap(ctx.rows, &mailbox, gap, self.config.max_gaps)?;
+            expired.entry(mailbox).or_default().push(position);
         }
         let count = u32::try_from(due.len().min(limit as usize)).unwrap_or(u32::MAX);
-        let reason = Removal::Expired;
+        let reason = RemovalReason::Expired;
         for (mailbox, items) in expired {
-            target.tell(|| Effect::Removed { mailbox, items, reason });
+            ctx.emit(|| Effect::Removed { mailbox, items, reason });
         }
-        let rung = entities::ring(target.rows, self.time_ms, limit as usize)?;
-        if rung.is_posted {
-            target.tell(|| Effect::Posted);
+        let fired = entities::process_due(ctx.rows, self.time_ms, limit as usize)?;
+        if fired.needs_dispatch {
+            ctx.emit(|| Effect::EntityMessagesPending);
         }
-        Ok(Outcome::Expired { count, more: due.len() == asked || rung.more })
+        Ok(Outcome::Expired { count, has_more: due.len() == scan_limit || fired.has_more })
     }
 
     pub(super) fn cancel<R: RowsWrite + ?Sized>(
         &mut self,
-        target: &mut Target<'_, R>,
+        ctx: &mut ApplyContext<'_, R>,
         mailbox: &MailboxKey,
-        place: (Priority, u64),
+        position: (Priority, u64),
     ) -> Result<Outcome, storage::Error> {
-        let reason = Removal::Cancelled;
-        if self.remove(target, mailbox, place, reason)?.is_none() {
+        let reason = RemovalReason::Cancelled;
+        if self.remove(ctx, mailbox, position, reason)?.is_none() {
             return Ok(Outcome::Cancelled(false));
         }
-        target.mailboxes.add_gap(target.rows, mailbox, (place, reason), self.limits.gaps_max)?;
-        target.tell(|| Effect::Removed { mailbox: *mailbox, items: vec![place], reason });
+        ctx.mailboxes.add_gap(ctx.rows, mailbox, (position, reason), self.config.max_gaps)?;
+        ctx.emit(|| Effect::Removed { mailbox: *mailbox, items: vec![position], reason });
         Ok(Outcome::Cancelled(true))
     }
 
     /// Tells the sender of a message that left what became of it, if it wanted to know.
-    fn give_receipt<R: RowsWrite + ?Sized>(
+    fn send_receipt<R: RowsWrite + ?Sized>(
         &mut self,
-        target: &mut Target<'_, R>,
+        ctx: &mut ApplyContext<'_, R>,
         mailbox: &MailboxKey,
-        place: (Priority, u64),
-        reason: Removal,
+        position: (Priority, u64),
+        reason: RemovalReason,
     ) -> Result<(), storage::Error> {
-        let row = &mut target.mailboxes.get(target.rows, mailbox)?.row;
-        let Some(senders) = row.senders.as_mut().filter(|senders| senders.receipts > 0) else {
+        let row = &mut ctx.mailboxes.get_mut(ctx.rows, mailbox)?.row;
+        let Some(senders) = row.senders.as_mut().filter(|senders| senders.pending_receipts > 0)
+        else {
             return Ok(());
         };
-        let Some(value) = target.rows.take(&layout::receipt(mailbox, place))? else {
+        let Some(value) = ctx.rows.take(&layout::receipt(mailbox, position))? else {
             return Ok(());
         };
-        senders.receipts -= 1;
-        let (asker, Receipt { to, mut letter, expired }) = rows::decode(&value)?;
-        if !senders::welcome(target.rows, mailbox, Some(senders), asker)?.is_accepted {
+        senders.pending_receipts -= 1;
+        let (sender_fingerprint, ReceiptCommand { shard, mut message, expired_content }) =
+            rows::decode(&value)?;
+        if !senders::sender_access(ctx.rows, mailbox, Some(senders), sender_fingerprint)?
+            .is_accepted
+        {
             // Who is blocked by now learns nothing any more.
             return Ok(());
         }
         match reason {
-            Removal::Acknowledged => {}
-            Removal::Expired => letter.content = expired,
-            Removal::Cancelled => return Ok(()),
+            RemovalReason::Acknowledged => {}
+            RemovalReason::Expired => message.content = expired_content,
+            RemovalReason::Cancelled => return Ok(()),
         }
-        let posted = entities::post(target.rows, to, &Parcel::Mailbox(letter))?;
-        self.take_mail(target, &posted.mail)?;
-        if posted.is_posted {
-            target.tell(|| Effect::Posted);
+        let routed = entities::route(ctx.rows, shard, &RoutedMessage::Mailbox(message))?;
+        self.enqueue_internal(ctx, &routed.mailbox_messages)?;
+        if routed.needs_dispatch {
+            ctx.emit(|| Effect::EntityMessagesPending);
         }
         Ok(())
     }
@@ -128,29 +132,35 @@ impl ShardMachine {
     /// A retained message that expires counts as acknowledged: its Pong has become final.
     pub(super) fn remove<R: RowsWrite + ?Sized>(
         &mut self,
-        target: &mut Target<'_, R>,
+        ctx: &mut ApplyContext<'_, R>,
         mailbox: &MailboxKey,
-        place: (Priority, u64),
-        reason: Removal,
-    ) -> Result<Option<Removal>, storage::Error> {
-        let (taken, reason) = match target.mailboxes.take(target.rows, mailbox, place)? {
-            Some(taken) => (taken, reason),
-            None => match self.take_retained(target, mailbox, place)? {
-                Some(taken) if reason == Removal::Expired => (taken, Removal::Acknowledged),
-                Some(taken) => (taken, reason),
+        position: (Priority, u64),
+        reason: RemovalReason,
+    ) -> Result<Option<RemovalReason>, storage::Error> {
+        let (removed, reason) = match ctx.mailboxes.remove_message(ctx.rows, mailbox, position)? {
+            Some(removed) => (removed, reason),
+            None => match self.take_retained(ctx, mailbox, position)? {
+                Some(removed) if reason == RemovalReason::Expired => {
+                    (removed, RemovalReason::Acknowledged)
+                }
+                Some(removed) => (removed, reason),
                 None => return Ok(None),
             },
         };
-        if let Some(blob) = &taken.blob {
-            let released = (BlobId(blob.id), blob.pieces());
-            let holder = Holder::Message(*mailbox, place.0, place.1);
-            self.blobs.release(target.rows, self.time_ms, released, &holder)?;
+        if let Some(blob) = &removed.blob {
+            let released = (BlobId(blob.id), blob.chunk_count());
+            let owner = BlobOwner::Message(*mailbox, position.0, position.1);
+            self.blobs.release(ctx.rows, self.time_ms, released, &owner)?;
         }
-        if let Some(share) = taken.share {
-            self.tallies.remove(target.rows, share)?;
+        if let Some(charge) = removed.charge {
+            self.sender_usage.remove(ctx.rows, charge)?;
         }
-        self.dedup.settle((taken.fingerprint, taken.location), place, reason.into());
-        self.give_receipt(target, mailbox, place, reason)?;
+        self.dedup.set_status(
+            (removed.fingerprint, removed.dedup_location),
+            position,
+            reason.into(),
+        );
+        self.send_receipt(ctx, mailbox, position, reason)?;
         Ok(Some(reason))
     }
 }

@@ -7,39 +7,39 @@
 
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
-use super::ShardMachine;
+use super::ShardStateMachine;
 use crate::{
     machine::{
-        Effect, Outcome, Removal, layout,
-        mailboxes::Taken,
+        Effect, Outcome, RemovalReason, layout,
+        mailboxes::RemovedMessage,
         rows::{self, KEY_ONLY, MessageRow},
-        target::Target,
+        target::ApplyContext,
     },
     model::{MailboxKey, Priority},
 };
 
-impl ShardMachine {
+impl ShardStateMachine {
     /// Applies `Command::Retain`. Messages that are not pending are ignored.
     pub(super) fn retain<R: RowsWrite + ?Sized>(
         &mut self,
-        target: &mut Target<'_, R>,
+        ctx: &mut ApplyContext<'_, R>,
         mailbox: &MailboxKey,
         items: &[(Priority, u64)],
         retention_ms: u64,
     ) -> Result<Outcome, storage::Error> {
         let until_ms = self.time_ms.saturating_add(retention_ms);
         let mut retained = Vec::with_capacity(items.len());
-        for &place in items {
-            if self.retain_one(target, mailbox, place, until_ms)? {
-                retained.push(place);
+        for &position in items {
+            if self.retain_one(ctx, mailbox, position, until_ms)? {
+                retained.push(position);
             }
-            target.mailboxes.forget_gaps(target.rows, mailbox, place)?;
+            ctx.mailboxes.prune_gaps(ctx.rows, mailbox, position)?;
         }
         let count = u32::try_from(retained.len()).unwrap_or(u32::MAX);
         if count > 0 {
             // For subscriptions, a retained message is the same as an acknowledged one.
-            let reason = Removal::Acknowledged;
-            target.tell(|| Effect::Removed { mailbox: *mailbox, items: retained, reason });
+            let reason = RemovalReason::Acknowledged;
+            ctx.emit(|| Effect::Removed { mailbox: *mailbox, items: retained, reason });
         }
         Ok(Outcome::Acknowledged { count })
     }
@@ -47,36 +47,36 @@ impl ShardMachine {
     /// Moves one message to the retained range. Returns `false` if it is not pending.
     fn retain_one<R: RowsWrite + ?Sized>(
         &mut self,
-        target: &mut Target<'_, R>,
+        ctx: &mut ApplyContext<'_, R>,
         mailbox: &MailboxKey,
-        place: (Priority, u64),
+        position: (Priority, u64),
         until_ms: u64,
     ) -> Result<bool, storage::Error> {
-        let (priority, seq) = place;
-        let value = match target.mailboxes.get(target.rows, mailbox)?.fresh.get(place) {
+        let (priority, seq) = position;
+        let value = match ctx.mailboxes.get_mut(ctx.rows, mailbox)?.unflushed.get(position) {
             Some(unflushed) => Some(unflushed.value.clone()),
-            None => target.rows.get(&layout::message(mailbox, priority, seq))?,
+            None => ctx.rows.get(&layout::message(mailbox, priority, seq))?,
         };
         let Some(value) = value else { return Ok(false) };
-        let taken = target.mailboxes.take(target.rows, mailbox, place)?;
-        let share = taken.and_then(|taken| taken.share);
+        let removed = ctx.mailboxes.remove_message(ctx.rows, mailbox, position)?;
+        let charge = removed.and_then(|removed| removed.charge);
 
         let mut row: MessageRow<'_> = rows::decode(&value)?;
         row.expires_ms = row.expires_ms.min(until_ms);
         let retained = rows::encode(&row, value.len());
         let bytes = row.bytes(&retained) as u64;
-        target.rows.put(&layout::retained(mailbox, place), retained);
-        target.rows.put(&layout::expiry(row.expires_ms, mailbox, priority, seq), KEY_ONLY);
-        target.rows.put(&layout::id(mailbox, row.fingerprint, place), KEY_ONLY);
+        ctx.rows.put(&layout::retained(mailbox, position), retained);
+        ctx.rows.put(&layout::expiry(row.expires_ms, mailbox, priority, seq), KEY_ONLY);
+        ctx.rows.put(&layout::id_index(mailbox, row.fingerprint, position), KEY_ONLY);
 
-        let usage = &mut target.mailboxes.get(target.rows, mailbox)?.row.retained;
+        let usage = &mut ctx.mailboxes.get_mut(ctx.rows, mailbox)?.row.retained;
         usage.count += 1;
         usage.bytes += bytes;
-        if let Some(share) = share {
-            self.tallies.remove(target.rows, share)?;
-            if share.is_newcomer {
+        if let Some(charge) = charge {
+            self.sender_usage.remove(ctx.rows, charge)?;
+            if charge.is_new_device {
                 usage.new_device_bytes += bytes;
-                self.tallies.grow_newcomers(bytes.cast_signed());
+                self.sender_usage.adjust_new_device_bytes(bytes.cast_signed());
             }
         }
         Ok(true)
@@ -85,27 +85,32 @@ impl ShardMachine {
     /// Deletes the rows of a retained message. Returns `None` if there is no such message.
     pub(super) fn take_retained<R: RowsWrite + ?Sized>(
         &mut self,
-        target: &mut Target<'_, R>,
+        ctx: &mut ApplyContext<'_, R>,
         mailbox: &MailboxKey,
-        place: (Priority, u64),
-    ) -> Result<Option<Taken>, storage::Error> {
-        let usage = &mut target.mailboxes.get(target.rows, mailbox)?.row.retained;
+        position: (Priority, u64),
+    ) -> Result<Option<RemovedMessage>, storage::Error> {
+        let usage = &mut ctx.mailboxes.get_mut(ctx.rows, mailbox)?.row.retained;
         if usage.count == 0 {
             return Ok(None);
         }
-        let Some(value) = target.rows.take(&layout::retained(mailbox, place))? else {
+        let Some(value) = ctx.rows.take(&layout::retained(mailbox, position))? else {
             return Ok(None);
         };
         let row: MessageRow<'_> = rows::decode(&value)?;
-        target.rows.delete(&layout::expiry(row.expires_ms, mailbox, place.0, place.1));
-        target.rows.delete(&layout::id(mailbox, row.fingerprint, place));
+        ctx.rows.delete(&layout::expiry(row.expires_ms, mailbox, position.0, position.1));
+        ctx.rows.delete(&layout::id_index(mailbox, row.fingerprint, position));
         usage.count -= 1;
         usage.bytes -= row.bytes(&value) as u64;
         let released = usage.new_device_bytes.saturating_sub(usage.bytes);
         usage.new_device_bytes -= released;
-        self.tallies.grow_newcomers(-released.cast_signed());
+        self.sender_usage.adjust_new_device_bytes(-released.cast_signed());
         let blob = row.blob.map(Box::new);
-        Ok(Some(Taken { fingerprint: row.fingerprint, location: None, blob, share: None }))
+        Ok(Some(RemovedMessage {
+            fingerprint: row.fingerprint,
+            dedup_location: None,
+            blob,
+            charge: None,
+        }))
     }
 
     /// Evicts retained messages until each mailbox in the eviction queue is within its limits.
@@ -114,25 +119,25 @@ impl ShardMachine {
     /// keeps such a chain from becoming a recursion.
     pub(super) fn evict_retained<R: RowsWrite + ?Sized>(
         &mut self,
-        target: &mut Target<'_, R>,
+        ctx: &mut ApplyContext<'_, R>,
     ) -> Result<(), storage::Error> {
-        let reason = Removal::Acknowledged;
-        while let Some((mailbox, room)) = self.eviction_queue.pop() {
+        let reason = RemovalReason::Acknowledged;
+        while let Some((mailbox, quota)) = self.eviction_queue.pop() {
             let mut items = Vec::new();
             loop {
-                let row = &target.mailboxes.get(target.rows, &mailbox)?.row;
-                let fits = row.pending() + row.retained.count <= room.messages
-                    && row.bytes + row.retained.bytes <= room.bytes;
+                let row = &ctx.mailboxes.get_mut(ctx.rows, &mailbox)?.row;
+                let fits = row.pending_count() + row.retained.count <= quota.max_messages
+                    && row.bytes + row.retained.bytes <= quota.max_bytes;
                 if fits || !row.has_retained() {
                     break;
                 }
-                let place = next_to_evict(target.rows, &mailbox)?;
-                self.remove(target, &mailbox, place, reason)?
-                    .ok_or(rows::damage("retained message key"))?;
-                items.push(place);
+                let position = next_to_evict(ctx.rows, &mailbox)?;
+                self.remove(ctx, &mailbox, position, reason)?
+                    .ok_or(rows::corruption("retained message key"))?;
+                items.push(position);
             }
             if !items.is_empty() {
-                target.tell(|| Effect::Removed { mailbox, items, reason });
+                ctx.emit(|| Effect::Removed { mailbox, items, reason });
             }
         }
         Ok(())
@@ -148,10 +153,11 @@ fn next_to_evict(
         let from = layout::retained(mailbox, (priority, 0));
         let found = source.scan(&from, &layout::retained_end(mailbox, priority), 1)?;
         if let Some((key, _)) = found.first() {
-            return layout::message_place(key).ok_or(rows::damage("retained message key"));
+            return layout::parse_message_position(key)
+                .ok_or(rows::corruption("retained message key"));
         }
     }
-    Err(rows::damage("retained count without a message"))
+    Err(rows::corruption("retained count without a message"))
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::fmt;
 use crate::Histogram;
 
 /// Characters of the longest bar.
-const WIDTH: u64 = 40;
+const MAX_BAR_WIDTH: u64 = 40;
 
 /// Named histograms, to be shown below each other.
 #[derive(Debug, Clone, Default)]
@@ -40,11 +40,12 @@ impl fmt::Display for Bars<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (name, histogram) in &self.0.series {
             writeln!(f, "{name}: {}", histogram.percentile_stats())?;
-            let longest = histogram.bars().map(|(_, count)| count).max().unwrap_or(1);
-            for (least, count) in histogram.bars() {
-                let bar = (u128::from(count) * u128::from(WIDTH)).div_ceil(u128::from(longest));
+            let max_count = histogram.buckets().map(|(_, count)| count).max().unwrap_or(1);
+            for (lower_bound, count) in histogram.buckets() {
+                let bar =
+                    (u128::from(count) * u128::from(MAX_BAR_WIDTH)).div_ceil(u128::from(max_count));
                 let bar = "#".repeat(usize::try_from(bar).unwrap_or(0));
-                writeln!(f, "{least:>20} {bar} {count}")?;
+                writeln!(f, "{lower_bound:>20} {bar} {count}")?;
             }
         }
         Ok(())
@@ -56,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_chart_shows_each_series() {
+    fn chart_shows_each_series() {
         let mut histogram = Histogram::new();
         histogram.record_n(1, 40);
         histogram.record(5);

@@ -6,8 +6,8 @@ use crate::PercentileStats;
 
 /// A magnitude (the position of a value's highest bit) has so many counters: a percentile is at most
 /// a quarter too low.
-const PARTS: usize = 4;
-const PART_BITS: u32 = PARTS.trailing_zeros();
+const SUB_BUCKETS: usize = 4;
+const SUB_BUCKET_BITS: u32 = SUB_BUCKETS.trailing_zeros();
 
 /// Counts of values by magnitude, as many counters as the greatest value so far needs: at most 252.
 /// `T` is of the interface alone.
@@ -15,7 +15,7 @@ const PART_BITS: u32 = PARTS.trailing_zeros();
 pub struct Histogram<T = ()> {
     counts: Vec<u64>,
     samples: u64,
-    of: PhantomData<T>,
+    marker: PhantomData<T>,
 }
 
 impl<T> Default for Histogram<T> {
@@ -27,7 +27,7 @@ impl<T> Default for Histogram<T> {
 impl<T> Histogram<T> {
     /// One without values.
     pub fn new() -> Self {
-        Self { counts: Vec::new(), samples: 0, of: PhantomData }
+        Self { counts: Vec::new(), samples: 0, marker: PhantomData }
     }
 
     /// Counts `value`.
@@ -36,13 +36,13 @@ impl<T> Histogram<T> {
     }
 
     /// Counts `value` so many times.
-    pub fn record_n(&mut self, value: u64, times: u64) {
-        let at = index(value);
-        if at >= self.counts.len() {
-            self.counts.resize(at + 1, 0);
+    pub fn record_n(&mut self, value: u64, count: u64) {
+        let bucket = bucket_index(value);
+        if bucket >= self.counts.len() {
+            self.counts.resize(bucket + 1, 0);
         }
-        self.counts[at] = self.counts[at].saturating_add(times);
-        self.samples = self.samples.saturating_add(times);
+        self.counts[bucket] = self.counts[bucket].saturating_add(count);
+        self.samples = self.samples.saturating_add(count);
     }
 
     /// How many values were counted.
@@ -53,12 +53,12 @@ impl<T> Histogram<T> {
     /// The value that `permille` of a thousand values do not exceed, rounded down to its counter's
     /// least; 0 without values.
     pub fn permille(&self, permille: u64) -> u64 {
-        let wanted = (u128::from(self.samples) * u128::from(permille)).div_ceil(1000).max(1);
-        let mut seen = 0_u128;
-        for (at, count) in self.counts.iter().enumerate() {
-            seen += u128::from(*count);
-            if seen >= wanted {
-                return least(at);
+        let rank = (u128::from(self.samples) * u128::from(permille)).div_ceil(1000).max(1);
+        let mut cumulative = 0_u128;
+        for (bucket, count) in self.counts.iter().enumerate() {
+            cumulative += u128::from(*count);
+            if cumulative >= rank {
+                return bucket_lower_bound(bucket);
             }
         }
         0
@@ -80,27 +80,28 @@ impl<T> Histogram<T> {
     }
 
     /// The least value of each counter that is not 0, and the count.
-    pub(crate) fn bars(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
+    pub(crate) fn buckets(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         let counts = self.counts.iter().enumerate().filter(|(_, count)| **count > 0);
-        counts.map(|(at, count)| (least(at), *count))
+        counts.map(|(bucket, count)| (bucket_lower_bound(bucket), *count))
     }
 }
 
-/// The counter of a value: values below [`PARTS`] have their own, then each magnitude has
-/// [`PARTS`], told apart by the bits after the highest.
-fn index(value: u64) -> usize {
-    let Some(shift) = value.checked_ilog2().and_then(|high| high.checked_sub(PART_BITS)) else {
+/// The counter of a value: values below [`SUB_BUCKETS`] have their own, then each magnitude has
+/// [`SUB_BUCKETS`], told apart by the bits after the highest.
+fn bucket_index(value: u64) -> usize {
+    let Some(shift) = value.checked_ilog2().and_then(|high| high.checked_sub(SUB_BUCKET_BITS))
+    else {
         return usize::try_from(value).unwrap_or(0);
     };
-    let part = usize::try_from(value >> shift).unwrap_or(0) % PARTS;
-    (shift as usize + 1) * PARTS + part
+    let sub_bucket = usize::try_from(value >> shift).unwrap_or(0) % SUB_BUCKETS;
+    (shift as usize + 1) * SUB_BUCKETS + sub_bucket
 }
 
-/// The least value of a counter: the inverse of [`index`].
-fn least(at: usize) -> u64 {
-    match at / PARTS {
-        0 => at as u64,
-        group => ((PARTS + at % PARTS) as u64) << (group - 1),
+/// The least value of a counter: the inverse of [`bucket_index`].
+fn bucket_lower_bound(bucket: usize) -> u64 {
+    match bucket / SUB_BUCKETS {
+        0 => bucket as u64,
+        magnitude => ((SUB_BUCKETS + bucket % SUB_BUCKETS) as u64) << (magnitude - 1),
     }
 }
 
@@ -109,20 +110,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counters_follow_each_other_without_gaps() {
+    fn buckets_are_contiguous() {
         let mut last = 0;
-        for at in 0..252 {
-            let value = least(at);
-            assert_eq!(index(value), at, "{value}");
-            assert!(at == 0 || value > last && index(value - 1) == at - 1, "{value}");
+        for bucket in 0..252 {
+            let value = bucket_lower_bound(bucket);
+            assert_eq!(bucket_index(value), bucket, "{value}");
+            assert!(
+                bucket == 0 || value > last && bucket_index(value - 1) == bucket - 1,
+                "{value}"
+            );
             assert!(value < 8 || (value - last) * 4 <= value, "at most a quarter too low");
             last = value;
         }
-        assert_eq!(index(u64::MAX), 251);
+        assert_eq!(bucket_index(u64::MAX), 251);
     }
 
     #[test]
-    fn percentiles_are_those_of_the_values() {
+    fn percentiles_match_recorded_values() {
         let mut histogram: Histogram = Histogram::new();
         assert_eq!(histogram.percentile_stats().p50, 0);
         for value in 1..=1000 {
@@ -137,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_histogram_of_small_values_is_small() {
+    fn small_values_allocate_few_buckets() {
         let mut histogram: Histogram = Histogram::new();
         assert_eq!(histogram.counts.capacity(), 0);
         (0..128).for_each(|value| histogram.record(value));

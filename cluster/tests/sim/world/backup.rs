@@ -4,13 +4,13 @@
 use std::{pin::pin, rc::Rc, sync::Arc, time::Duration};
 
 use heliograph_cluster::{
-    Storages,
-    backup::{BACKUP_FORMAT, Copied, Manifest, Tally, restore},
+    Stores,
+    backup::{BACKUP_FORMAT, BackupStats, Manifest, ManifestGroup, restore},
     group_name,
 };
 use heliograph_contracts::{Entropy as _, admin::ClusterAdmin};
 use heliograph_storage::{
-    GroupId, Keyring, MemoryBlobs, MemoryLog, MemorySnapshotDisk, MemorySnapshots, MemoryStore,
+    GroupId, Keyring, MemoryBlobStore, MemoryLog, MemorySnapshotDisk, MemorySnapshots, MemoryStore,
     SnapshotStore as _,
 };
 use heliograph_transport::SimConfig;
@@ -18,14 +18,14 @@ use parking_lot::Mutex;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use tokio::time::Instant;
 
-use super::{PATIENCE, Shape, SimEntropy, World, node_id};
+use super::{ClusterSpec, SETTLE_TIMEOUT, SimEntropy, World, node_id};
 use crate::purses;
 
 /// Those who give while a backup is taken: enough for something to be on its way at any time.
-const GIVERS: usize = 12;
+const TRANSFER_CLIENTS: usize = 12;
 
 /// The cluster that is made of a backup.
-const RESTORED: [u8; 16] = [8; 16];
+const RESTORED_CLUSTER_ID: [u8; 16] = [8; 16];
 
 /// A backup, as `heliograph backup` makes one.
 pub(crate) struct Backup {
@@ -35,8 +35,8 @@ pub(crate) struct Backup {
 
 impl World {
     /// Lets entities give each other something for `span`.
-    pub(crate) async fn give(&mut self, span: Duration) {
-        self.give_during(tokio::time::sleep(span)).await;
+    pub(crate) async fn run_transfers(&mut self, duration: Duration) {
+        self.with_transfers(tokio::time::sleep(duration)).await;
     }
 
     /// Takes a backup in the middle of gifts, while nodes lose sight of each other and some answers are slow:
@@ -44,14 +44,15 @@ impl World {
     pub(crate) async fn back_up(&mut self) -> Backup {
         let mut rng = SmallRng::seed_from_u64(self.rng.random());
         let fabric = self.fabric.clone();
-        let admins: Vec<_> = self.live.iter().flatten().map(|live| live.node.admin()).collect();
-        let nodes = self.nodes();
+        let admins: Vec<_> =
+            self.running.iter().flatten().map(|running| running.node.admin()).collect();
+        let nodes = self.node_count();
         fabric.reconfigure(|network| {
             network.spike_probability = 0.1;
-            network.spike_max = Duration::from_millis(300);
+            network.max_spike_delay = Duration::from_millis(300);
         });
-        self.give_during(async move {
-            let trouble = async {
+        self.with_transfers(async move {
+            let faults = async {
                 for _ in 0..rng.random_range(0..4) {
                     tokio::time::sleep(Duration::from_millis(rng.random_range(0..300))).await;
                     fabric.isolate(node_id(rng.random_range(0..nodes)));
@@ -63,43 +64,43 @@ impl World {
             tokio::time::sleep(Duration::from_secs(2)).await;
             tokio::select! {
                 biased; // the backup ends it
-                backup = take(&admins) => {
+                backup = take_backup(&admins) => {
                     fabric.heal();
                     fabric.reconfigure(|network| *network = SimConfig::default());
                     backup
                 }
-                never = trouble => never,
+                unreachable = faults => unreachable,
             }
         })
         .await
     }
 
-    async fn give_during<T>(&mut self, work: impl Future<Output = T>) -> T {
-        let ends = self.start_givers(GIVERS);
-        let gifts = Rc::clone(&self.gifts);
-        let answered = async {
-            let done = work.await;
-            ends.set(true);
-            let deadline = Instant::now() + PATIENCE;
-            while purses::is_busy(&gifts) {
+    async fn with_transfers<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let stop = self.start_transfer_clients(TRANSFER_CLIENTS);
+        let transfers = Rc::clone(&self.transfers);
+        let run = async {
+            let output = work.await;
+            stop.set(true);
+            let deadline = Instant::now() + SETTLE_TIMEOUT;
+            while purses::has_pending_transfers(&transfers) {
                 assert!(Instant::now() < deadline, "a gift is not answered");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
-            done
+            output
         };
-        self.clients.run_until(answered).await
+        self.clients.run_until(run).await
     }
 
     /// Another cluster, made of a backup.
-    pub(crate) async fn restored(seed: u64, backup: &Backup) -> Self {
-        let mut world = Self::empty(seed, Shape::THREE, RESTORED);
-        for index in 0..world.nodes() {
+    pub(crate) async fn from_backup(seed: u64, backup: &Backup) -> Self {
+        let mut world = Self::new(seed, ClusterSpec::THREE_NODES, RESTORED_CLUSTER_ID);
+        for index in 0..world.node_count() {
             world.restore(index, backup).await;
         }
-        for index in 0..world.nodes() {
-            world.boot(index).await;
+        for index in 0..world.node_count() {
+            world.start_node(index).await;
         }
-        world.all_ready().await;
+        world.wait_until_ready().await;
         world
     }
 
@@ -110,18 +111,19 @@ impl World {
         let entropy = SimEntropy(Mutex::new(SmallRng::seed_from_u64(self.rng.random())));
         let entropy = Box::new(move |bytes: &mut [u8]| entropy.fill(bytes));
         let keys = Keyring::open_memory(&disk.keys, entropy, 1_800_000_000_000).unwrap();
-        let snapshots = MemorySnapshots::open_sealed(&disk.snapshots, keys.clone()).unwrap();
+        let snapshots = MemorySnapshots::open_encrypted(&disk.snapshots, keys.clone()).unwrap();
         let state = Arc::new(MemoryStore::open(&disk.state));
-        let (snapshots, blobs) = (Arc::new(snapshots), Arc::new(MemoryBlobs::open(&disk.blobs)));
-        let storages = Storages { log: log.clone(), state, snapshots, blobs, keys };
+        let (snapshots, blobs) =
+            (Arc::new(snapshots), Arc::new(MemoryBlobStore::open(&disk.blobs)));
+        let storages = Stores { log: log.clone(), state, snapshots, blobs, keys };
         let config = self.config(index);
         let Backup { manifest, groups } = backup;
         let mut restoring = pin!(restore(manifest, groups, None, &config, &storages, |_| ()));
         loop {
             tokio::select! {
                 biased; // the end first
-                restored = &mut restoring => {
-                    restored.unwrap();
+                result = &mut restoring => {
+                    result.unwrap();
                     break;
                 }
                 () = tokio::task::yield_now() => {
@@ -129,33 +131,33 @@ impl World {
                 }
             }
         }
-        self.disks[index].keys = self.disks[index].keys.unplug();
+        self.disks[index].keys = self.disks[index].keys.detach();
     }
 
     /// Waits until all gifts have arrived, and checks that they add up.
-    pub(crate) async fn adds_up(&self) {
-        let node = &self.live.iter().flatten().next().expect("a node is up").node;
-        purses::add_up(&node.entities(), PATIENCE).await;
+    pub(crate) async fn check_balances(&self) {
+        let node = &self.running.iter().flatten().next().expect("a node is up").node;
+        purses::check_balances(&node.entities(), SETTLE_TIMEOUT).await;
     }
 }
 
 /// Takes a backup, by whichever node answers, and begins anew where a copy is lost.
-async fn take(admins: &[Arc<dyn ClusterAdmin>]) -> Backup {
-    let deadline = Instant::now() + PATIENCE;
+async fn take_backup(admins: &[Arc<dyn ClusterAdmin>]) -> Backup {
+    let deadline = Instant::now() + SETTLE_TIMEOUT;
     for admin in admins.iter().cycle() {
         let groups = MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap();
-        if let Some(copied) = copy_all(&**admin, &groups).await {
+        if let Some(entries) = download_snapshots(&**admin, &groups).await {
             let manifest = Manifest {
                 format: BACKUP_FORMAT,
                 backup_id: "b".into(),
                 release: "0".into(),
                 cluster_id: "another".into(),
-                begun_ms: 1,
-                ended_ms: 2,
-                shards: u16::try_from(copied.len() - 1).unwrap(),
-                total: Tally::default(),
+                started_ms: 1,
+                finished_ms: 2,
+                shards: u16::try_from(entries.len() - 1).unwrap(),
+                total: BackupStats::default(),
                 notice: String::new(),
-                groups: copied,
+                groups: entries,
             };
             return Backup { manifest, groups };
         }
@@ -165,22 +167,34 @@ async fn take(admins: &[Arc<dyn ClusterAdmin>]) -> Backup {
     unreachable!("there are nodes")
 }
 
-async fn copy_all(admin: &dyn ClusterAdmin, store: &MemorySnapshots) -> Option<Vec<Copied>> {
-    let soon = || Instant::now() + Duration::from_secs(30);
+async fn download_snapshots(
+    admin: &dyn ClusterAdmin,
+    store: &MemorySnapshots,
+) -> Option<Vec<ManifestGroup>> {
+    let deadline = || Instant::now() + Duration::from_secs(30);
     let mut groups = Vec::new();
-    for cut in admin.cut(soon()).await.ok()? {
-        let copy = admin.copy(cut, soon()).await.ok()?;
-        let (group, applied) = (GroupId(copy.group), hex::decode(&copy.applied).unwrap());
-        let mut receiver = store.receive(group, applied.into(), copy.bytes).unwrap();
+    for cut in admin.start_backup(deadline()).await.ok()? {
+        let snapshot = admin.wait_for_snapshot(cut, deadline()).await.ok()?;
+        let (group, applied) = (GroupId(snapshot.group), hex::decode(&snapshot.applied).unwrap());
+        let mut receiver = store.receive(group, applied.into(), snapshot.bytes).unwrap();
         let mut hasher = blake3::Hasher::new();
-        while receiver.offset() < copy.bytes {
-            let piece = admin.piece(copy.clone(), receiver.offset(), soon()).await.ok()?;
-            hasher.update(&piece);
-            receiver.append(receiver.offset(), piece).unwrap();
+        while receiver.offset() < snapshot.bytes {
+            let chunk = admin
+                .read_snapshot_chunk(snapshot.clone(), receiver.offset(), deadline())
+                .await
+                .ok()?;
+            hasher.update(&chunk);
+            receiver.append(receiver.offset(), chunk).unwrap();
         }
         receiver.finish().unwrap();
         let (name, blake3) = (group_name(group), hasher.finalize().to_hex().to_string());
-        groups.push(Copied { name, copy, blake3, tally: Tally::default(), blobs: 0 });
+        groups.push(ManifestGroup {
+            name,
+            snapshot,
+            blake3,
+            stats: BackupStats::default(),
+            blobs: 0,
+        });
     }
     Some(groups)
 }

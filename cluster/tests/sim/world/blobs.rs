@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use heliograph_contracts::{
-    Fetch, Outgoing,
+    FetchOptions, NewMessage,
     admin::AlarmKind,
     model::{MessageId, Priority},
 };
@@ -11,33 +11,33 @@ use heliograph_storage::BlobId;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use tokio::time::Instant;
 
-use super::{MAILBOXES, PATIENCE, REPLICAS, World};
+use super::{MAILBOXES, REPLICAS, SETTLE_TIMEOUT, World};
 use crate::clients;
 
 /// Large messages that no client reads, so that only a replica's own audit can repair them.
-const UNREAD: u8 = 4;
+const UNREAD_MESSAGES: u8 = 4;
 /// Their size, which is too large for a row.
 const UNREAD_BYTES: usize = 70_000;
 
 impl World {
     /// Stores large messages in a mailbox that no client reads.
     pub(crate) async fn store_unread_blobs(&self) {
-        let relay = self.live.iter().flatten().next().unwrap().node.relay();
+        let relay = self.running.iter().flatten().next().unwrap().node.relay();
         clients::register(relay.as_ref(), MAILBOXES).await;
-        for number in 0..UNREAD {
-            let message = Outgoing {
+        for number in 0..UNREAD_MESSAGES {
+            let message = NewMessage {
                 sender: clients::device(0),
-                is_newcomer: false,
-                notes_contacts: false,
+                is_new_device: false,
+                auto_approves_contacts: false,
                 recipient: clients::device(MAILBOXES),
                 message_id: MessageId::new(&format!("unread-{number}")).unwrap(),
                 priority: Priority::Normal,
                 ttl: None,
                 content: vec![number; UNREAD_BYTES].into(),
-                annex_bytes: 0,
+                metadata_bytes: 0,
                 receipt: None,
             };
-            relay.send(message, Instant::now() + PATIENCE).await.unwrap();
+            relay.send(message, Instant::now() + SETTLE_TIMEOUT).await.unwrap();
         }
     }
 
@@ -45,17 +45,18 @@ impl World {
     ///
     /// The last copy is often on a node that is down or partitioned. Clients fail the test if they
     /// are told that a content is lost.
-    pub(crate) fn lose_blobs_for(&mut self, span: Duration) {
+    pub(crate) fn delete_blobs_for(&mut self, duration: Duration) {
         let disks: Vec<_> = self.disks.iter().map(|disk| disk.blobs.clone()).collect();
-        let (mut rng, end) = (SmallRng::seed_from_u64(self.rng.random()), Instant::now() + span);
+        let (mut rng, end) =
+            (SmallRng::seed_from_u64(self.rng.random()), Instant::now() + duration);
         self.clients.spawn_local(async move {
             while Instant::now() < end {
                 tokio::time::sleep(Duration::from_millis(rng.random_range(100..1500))).await;
                 let files: Vec<_> = disks.iter().map(|disk| disk.files()).collect();
                 let victim = rng.random_range(0..disks.len());
-                for place in files[victim].keys() {
-                    if files.iter().filter(|files| files.contains_key(place)).count() > 1 {
-                        disks[victim].lose(*place);
+                for chunk_id in files[victim].keys() {
+                    if files.iter().filter(|files| files.contains_key(chunk_id)).count() > 1 {
+                        disks[victim].remove(*chunk_id);
                     }
                 }
             }
@@ -66,22 +67,23 @@ impl World {
     pub(crate) async fn check_blobs_repaired(&self, stored: &[BlobId]) {
         let copies = || self.blob_ids().into_iter().filter(|blob| stored.contains(blob)).count();
         let has_alarm = || {
-            let mut alarms = self.live.iter().flatten().map(|live| live.node.alarms());
+            let mut alarms = self.running.iter().flatten().map(|running| running.node.alarms());
             alarms.any(|alarms| {
                 assert!(!alarms.is_active(AlarmKind::BlobsLost), "seed {}", self.seed);
                 alarms.is_active(AlarmKind::BlobsMissing)
             })
         };
-        let deadline = Instant::now() + PATIENCE;
-        while has_alarm() || copies() < usize::from(UNREAD) * REPLICAS {
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        while has_alarm() || copies() < usize::from(UNREAD_MESSAGES) * REPLICAS {
             assert!(Instant::now() < deadline, "seed {}: {} copies", self.seed, copies());
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        let relay = self.live.iter().flatten().next().unwrap().node.relay();
-        let fetch = Fetch { limit: 16, wait: Duration::ZERO, after: None };
+        let relay = self.running.iter().flatten().next().unwrap().node.relay();
+        let fetch = FetchOptions { limit: 16, wait: Duration::ZERO, after: None };
         let device = clients::device(MAILBOXES);
-        let messages = relay.receive(&device, fetch, Instant::now() + PATIENCE).await.unwrap();
-        let expected = (0..UNREAD).map(|number| vec![number; UNREAD_BYTES]);
+        let messages =
+            relay.receive(&device, fetch, Instant::now() + SETTLE_TIMEOUT).await.unwrap();
+        let expected = (0..UNREAD_MESSAGES).map(|number| vec![number; UNREAD_BYTES]);
         assert!(messages.iter().map(|message| message.content.to_vec()).eq(expected));
     }
 

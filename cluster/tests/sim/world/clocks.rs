@@ -7,7 +7,7 @@ use heliograph_contracts::{Clock as _, admin::AlarmKind};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use tokio::time::{Instant, sleep};
 
-use super::{PATIENCE, SHARDS, SimClock, World};
+use super::{SETTLE_TIMEOUT, SHARDS, SimClock, World};
 
 const DAY_MS: i64 = 24 * 60 * 60 * 1000;
 
@@ -17,7 +17,7 @@ const JUMPS_MS: [i64; 5] = [0, 2 * DAY_MS, 365 * DAY_MS, -2 * DAY_MS, -365 * DAY
 impl World {
     /// Returns a running node.
     pub(crate) fn running_node(&self, index: usize) -> &Node {
-        &self.live[index].as_ref().expect("the node is running").node
+        &self.running[index].as_ref().expect("the node is running").node
     }
 
     /// Sets the wall clocks of all nodes, running or not, to `offset_ms` from the correct time.
@@ -31,9 +31,9 @@ impl World {
     }
 
     /// Makes all wall clocks jump at random for `span`, in the background, and then corrects them.
-    pub(crate) fn jump_clocks_for(&self, span: Duration) {
+    pub(crate) fn jump_clocks_for(&self, duration: Duration) {
         let (jump_ms, mut rng) = (self.clock_jump_ms.clone(), SmallRng::seed_from_u64(self.seed));
-        let end = Instant::now() + span;
+        let end = Instant::now() + duration;
         tokio::spawn(async move {
             while Instant::now() < end {
                 *jump_ms.lock() = JUMPS_MS[rng.random_range(0..JUMPS_MS.len())];
@@ -45,13 +45,14 @@ impl World {
 
     /// Returns the number of clock alarms. Each shard's leader raises its own.
     pub(crate) fn clock_alarms(&self) -> usize {
-        let alarms = self.live.iter().flatten().flat_map(|live| live.node.alarms().list(0));
+        let alarms =
+            self.running.iter().flatten().flat_map(|running| running.node.alarms().list(0));
         alarms.filter(|alarm| alarm.kind == AlarmKind::ClockJump).count()
     }
 
     /// Waits until all shards have a clock alarm, or until none has.
     pub(crate) async fn wait_for_clock_alarms(&self, are_raised: bool) {
-        let (deadline, expected) = (Instant::now() + PATIENCE, usize::from(SHARDS));
+        let (deadline, expected) = (Instant::now() + SETTLE_TIMEOUT, usize::from(SHARDS));
         while self.clock_alarms() != if are_raised { expected } else { 0 } {
             assert!(Instant::now() < deadline, "{} clock alarms", self.clock_alarms());
             sleep(Duration::from_millis(100)).await;

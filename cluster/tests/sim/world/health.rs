@@ -6,7 +6,7 @@ use heliograph_cluster::Node;
 use heliograph_contracts::admin::ClusterStatus;
 use tokio::time::{Instant, sleep};
 
-use super::{PATIENCE, World};
+use super::{SETTLE_TIMEOUT, World};
 use crate::{
     faults::{self, Fault},
     health::{Observation, Outage},
@@ -14,28 +14,28 @@ use crate::{
 
 impl World {
     /// Keeps the node's disk from completing any sync for `span`.
-    pub(crate) fn stall_disk(&self, index: usize, span: Duration) {
-        if let Some(live) = &self.live[index] {
-            *live.stalled_until.lock() = Instant::now() + span;
+    pub(crate) fn stall_disk(&self, index: usize, duration: Duration) {
+        if let Some(running) = &self.running[index] {
+            *running.stalled_until.lock() = Instant::now() + duration;
         }
     }
 
     pub(crate) fn node(&self, index: usize) -> &Node {
-        &self.live[index].as_ref().expect("the node is up").node
+        &self.running[index].as_ref().expect("the node is up").node
     }
 
     /// Returns the cluster's status as the given node reports it.
     pub(crate) async fn status(&self, index: usize) -> ClusterStatus {
-        self.node(index).admin().status(Instant::now() + PATIENCE).await.unwrap()
+        self.node(index).admin().status(Instant::now() + SETTLE_TIMEOUT).await.unwrap()
     }
 
     /// Waits until a node's status satisfies `is_expected`, and returns that status.
-    pub(crate) async fn await_status(
+    pub(crate) async fn wait_for_status(
         &self,
         index: usize,
         is_expected: impl Fn(&ClusterStatus) -> bool,
     ) -> ClusterStatus {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
         loop {
             let status = self.status(index).await;
             if is_expected(&status) {
@@ -50,21 +50,21 @@ impl World {
     pub(crate) async fn observe_faults(
         &mut self,
         faults: &[Fault],
-        hold: Duration,
+        duration: Duration,
     ) -> (Vec<Outage>, Vec<Observation>) {
         let recovery = Duration::from_secs(4);
-        self.start_clients(Instant::now() + (hold + recovery) * faults.len() as u32);
+        self.start_clients(Instant::now() + (duration + recovery) * faults.len() as u32);
         let clients = std::mem::take(&mut self.clients);
         let (mut outages, mut observations) = (Vec::new(), Vec::new());
         let run = async {
             for &fault in faults {
-                let from = self.origin.elapsed();
-                faults::install(self, fault).await;
-                outages.push(Outage { fault, during: from..from + hold });
-                self.observe(hold, &mut observations).await;
+                let start = self.origin.elapsed();
+                faults::inject(self, fault).await;
+                outages.push(Outage { fault, period: start..start + duration });
+                self.observe(duration, &mut observations).await;
                 self.fabric.heal();
-                for index in 0..self.nodes() {
-                    faults::install(self, Fault::Boot(index)).await;
+                for index in 0..self.node_count() {
+                    faults::inject(self, Fault::Start(index)).await;
                 }
                 self.observe(recovery, &mut observations).await;
             }
@@ -74,17 +74,22 @@ impl World {
         (outages, observations)
     }
 
-    async fn observe(&self, span: Duration, observations: &mut Vec<Observation>) {
-        let end = Instant::now() + span;
+    async fn observe(&self, duration: Duration, observations: &mut Vec<Observation>) {
+        let end = Instant::now() + duration;
         while Instant::now() < end {
-            for live in self.live.iter().flatten() {
-                let asked = self.origin.elapsed();
+            for running in self.running.iter().flatten() {
+                let requested_at = self.origin.elapsed();
                 // A node that has just started may not know the cluster yet.
-                if let Ok(status) = live.node.admin().status(Instant::now() + PATIENCE).await {
-                    observations.push(Observation::of(&status, asked..self.origin.elapsed()));
+                if let Ok(status) =
+                    running.node.admin().status(Instant::now() + SETTLE_TIMEOUT).await
+                {
+                    observations.push(Observation::from_status(
+                        &status,
+                        requested_at..self.origin.elapsed(),
+                    ));
                 }
             }
-            self.check_single_leaders();
+            self.check_one_leader_per_term();
             sleep(Duration::from_millis(500)).await;
         }
     }

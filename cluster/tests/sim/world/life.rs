@@ -7,24 +7,25 @@ use heliograph_contracts::admin::{AdminCommand, AdminError, AdminOutcome, Cluste
 use heliograph_storage::{GroupId, LogStore as _, MemoryLog};
 use tokio::time::Instant;
 
-use super::{Live, PATIENCE, REPLICAS, World, disk, node_id};
+use super::{REPLICAS, RunningNode, SETTLE_TIMEOUT, World, empty_disk, node_id};
 
 impl World {
     pub(super) fn admin(&self) -> Arc<dyn ClusterAdmin> {
-        self.live.iter().flatten().next().expect("a node is up").node.admin()
+        self.running.iter().flatten().next().expect("a node is up").node.admin()
     }
 
     /// The newest registry that a living node has.
     fn topology(&self) -> Arc<Topology> {
-        let known = self.live.iter().flatten().filter_map(|live| live.node.topology());
-        known.max_by_key(|topology| topology.version).expect("a node is up")
+        let topologies =
+            self.running.iter().flatten().filter_map(|running| running.node.topology());
+        topologies.max_by_key(|topology| topology.version).expect("a node is up")
     }
 
     /// Does what an operator would: asks again where the answer says so.
-    async fn operate(&self, command: AdminCommand) -> AdminOutcome {
-        let deadline = Instant::now() + PATIENCE;
+    async fn run_admin_command(&self, command: AdminCommand) -> AdminOutcome {
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
         loop {
-            match self.admin().change(command.clone(), deadline).await {
+            match self.admin().execute(command.clone(), deadline).await {
                 Ok(outcome) => return outcome,
                 Err(error) if error.is_retryable() || error == AdminError::Conflict => {
                     assert!(Instant::now() < deadline, "seed {}: {error}", self.seed);
@@ -35,64 +36,69 @@ impl World {
         }
     }
 
-    async fn give_token(&mut self, index: usize, command: AdminCommand) {
-        let AdminOutcome::Token(token) = self.operate(command).await else {
+    async fn issue_join_token(&mut self, index: usize, command: AdminCommand) {
+        let AdminOutcome::Token(token) = self.run_admin_command(command).await else {
             panic!("seed {}: no token", self.seed)
         };
-        self.tokens.insert(index, token);
+        self.join_tokens.insert(index, token);
     }
 
     /// Invites one more node and starts it with its token; answers its index.
-    pub(crate) async fn grow(&mut self) -> usize {
-        let index = self.nodes();
+    pub(crate) async fn add_node(&mut self) -> usize {
+        let index = self.node_count();
         let address = format!("node-{index}:1");
         let invite = AdminCommand::Invite { node: node_id(index).0, address, zone: String::new() };
-        self.give_token(index, invite).await;
-        self.disks.push(disk());
-        self.live.push(None);
+        self.issue_join_token(index, invite).await;
+        self.disks.push(empty_disk());
+        self.running.push(None);
         self.relays.borrow_mut().push(None);
-        self.doors.borrow_mut().push(None);
-        self.boot(index).await;
-        self.all_ready().await;
+        self.entity_clients.borrow_mut().push(None);
+        self.start_node(index).await;
+        self.wait_until_ready().await;
         index
     }
 
     /// Asks the node's replicas away.
-    pub(crate) async fn send_away(&mut self, index: usize) {
+    pub(crate) async fn start_removal(&mut self, index: usize) {
         self.leaving.insert(index);
-        self.operate(AdminCommand::Remove { node: node_id(index).0 }).await;
+        self.run_admin_command(AdminCommand::Remove { node: node_id(index).0 }).await;
     }
 
     /// Whether the node has a part in some group, or is to have one.
-    pub(crate) fn holds_something(&self, index: usize) -> bool {
+    pub(crate) fn has_replicas(&self, index: usize) -> bool {
         let topology = self.topology();
-        topology.shards.iter().chain([&topology.meta]).any(|group| group.is_on(node_id(index)))
+        topology
+            .shards
+            .iter()
+            .chain([&topology.metadata])
+            .any(|group| group.involves(node_id(index)))
     }
 
     /// Waits until the node holds nothing, and has the registry forget it; its process ends.
-    pub(crate) async fn forget(&mut self, index: usize) {
-        let deadline = Instant::now() + PATIENCE;
+    pub(crate) async fn finish_removal(&mut self, index: usize) {
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
         while self.topology().member(node_id(index)).is_some() {
             assert!(Instant::now() < deadline, "seed {}: {:?}", self.seed, self.topology());
-            self.operate(AdminCommand::Remove { node: node_id(index).0 }).await;
+            self.run_admin_command(AdminCommand::Remove { node: node_id(index).0 }).await;
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
-        self.lose(index);
+        self.kill_permanently(index);
     }
 
     /// Waits until every group has all its replicas on nodes that are up, in different zones, and
     /// the registry knows that.
-    pub(crate) async fn whole_again(&self) {
-        let deadline = Instant::now() + PATIENCE * 3;
+    pub(crate) async fn wait_until_replicated(&self) {
+        let deadline = Instant::now() + SETTLE_TIMEOUT * 3;
         loop {
             let topology = self.topology();
-            let broken = topology.shards.iter().position(|placement| !self.is_whole(placement));
-            if broken.is_none() && topology.meta.is_settled() {
+            let under_replicated =
+                topology.shards.iter().position(|placement| !self.is_fully_replicated(placement));
+            if under_replicated.is_none() && topology.metadata.is_settled() {
                 return;
             }
             assert!(
                 Instant::now() < deadline,
-                "seed {}: shard {broken:?} is not whole: {topology:?}",
+                "seed {}: shard {under_replicated:?} is not whole: {topology:?}",
                 self.seed,
             );
             tokio::time::sleep(Duration::from_millis(500)).await;
@@ -100,28 +106,28 @@ impl World {
     }
 
     fn zone(&self, index: usize) -> &str {
-        self.shape.zones.get(index).copied().unwrap_or_default()
+        self.spec.zones.get(index).copied().unwrap_or_default()
     }
 
-    fn is_whole(&self, placement: &Placement) -> bool {
-        let places = || placement.held.iter().map(|replica| usize::from(replica.node.0) - 1);
-        let zones: BTreeSet<&str> = places().map(|place| self.zone(place)).collect();
-        let left = (0..self.nodes()).filter(|place| !self.is_lost(*place));
-        let zones_left: BTreeSet<&str> = left.map(|place| self.zone(place)).collect();
+    fn is_fully_replicated(&self, placement: &Placement) -> bool {
+        let indexes = || placement.voters.iter().map(|replica| usize::from(replica.node.0) - 1);
+        let zones: BTreeSet<&str> = indexes().map(|index| self.zone(index)).collect();
+        let remaining = (0..self.node_count()).filter(|index| !self.is_lost(*index));
+        let remaining_zones: BTreeSet<&str> = remaining.map(|index| self.zone(index)).collect();
         placement.is_settled()
-            && placement.held.len() == REPLICAS
-            && places().all(|place| self.is_up(place))
-            && zones.len() == zones_left.len().min(REPLICAS)
+            && placement.voters.len() == REPLICAS
+            && indexes().all(|index| self.is_up(index))
+            && zones.len() == remaining_zones.len().min(REPLICAS)
     }
 
     /// Waits until the node's replica of `shard` is another one than it was formed with.
-    pub(crate) async fn renewed(&self, shard: ShardId, index: usize) {
-        let deadline = Instant::now() + PATIENCE;
-        let is_first = || {
+    pub(crate) async fn wait_for_reseed(&self, shard: ShardId, index: usize) {
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        let is_original = || {
             let replica = self.topology().replica_of(node_id(index), shard);
             replica.is_some_and(|replica| replica.incarnation == 0)
         };
-        while is_first() {
+        while is_original() {
             assert!(Instant::now() < deadline, "seed {}: it does not begin anew", self.seed);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -129,77 +135,83 @@ impl World {
 
     /// Ends the node as SIGTERM does.
     pub(crate) async fn stop(&mut self, index: usize) {
-        let Some(live) = self.live[index].take() else { return };
+        let Some(running) = self.running[index].take() else { return };
         self.relays.borrow_mut()[index] = None;
-        self.doors.borrow_mut()[index] = None;
-        let stopping = live.node.shutdown(Duration::from_secs(1));
-        tokio::time::timeout(PATIENCE, stopping).await.expect("a node stops in time");
-        live.syncing.abort();
+        self.entity_clients.borrow_mut()[index] = None;
+        let stopping = running.node.shutdown(Duration::from_secs(1));
+        tokio::time::timeout(SETTLE_TIMEOUT, stopping).await.expect("a node stops in time");
+        running.sync_task.abort();
         self.fabric.crash(node_id(index));
     }
 
     /// The disks were sound: no replica was taken for a damaged one and began anew.
-    pub(crate) fn check_nobody_began_anew(&self) {
+    pub(crate) fn assert_no_reseeds(&self) {
         let topology = self.topology();
-        for placement in topology.shards.iter().chain([&topology.meta]) {
-            let anew = placement.held.iter().find(|replica| replica.incarnation > 0);
-            assert_eq!(anew, None, "seed {}: {placement:?}", self.seed);
+        for placement in topology.shards.iter().chain([&topology.metadata]) {
+            let reseeded = placement.voters.iter().find(|replica| replica.incarnation > 0);
+            assert_eq!(reseeded, None, "seed {}: {placement:?}", self.seed);
         }
     }
 
     /// Takes the node's disk away; it must be down.
-    pub(crate) fn lose_disk(&mut self, index: usize) {
+    pub(crate) fn wipe_disk(&mut self, index: usize) {
         assert!(!self.is_up(index));
-        self.disks[index] = disk();
+        self.disks[index] = empty_disk();
     }
 
     /// Tells the registry that the node's disk is lost; it comes back with the token.
-    pub(crate) async fn replace(&mut self, index: usize) {
-        self.give_token(index, AdminCommand::Replace { node: node_id(index).0 }).await;
+    pub(crate) async fn replace_node(&mut self, index: usize) {
+        self.issue_join_token(index, AdminCommand::Replace { node: node_id(index).0 }).await;
     }
 
     /// The end of the node's log is lost, and a start finds that; the node must be down.
-    pub(crate) fn lose_end_of_log(&self, index: usize) {
+    pub(crate) fn corrupt_log_tail(&self, index: usize) {
         assert!(!self.is_up(index));
-        self.disks[index].log.lose_end();
+        self.disks[index].log.corrupt_tail();
     }
 
     /// The log of the running node turns out to be damaged.
-    pub(crate) fn find_damage(&self, index: usize) {
-        self.live[index].as_ref().expect("the node is up").log.find_damage();
+    pub(crate) fn inject_log_corruption(&self, index: usize) {
+        self.running[index].as_ref().expect("the node is up").log.inject_corruption();
     }
 
     /// The last entries that the node's log holds of a shard are lost, and nothing tells; the node must be
     /// down.
-    pub(crate) fn lose_entries_of(&self, index: usize, shard: ShardId, entries: u64) {
+    pub(crate) fn truncate_log_silently(&self, index: usize, shard: ShardId, entries: u64) {
         assert!(!self.is_up(index));
-        let (log, group) = (self.log_of(index), GroupId(u32::from(shard.0) + 1));
+        let (log, group) = (self.open_log(index), GroupId(u32::from(shard.0) + 1));
         let last = log.group(group).last.expect("it holds some").index;
-        let upto = Some(last.saturating_sub(entries));
-        log.truncate_after(group, upto, Box::new(|result| result.unwrap()));
+        let last_retained = Some(last.saturating_sub(entries));
+        log.truncate_after(group, last_retained, Box::new(|result| result.unwrap()));
         log.sync();
     }
 
-    fn log_of(&self, index: usize) -> MemoryLog {
+    fn open_log(&self, index: usize) -> MemoryLog {
         MemoryLog::new(Arc::clone(&self.disks[index].log), Box::new(|| ()))
     }
 
     /// For `span` no shard has a leader, and every node that is up says that it does not serve.
-    pub(crate) async fn waits(&self, span: Duration) {
-        let end = Instant::now() + span;
+    pub(crate) async fn assert_unavailable_for(&self, duration: Duration) {
+        let end = Instant::now() + duration;
         while Instant::now() < end {
-            let led = (0..self.nodes()).map(|index| self.led_by(index)).sum::<usize>();
-            assert_eq!(led, 0, "seed {}: somebody leads", self.seed);
-            let ready = |live: &&Live| live.node.not_ready_reason().is_none();
-            assert_eq!(self.live.iter().flatten().filter(ready).count(), 0, "seed {}", self.seed);
+            let leaders =
+                (0..self.node_count()).map(|index| self.leader_count(index)).sum::<usize>();
+            assert_eq!(leaders, 0, "seed {}: somebody leads", self.seed);
+            let ready = |running: &&RunningNode| running.node.not_ready_reason().is_none();
+            assert_eq!(
+                self.running.iter().flatten().filter(ready).count(),
+                0,
+                "seed {}",
+                self.seed
+            );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
     /// Takes what the node's log holds of a shard away; it must be down.
-    pub(crate) fn lose_log_of(&self, index: usize, shard: ShardId) {
+    pub(crate) fn delete_shard_log(&self, index: usize, shard: ShardId) {
         assert!(!self.is_up(index));
-        let log = self.log_of(index);
+        let log = self.open_log(index);
         log.drop_group(GroupId(u32::from(shard.0) + 1), Box::new(|result| result.unwrap()));
         log.sync();
     }

@@ -3,17 +3,17 @@
 use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster::{
-    Storages,
+    Stores,
     model::ShardId,
     recovery::{self, Survivor},
 };
 use heliograph_contracts::{
-    AckItem, Fetch, Outgoing, RelayError,
+    AckItem, FetchOptions, NewMessage, RelayError,
     admin::{AdminError, AlarmKind, ClusterHealth, SalvageAction, SalvageReport},
     model::{DeviceId, MessageId, Priority},
 };
 use heliograph_storage::{
-    GroupId, GroupState, Keyring, MemoryBlobs, MemoryLog, MemorySnapshots, MemoryStore,
+    GroupId, GroupState, Keyring, MemoryBlobStore, MemoryLog, MemorySnapshots, MemoryStore,
     RowsWrite as _,
 };
 use tokio::{
@@ -21,7 +21,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{Disk, MAILBOXES, PATIENCE, World, disk, node_id, sync};
+use super::{Disk, MAILBOXES, SETTLE_TIMEOUT, World, empty_disk, node_id, run_disk_sync};
 use crate::clients;
 
 /// A point-in-time copy of a node's disk.
@@ -34,16 +34,17 @@ fn deadline() -> Instant {
 impl World {
     /// Takes an atomic snapshot of the node's disk. The node may be running.
     pub(crate) fn snapshot_disk(&self, index: usize) -> DiskSnapshot {
-        let from = &self.disks[index];
-        let copy = Disk { log: from.log.duplicate(), keys: from.keys.duplicate(), ..disk() };
-        for (key, value) in from.state.rows() {
+        let source = &self.disks[index];
+        let copy =
+            Disk { log: source.log.duplicate(), keys: source.keys.duplicate(), ..empty_disk() };
+        for (key, value) in source.state.rows() {
             copy.state.overwrite(&key, Some(value));
         }
-        for (name, file) in from.snapshots.files() {
+        for (name, file) in source.snapshots.files() {
             copy.snapshots.overwrite(&name, file);
         }
-        for (place, file) in from.blobs.files() {
-            copy.blobs.overwrite(place, file);
+        for (chunk_id, file) in source.blobs.files() {
+            copy.blobs.overwrite(chunk_id, file);
         }
         DiskSnapshot(copy)
     }
@@ -62,15 +63,15 @@ impl World {
         let log =
             Arc::new(MemoryLog::new(Arc::clone(&disk.log), Box::new(move || wake.notify_one())));
         let stalled_until = Arc::new(parking_lot::Mutex::new(Instant::now()));
-        tokio::spawn(sync(Arc::clone(&log), queued, stalled_until, self.rng.clone()));
+        tokio::spawn(run_disk_sync(Arc::clone(&log), queued, stalled_until, self.rng.clone()));
         let keys = Keyring::open_memory(&disk.keys, Box::new(|bytes| bytes.fill(1)), 0).unwrap();
-        let storages = Storages {
+        let storages = Stores {
             log,
             state: Arc::new(MemoryStore::open(&disk.state)),
             snapshots: Arc::new(
-                MemorySnapshots::open_sealed(&disk.snapshots, keys.clone()).unwrap(),
+                MemorySnapshots::open_encrypted(&disk.snapshots, keys.clone()).unwrap(),
             ),
-            blobs: Arc::new(MemoryBlobs::open(&disk.blobs)),
+            blobs: Arc::new(MemoryBlobStore::open(&disk.blobs)),
             keys,
         };
         let survivors = [Survivor { node, storages }];
@@ -93,16 +94,16 @@ impl World {
     /// Sends message `m-{number}` through the node. The number selects the mailbox.
     pub(crate) async fn try_send(&self, index: usize, number: usize) -> Result<(), RelayError> {
         let (id, relay) = (format!("m-{number}"), self.relays.borrow()[index].clone().unwrap());
-        let message = Outgoing {
+        let message = NewMessage {
             sender: DeviceId::new("sender").unwrap(),
-            is_newcomer: false,
-            notes_contacts: false,
+            is_new_device: false,
+            auto_approves_contacts: false,
             recipient: clients::device(number % MAILBOXES),
             message_id: MessageId::new(&id).unwrap(),
             priority: Priority::Normal,
             ttl: None,
             content: clients::content(&id),
-            annex_bytes: 0,
+            metadata_bytes: 0,
             receipt: None,
         };
         relay.send(message, deadline()).await.map(drop)
@@ -110,7 +111,7 @@ impl World {
 
     /// Sends the messages with these numbers, retrying each until it is accepted.
     pub(crate) async fn send_all(&self, index: usize, numbers: std::ops::Range<usize>) {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + SETTLE_TIMEOUT;
         for number in numbers {
             while let Err(error) = self.try_send(index, number).await {
                 assert!(Instant::now() < end, "seed {}: message {number}: {error}", self.seed);
@@ -124,7 +125,7 @@ impl World {
         let relay = self.relays.borrow()[index].clone().unwrap();
         let mut numbers = Vec::new();
         for device in (0..MAILBOXES).map(clients::device) {
-            let fetch = Fetch { limit: 100, wait: Duration::ZERO, after: None };
+            let fetch = FetchOptions { limit: 100, wait: Duration::ZERO, after: None };
             let messages = relay.receive(&device, fetch, deadline()).await.unwrap();
             for message in &messages {
                 let id = message.message_id.as_str();
@@ -140,17 +141,17 @@ impl World {
 
     /// Returns whether the running node has an alarm of this kind.
     pub(crate) fn has_alarm(&self, index: usize, kind: AlarmKind) -> bool {
-        self.live[index].as_ref().is_some_and(|live| live.node.alarms().is_active(kind))
+        self.running[index].as_ref().is_some_and(|running| running.node.alarms().is_active(kind))
     }
 
     /// Returns whether any running node has an alarm of this kind.
-    pub(crate) fn any_alarm(&self, kind: AlarmKind) -> bool {
-        (0..self.nodes()).any(|index| self.has_alarm(index, kind))
+    pub(crate) fn has_alarm_on_any_node(&self, kind: AlarmKind) -> bool {
+        (0..self.node_count()).any(|index| self.has_alarm(index, kind))
     }
 
     /// Waits until the node has an alarm of this kind.
     pub(crate) async fn wait_for_alarm(&self, index: usize, kind: AlarmKind) {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + SETTLE_TIMEOUT;
         while !self.has_alarm(index, kind) {
             assert!(Instant::now() < end, "seed {}: no {kind} alarm", self.seed);
             sleep(Duration::from_millis(5)).await;
@@ -164,9 +165,9 @@ impl World {
     /// Waits until every replica is re-seeded and leaderships have stopped moving.
     pub(crate) async fn wait_until_reseeded(&mut self) {
         sleep(Duration::from_secs(5)).await;
-        self.all_ready().await;
-        self.whole_again().await;
-        self.all_ready().await;
+        self.wait_until_ready().await;
+        self.wait_until_replicated().await;
+        self.wait_until_ready().await;
         sleep(Duration::from_secs(6)).await;
     }
 
@@ -176,8 +177,8 @@ impl World {
         index: usize,
         action: SalvageAction,
     ) -> Result<SalvageReport, AdminError> {
-        let admin = self.live.iter().flatten().next_back().unwrap().node.admin();
-        admin.salvage(node_id(index).0, action, Instant::now() + PATIENCE).await
+        let admin = self.running.iter().flatten().next_back().unwrap().node.admin();
+        admin.salvage(node_id(index).0, action, Instant::now() + SETTLE_TIMEOUT).await
     }
 
     /// Checks that the replicas of every shard hold the same rows.

@@ -9,11 +9,11 @@ use base64::{
 
 /// What a disk may know of a mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Life {
+pub(super) enum Retention {
     /// Nothing, at no time.
-    None,
+    Never,
     /// It may be there, sealed, until the forgetting time is over: it was refused when it had been written.
-    Passing,
+    Transient,
     /// It is there, sealed, until it is settled and the forgetting time is over.
     Message,
     /// It names a registered device, and is there as long as that is.
@@ -22,113 +22,113 @@ pub(super) enum Life {
 
 /// All marks of a test, by what they are.
 #[derive(Default)]
-pub(super) struct Marks(BTreeMap<&'static str, (Life, Vec<u8>)>);
+pub(super) struct Canaries(BTreeMap<&'static str, (Retention, Vec<u8>)>);
 
-impl Marks {
+impl Canaries {
     /// A new mark. No letter of it is in Base64 or in an address what it is in plain text.
-    pub(super) fn add(&mut self, name: &'static str, life: Life) -> String {
+    pub(super) fn add(&mut self, name: &'static str, retention: Retention) -> String {
         let hash = blake3::hash(name.as_bytes()).to_hex();
-        let mark = format!("{}é{}", &hash[..14], &hash[14..30]);
-        self.note(name, life, &mark);
-        mark
+        let canary = format!("{}é{}", &hash[..14], &hash[14..30]);
+        self.insert(name, retention, &canary);
+        canary
     }
 
     /// The same where nothing but ASCII is allowed.
-    pub(super) fn add_ascii(&mut self, name: &'static str, life: Life) -> String {
-        let mark = blake3::hash(name.as_bytes()).to_hex()[..32].to_owned();
-        self.note(name, life, &mark);
-        mark
+    pub(super) fn add_ascii(&mut self, name: &'static str, retention: Retention) -> String {
+        let canary = blake3::hash(name.as_bytes()).to_hex()[..32].to_owned();
+        self.insert(name, retention, &canary);
+        canary
     }
 
     /// A mark that the gateway drew.
-    pub(super) fn note(&mut self, name: &'static str, life: Life, mark: &str) {
-        let known = self.0.insert(name, (life, mark.as_bytes().to_vec()));
-        assert!(known.is_none() && mark.len() >= 16, "{name}");
+    pub(super) fn insert(&mut self, name: &'static str, retention: Retention, canary: &str) {
+        let previous = self.0.insert(name, (retention, canary.as_bytes().to_vec()));
+        assert!(previous.is_none() && canary.len() >= 16, "{name}");
     }
 
     /// Those with such a life.
-    pub(super) fn with(&self, life: Life) -> BTreeSet<&'static str> {
-        let all = self.0.iter().filter(|(_, (of, _))| *of == life);
-        all.map(|(name, _)| *name).collect()
+    pub(super) fn names_with(&self, retention: Retention) -> BTreeSet<&'static str> {
+        let matching = self.0.iter().filter(|(_, (actual, _))| *actual == retention);
+        matching.map(|(name, _)| *name).collect()
     }
 
     /// What finds them.
-    pub(super) fn search(&self) -> Search {
-        let mut search = Search { needles: Vec::new(), by_start: vec![Vec::new(); 1 << 16] };
-        for (name, (_, mark)) in &self.0 {
-            for (form, needle) in forms(mark) {
-                let start = usize::from(u16::from_be_bytes([needle[0], needle[1]]));
-                search.by_start[start].push(search.needles.len());
-                search.needles.push((name, form, needle));
+    pub(super) fn matcher(&self) -> Matcher {
+        let mut matcher = Matcher { needles: Vec::new(), by_prefix: vec![Vec::new(); 1 << 16] };
+        for (name, (_, canary)) in &self.0 {
+            for (encoding, needle) in encodings(canary) {
+                let prefix = usize::from(u16::from_be_bytes([needle[0], needle[1]]));
+                matcher.by_prefix[prefix].push(matcher.needles.len());
+                matcher.needles.push((name, encoding, needle));
             }
         }
-        search
+        matcher
     }
 }
 
 /// All that a mark may look like.
-fn forms(mark: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
-    let text = str::from_utf8(mark).unwrap();
+fn encodings(canary: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
+    let text = str::from_utf8(canary).unwrap();
     let percent = |is_upper: bool| {
-        let one = |byte: &u8| match (byte.is_ascii_alphanumeric(), is_upper) {
+        let encode_byte = |byte: &u8| match (byte.is_ascii_alphanumeric(), is_upper) {
             (true, _) => char::from(*byte).to_string(),
             (false, true) => format!("%{byte:02X}"),
             (false, false) => format!("%{byte:02x}"),
         };
-        mark.iter().map(one).collect::<String>()
+        canary.iter().map(encode_byte).collect::<String>()
     };
     let in_json = text.chars().map(|character| match character.is_ascii() {
         true => character.to_string(),
         false => format!("\\u{:04x}", u32::from(character)),
     });
-    let numbers: Vec<String> = mark.iter().map(u8::to_string).collect();
-    let mut forms = vec![
+    let numbers: Vec<String> = canary.iter().map(u8::to_string).collect();
+    let mut encodings = vec![
         ("as it is", text.to_owned()),
-        ("in hex", hex::encode(mark)),
-        ("in HEX", hex::encode_upper(mark)),
+        ("in hex", hex::encode(canary)),
+        ("in HEX", hex::encode_upper(canary)),
         ("in an address", percent(true)),
         ("in an address", percent(false)),
         ("in JSON", in_json.collect()),
-        ("escaped", mark.escape_ascii().to_string()),
+        ("escaped", canary.escape_ascii().to_string()),
         ("as numbers", numbers.join(", ")),
     ];
     // Wherever in the encoded text it begins.
     for skipped in 0..3 {
-        let whole = &mark[skipped..];
-        let whole = &whole[..whole.len() / 3 * 3];
-        forms.push(("in Base64", STANDARD_NO_PAD.encode(whole)));
-        forms.push(("in Base64", URL_SAFE_NO_PAD.encode(whole)));
+        let aligned = &canary[skipped..];
+        let aligned = &aligned[..aligned.len() / 3 * 3];
+        encodings.push(("in Base64", STANDARD_NO_PAD.encode(aligned)));
+        encodings.push(("in Base64", URL_SAFE_NO_PAD.encode(aligned)));
     }
     // Some look the same.
-    let mut known = BTreeSet::new();
-    forms.retain(|(_, text)| known.insert(text.clone()));
-    forms.into_iter().map(|(form, text)| (form, text.into_bytes())).collect()
+    let mut seen = BTreeSet::new();
+    encodings.retain(|(_, text)| seen.insert(text.clone()));
+    encodings.into_iter().map(|(encoding, text)| (encoding, text.into_bytes())).collect()
 }
 
 /// Finds marks in bytes.
-pub(super) struct Search {
+pub(super) struct Matcher {
     needles: Vec<(&'static str, &'static str, Vec<u8>)>,
     /// By their first two bytes.
-    by_start: Vec<Vec<usize>>,
+    by_prefix: Vec<Vec<usize>>,
 }
 
 /// Where a mark is.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Found {
-    pub(super) mark: &'static str,
-    pub(super) form: &'static str,
-    pub(super) at: usize,
+pub(super) struct Match {
+    pub(super) canary: &'static str,
+    pub(super) encoding: &'static str,
+    pub(super) offset: usize,
 }
 
-impl Search {
+impl Matcher {
     /// All places.
-    pub(super) fn find(&self, bytes: &[u8]) -> Vec<Found> {
+    pub(super) fn find(&self, bytes: &[u8]) -> Vec<Match> {
         let mut found = Vec::new();
-        for (at, pair) in bytes.windows(2).enumerate() {
-            for needle in &self.by_start[usize::from(u16::from_be_bytes([pair[0], pair[1]]))] {
-                let (mark, form, text) = &self.needles[*needle];
-                if bytes[at..].starts_with(text) {
-                    found.push(Found { mark, form, at });
+        for (offset, pair) in bytes.windows(2).enumerate() {
+            for needle in &self.by_prefix[usize::from(u16::from_be_bytes([pair[0], pair[1]]))] {
+                let (canary, encoding, text) = &self.needles[*needle];
+                if bytes[offset..].starts_with(text) {
+                    found.push(Match { canary, encoding, offset });
                 }
             }
         }
@@ -136,26 +136,30 @@ impl Search {
     }
 
     /// The lines of a text that have one, each with what is in it.
-    pub(super) fn lines(&self, text: &[u8]) -> Vec<String> {
-        let line = |found: Found| {
-            let from =
-                text[..found.at].iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
-            let end = text[found.at..].iter().position(|byte| *byte == b'\n');
-            let to = end.map_or(text.len(), |length| found.at + length);
-            let (from, to) = (from.max(found.at.saturating_sub(600)), to.min(found.at + 100));
+    pub(super) fn matching_lines(&self, text: &[u8]) -> Vec<String> {
+        let line = |found: Match| {
+            let from = text[..found.offset]
+                .iter()
+                .rposition(|byte| *byte == b'\n')
+                .map_or(0, |offset| offset + 1);
+            let end = text[found.offset..].iter().position(|byte| *byte == b'\n');
+            let to = end.map_or(text.len(), |length| found.offset + length);
+            let (from, to) =
+                (from.max(found.offset.saturating_sub(600)), to.min(found.offset + 100));
             let line = String::from_utf8_lossy(&text[from..to]);
-            format!("{} {}: {line}", found.mark, found.form)
+            format!("{} {}: {line}", found.canary, found.encoding)
         };
         self.find(text).into_iter().map(line).collect()
     }
 }
 
 #[test]
-fn a_mark_is_found_in_every_form_and_nowhere_else() {
-    let mut marks = Marks::default();
-    let (one, other) = (marks.add("one", Life::None), marks.add_ascii("other", Life::None));
-    let search = marks.search();
-    let first = |text: &str| search.find(text.as_bytes()).first().map(|found| found.mark);
+fn matcher_finds_canary_in_every_encoding_without_false_positives() {
+    let mut canaries = Canaries::default();
+    let (one, other) =
+        (canaries.add("one", Retention::Never), canaries.add_ascii("other", Retention::Never));
+    let matcher = canaries.matcher();
+    let first = |text: &str| matcher.find(text.as_bytes()).first().map(|found| found.canary);
     for before in ["", "x", "xy", "xyz"] {
         let around = format!("{before}{one}, and more");
         let encoded = STANDARD_NO_PAD.encode(&around);
@@ -177,7 +181,7 @@ fn a_mark_is_found_in_every_form_and_nowhere_else() {
     }
     assert_eq!(first(&format!("\n{other}")), Some("other"));
     assert_eq!(first(&one[1..]), None);
-    let lines = search.lines(format!("one\ntwo {other} 2\nthree").as_bytes());
+    let lines = matcher.matching_lines(format!("one\ntwo {other} 2\nthree").as_bytes());
     assert_eq!(lines.len(), 1);
     assert!(lines[0].ends_with(&format!(": two {other} 2")), "{lines:?}");
 }

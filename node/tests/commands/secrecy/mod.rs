@@ -11,12 +11,12 @@ use std::{collections::BTreeSet, fs, io::Write as _, path::Path, sync::mpsc, tim
 use rustix::process::Signal;
 
 use self::{
-    marks::{Life, Marks, Search},
-    thief::Told,
-    traffic::Phone,
+    marks::{Canaries, Matcher, Retention},
+    thief::ScanResult,
+    traffic::TestDevice,
 };
 use crate::{
-    support::{self, Dev, HttpNode, Node},
+    support::{self, DevCluster, DevNode, HttpClient},
     traces,
 };
 
@@ -31,40 +31,40 @@ const SETTINGS: [(&str, &str); 5] = [
 ];
 
 /// What a thief finds who comes while the node does nothing.
-fn look(node: &Node, search: &Search) -> Told {
+fn scan_node(node: &DevNode, matcher: &Matcher) -> ScanResult {
     support::signal(node.pid, Signal::STOP);
-    let told = thief::look(Path::new(&node.data_dir), search);
+    let scan = thief::scan(Path::new(&node.data_dir), matcher);
     support::signal(node.pid, Signal::CONT);
-    told
+    scan
 }
 
 /// All that nodes say to those who run them.
-fn said(dir: &Path, nodes: &[Node], token: &str) -> Vec<(String, Vec<u8>)> {
-    let mut said = Vec::new();
+fn collect_operator_output(dir: &Path, nodes: &[DevNode], token: &str) -> Vec<(String, Vec<u8>)> {
+    let mut outputs = Vec::new();
     for (number, node) in (1..).zip(nodes) {
         for name in ["log", "log.1", "heliograph.toml"] {
             if let Ok(text) = fs::read(dir.join(format!("node-{number}/{name}"))) {
-                said.push((format!("{name} of node {number}"), text));
+                outputs.push((format!("{name} of node {number}"), text));
             }
         }
-        let (door, admin) = (HttpNode::new(&node.url), HttpNode::new(&node.admin_url));
+        let (client, admin) = (HttpClient::new(&node.url), HttpClient::new(&node.admin_url));
         for path in ["/metrics", "/readyz", "/api/v1/gateway/status", "/openapi.json"] {
-            let (_, answer) = door.get(path, "").unwrap();
-            said.push((format!("{path} of node {number}"), answer.to_string().into_bytes()));
+            let (_, response) = client.get(path, "").unwrap();
+            outputs.push((format!("{path} of node {number}"), response.to_string().into_bytes()));
         }
         for path in ["/admin/v1/status", "/admin/v1/stuck", "/admin/v1/devices"] {
-            let (status, answer) = admin.get(path, token).unwrap();
-            assert_eq!(status, 200, "{answer}");
-            said.push((format!("{path} of node {number}"), answer.to_string().into_bytes()));
+            let (status, response) = admin.get(path, token).unwrap();
+            assert_eq!(status, 200, "{response}");
+            outputs.push((format!("{path} of node {number}"), response.to_string().into_bytes()));
         }
     }
-    said
+    outputs
 }
 
 /// All that a collector got, in which each step of a message must be legible.
-fn traced(traces: &mpsc::Receiver<Vec<u8>>) -> (String, Vec<u8>) {
+fn collect_traces(traces: &mpsc::Receiver<Vec<u8>>) -> (String, Vec<u8>) {
     let mut bytes = Vec::new();
-    support::within(20, || {
+    support::eventually(20, || {
         bytes.extend(traces.try_iter().flatten());
         let text = String::from_utf8_lossy(&bytes);
         let steps = ["accept", "store", "disk", "deliver"];
@@ -74,66 +74,76 @@ fn traced(traces: &mpsc::Receiver<Vec<u8>>) -> (String, Vec<u8>) {
 }
 
 #[test]
-fn nobody_who_runs_a_node_learns_what_it_carries_and_it_forgets() {
+fn client_data_never_leaks_and_is_erased_after_ack() {
     let dir = tempfile::tempdir().unwrap();
-    let (url, traces) = traces::collector();
+    let (url, traces) = traces::start_collector();
     let settings = [&SETTINGS[..], &[("HELIOGRAPH_TRACES__COLLECTOR_URL", &*url)]].concat();
-    let mut dev = Dev::start_with(dir.path(), 3, &settings);
+    let mut dev = DevCluster::start_with_env(dir.path(), 3, &settings);
     let nodes = dev.wait_until_ready();
     let token = fs::read_to_string(dir.path().join("admin-token")).unwrap();
-    let (token, mut marks) = (token.trim(), Marks::default());
-    let phones = traffic::speak(&nodes, token, &mut marks);
-    let search = marks.search();
+    let (token, mut canaries) = (token.trim(), Canaries::default());
+    let devices = traffic::run_workload(&nodes, token, &mut canaries);
+    let matcher = canaries.matcher();
 
-    let (waits, stays) = (marks.with(Life::Message), marks.with(Life::Device));
+    let (message_canaries, device_canaries) =
+        (canaries.names_with(Retention::Message), canaries.names_with(Retention::Device));
     for node in &nodes {
-        let all: BTreeSet<_> = waits.union(&stays).copied().collect();
-        support::within(20, || {
-            let told = look(node, &search);
-            assert!(told.plain.is_subset(&stays), "not sealed: {:?}", told.places);
-            assert!(told.opened.is_disjoint(&marks.with(Life::None)), "{:?}", told.places);
-            if told.opened.is_superset(&all) { Ok(()) } else { Err(told) }
+        let expected: BTreeSet<_> = message_canaries.union(&device_canaries).copied().collect();
+        support::eventually(20, || {
+            let scan = scan_node(node, &matcher);
+            assert!(scan.plaintext.is_subset(&device_canaries), "not sealed: {:?}", scan.locations);
+            assert!(
+                scan.decrypted.is_disjoint(&canaries.names_with(Retention::Never)),
+                "{:?}",
+                scan.locations
+            );
+            if scan.decrypted.is_superset(&expected) { Ok(()) } else { Err(scan) }
         });
     }
 
-    phones.iter().for_each(Phone::take_back);
-    phones.iter().for_each(Phone::settle);
+    devices.iter().for_each(TestDevice::cancel_sent);
+    devices.iter().for_each(TestDevice::ack_all);
     // Each node forgets from when it has heard so; what is committed the others hear with the next beat.
     support::idle(Duration::from_secs(2));
-    let dooms = |node: &Node| thief::keys(&Path::new(&node.data_dir).join("keys"));
-    let doomed: Vec<_> = nodes.iter().map(dooms).collect();
-    for (node, mut doomed) in nodes.iter().zip(doomed) {
-        let mut forget = || {
-            support::within(60, || match dooms(node).keys().find(|key| doomed.contains_key(key)) {
-                None => Ok(()),
-                left => Err(left.copied()),
+    let current_keys = |node: &DevNode| thief::read_keys(&Path::new(&node.data_dir).join("keys"));
+    let old_keys: Vec<_> = nodes.iter().map(current_keys).collect();
+    for (node, mut old_keys) in nodes.iter().zip(old_keys) {
+        let mut scan_after_key_rotation = || {
+            support::eventually(60, || {
+                match current_keys(node).keys().find(|key| old_keys.contains_key(key)) {
+                    None => Ok(()),
+                    remaining => Err(remaining.copied()),
+                }
             });
-            doomed = dooms(node);
-            look(node, &search)
+            old_keys = current_keys(node);
+            scan_node(node, &matcher)
         };
-        let mut told = forget();
+        let mut scan = scan_after_key_rotation();
         // What a busy machine dropped a moment later goes with the next keys.
-        if told.opened != stays {
-            told = forget();
+        if scan.decrypted != device_canaries {
+            scan = scan_after_key_rotation();
         }
-        assert!(told.plain.is_subset(&stays), "not sealed: {:?}", told.places);
-        assert_eq!(told.opened, stays, "{:?}", told.places);
+        assert!(scan.plaintext.is_subset(&device_canaries), "not sealed: {:?}", scan.locations);
+        assert_eq!(scan.decrypted, device_canaries, "{:?}", scan.locations);
     }
 
-    for (what, text) in said(dir.path(), &nodes, token).into_iter().chain([traced(&traces)]) {
-        let lines = search.lines(&text);
-        assert!(lines.is_empty(), "{what}:\n{}", lines.join("\n"));
+    for (source, text) in collect_operator_output(dir.path(), &nodes, token)
+        .into_iter()
+        .chain([collect_traces(&traces)])
+    {
+        let lines = matcher.matching_lines(&text);
+        assert!(lines.is_empty(), "{source}:\n{}", lines.join("\n"));
     }
     // Whoever finds nothing must be able to: one mark in a log, and one in a file, would have been found.
-    let key = phones[0].key.as_bytes();
+    let key = devices[0].key.as_bytes();
     let log = dir.path().join("node-1/log");
     let mut log = fs::OpenOptions::new().append(true).open(log).unwrap();
     // At once: the node writes, too.
     log.write_all(format!("got {key:?}\n").as_bytes()).unwrap();
-    let found = said(dir.path(), &nodes, token)
+    let found = collect_operator_output(dir.path(), &nodes, token)
         .into_iter()
-        .filter(|(_, text)| !search.lines(text).is_empty());
-    assert_eq!(found.map(|(what, _)| what).collect::<Vec<_>>(), ["log of node 1"]);
+        .filter(|(_, text)| !matcher.matching_lines(text).is_empty());
+    assert_eq!(found.map(|(source, _)| source).collect::<Vec<_>>(), ["log of node 1"]);
     fs::write(Path::new(&nodes[0].data_dir).join("planted"), hex::encode(key)).unwrap();
-    assert!(look(&nodes[0], &search).plain.contains("bob's API key"));
+    assert!(scan_node(&nodes[0], &matcher).plaintext.contains("bob's API key"));
 }

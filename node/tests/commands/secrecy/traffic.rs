@@ -11,43 +11,44 @@ use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::{self, Message, WebSocket, client::IntoClientRequest as _};
 
-use super::marks::{Life, Marks};
-use crate::support::{self, HttpNode, Node};
+use super::marks::{Canaries, Retention};
+use crate::support::{self, DevNode, HttpClient};
 
 /// More than fits into a row.
-const LARGE: usize = 100 << 10;
+const LARGE_CONTENT_BYTES: usize = 100 << 10;
 
 /// A device at a node.
-pub(super) struct Phone {
+pub(super) struct TestDevice {
     pub(super) id: String,
     pub(super) key: String,
-    door: HttpNode,
+    client: HttpClient,
     /// What it takes back in the end: its id, and for whom it was.
     sent: Vec<(String, String)>,
 }
 
-impl Phone {
-    fn new(node: &Node, marks: &mut Marks, [id, public, key]: [&'static str; 3]) -> Self {
-        let (id, door) = (marks.add(id, Life::Device), HttpNode::new(&node.url));
+impl TestDevice {
+    fn new(node: &DevNode, canaries: &mut Canaries, [id, public, key]: [&'static str; 3]) -> Self {
+        let (id, client) = (canaries.add(id, Retention::Device), HttpClient::new(&node.url));
         // Any 32 bytes may be a key of X25519.
-        let public = marks.add(public, Life::Device);
+        let public = canaries.add(public, Retention::Device);
         let body = json!({"device_id": id, "public_key": STANDARD.encode(public)});
-        let answer = support::within(30, || {
-            door.post("/api/v1/auth/register", "", &body.to_string())
+        let response = support::eventually(30, || {
+            client
+                .post("/api/v1/auth/register", "", &body.to_string())
                 .filter(|(status, _)| *status == 200)
                 .ok_or("not registered")
         });
-        let api_key = answer.1["api_key"].as_str().unwrap().to_owned();
-        marks.note(key, Life::None, &api_key);
-        Self { id, key: api_key, door, sent: Vec::new() }
+        let api_key = response.1["api_key"].as_str().unwrap().to_owned();
+        canaries.insert(key, Retention::Never, &api_key);
+        Self { id, key: api_key, client, sent: Vec::new() }
     }
 
     /// A call that answers this status.
     fn call(&self, expected: u16, method: &str, path: &str, body: &Value) -> Value {
-        support::within(60, || {
+        support::eventually(60, || {
             let body = if body.is_null() { String::new() } else { body.to_string() };
-            match self.door.ask(method, path, &self.key, &body) {
-                Some((status, answer)) if status == expected => Ok(answer),
+            match self.client.request(method, path, &self.key, &body) {
+                Some((status, response)) if status == expected => Ok(response),
                 other => Err((method.to_owned(), path.to_owned(), other)),
             }
         })
@@ -58,101 +59,111 @@ impl Phone {
     }
 
     /// Takes back what was for nobody, and files that nobody has heard of.
-    pub(super) fn take_back(&self) {
+    pub(super) fn cancel_sent(&self) {
         for (id, recipient) in &self.sent {
-            let (id, recipient) = (in_path(id), in_path(recipient));
+            let (id, recipient) = (percent_encode(id), percent_encode(recipient));
             let path = format!("/api/v1/messages/{id}?recipient_id={recipient}");
             assert_eq!(self.call(200, "DELETE", &path, &Value::Null)["status"], "cancelled");
         }
     }
 
     /// Acknowledges all that waits, and sleeps for good.
-    pub(super) fn settle(&self) {
+    pub(super) fn ack_all(&self) {
         self.call(200, "DELETE", "/api/v1/push", &Value::Null);
-        let path = format!("/api/v1/messages/receive/{}", in_path(&self.id));
-        support::within(60, || {
-            let waiting = self.call(200, "GET", &path, &Value::Null);
-            let all = waiting.as_array().unwrap();
+        let path = format!("/api/v1/messages/receive/{}", percent_encode(&self.id));
+        support::eventually(60, || {
+            let pending = self.call(200, "GET", &path, &Value::Null);
+            let messages = pending.as_array().unwrap();
             let seq =
                 |message: &Value| json!({"priority": message["priority"], "seq": message["seq"]});
-            let seqs: Vec<Value> = all.iter().map(seq).collect();
-            if all.is_empty() {
+            let seqs: Vec<Value> = messages.iter().map(seq).collect();
+            if messages.is_empty() {
                 return Ok(());
             }
             self.post(200, "/api/v1/messages/acknowledge", &json!({"seqs": seqs}));
-            Err(all.len())
+            Err(messages.len())
         });
     }
 }
 
 /// A part of a path as clients write it.
-fn in_path(text: &str) -> String {
+fn percent_encode(text: &str) -> String {
     text.replace('é', "%C3%A9")
 }
 
 /// Says all of it. What it leaves waits for whoever is answered; the last one hears what became of it.
-pub(super) fn speak(nodes: &[Node], token: &str, marks: &mut Marks) -> [Phone; 3] {
+pub(super) fn run_workload(
+    nodes: &[DevNode],
+    token: &str,
+    canaries: &mut Canaries,
+) -> [TestDevice; 3] {
     let mut alice =
-        Phone::new(&nodes[0], marks, ["alice", "alice's public key", "alice's API key"]);
-    let bob = Phone::new(&nodes[1], marks, ["bob", "bob's public key", "bob's API key"]);
-    let carol = Phone::new(&nodes[2], marks, ["carol", "carol's public key", "carol's API key"]);
-    push(&alice, &carol, marks);
-    contacts(&bob, &carol, marks);
-    registrations(&nodes[1], token, marks);
-    person(&nodes[2], marks);
-    refused(&alice, marks);
-    sockets(&alice, &bob, &carol, marks);
-    stream(&bob);
-    messages(&mut alice, &bob, marks);
-    files(&mut alice, &bob, marks);
+        TestDevice::new(&nodes[0], canaries, ["alice", "alice's public key", "alice's API key"]);
+    let bob = TestDevice::new(&nodes[1], canaries, ["bob", "bob's public key", "bob's API key"]);
+    let carol =
+        TestDevice::new(&nodes[2], canaries, ["carol", "carol's public key", "carol's API key"]);
+    exercise_push(&alice, &carol, canaries);
+    exercise_contacts(&bob, &carol, canaries);
+    exercise_registration(&nodes[1], token, canaries);
+    exercise_recovery_and_linking(&nodes[2], canaries);
+    exercise_invalid_requests(&alice, canaries);
+    exercise_websockets(&alice, &bob, &carol, canaries);
+    exercise_sse(&bob);
+    exercise_messages(&mut alice, &bob, canaries);
+    exercise_files(&mut alice, &bob, canaries);
     [bob, carol, alice]
 }
 
-fn letter(to: &str, id: &str, content: &str) -> Value {
+fn message_body(to: &str, id: &str, content: &str) -> Value {
     json!({"recipient_id": to, "message_id": id, "content": STANDARD.encode(content)})
 }
 
-fn messages(alice: &mut Phone, bob: &Phone, marks: &mut Marks) {
-    let id = marks.add("message id", Life::Message);
-    let content = marks.add("content", Life::Message);
-    let mut sent = letter(&bob.id, &id, &content);
-    sent["caption"] = marks.add("field of a message", Life::Message).into();
+fn exercise_messages(alice: &mut TestDevice, bob: &TestDevice, canaries: &mut Canaries) {
+    let id = canaries.add("message id", Retention::Message);
+    let content = canaries.add("content", Retention::Message);
+    let mut sent = message_body(&bob.id, &id, &content);
+    sent["caption"] = canaries.add("field of a message", Retention::Message).into();
     sent["receipt"] = true.into();
     let send = "/api/v1/messages/send";
     alice.post(202, send, &sent);
     assert_eq!(alice.post(202, send, &sent)["duplicate"], true);
-    let other = marks.add("content of a conflict", Life::Passing);
-    alice.post(409, send, &letter(&bob.id, &id, &other));
-    let asked =
-        format!("/api/v1/messages/{}/status?recipient_id={}", in_path(&id), in_path(&bob.id));
-    assert_eq!(alice.call(200, "GET", &asked, &Value::Null)["status"], "queued");
+    let other = canaries.add("content of a conflict", Retention::Transient);
+    alice.post(409, send, &message_body(&bob.id, &id, &other));
+    let status_path = format!(
+        "/api/v1/messages/{}/status?recipient_id={}",
+        percent_encode(&id),
+        percent_encode(&bob.id)
+    );
+    assert_eq!(alice.call(200, "GET", &status_path, &Value::Null)["status"], "queued");
 
-    let large = marks.add("large content", Life::Message) + &"0".repeat(LARGE);
-    alice.post(202, send, &letter(&bob.id, "large", &large));
+    let large =
+        canaries.add("large content", Retention::Message) + &"0".repeat(LARGE_CONTENT_BYTES);
+    alice.post(202, send, &message_body(&bob.id, "large", &large));
 
     // Nobody has this id.
-    let nobody = marks.add("id of nobody", Life::None);
-    let content = marks.add("content for nobody", Life::Message);
-    alice.post(202, send, &letter(&nobody, "lost", &content));
-    alice.sent.push(("lost".to_owned(), nobody));
+    let unregistered_id = canaries.add("id of nobody", Retention::Never);
+    let content = canaries.add("content for nobody", Retention::Message);
+    alice.post(202, send, &message_body(&unregistered_id, "lost", &content));
+    alice.sent.push(("lost".to_owned(), unregistered_id));
 }
 
-fn files(alice: &mut Phone, bob: &Phone, marks: &mut Marks) {
-    let mut data = |name| STANDARD.encode(marks.add(name, Life::Message) + &"0".repeat(9_000));
-    let (whole, first, last) = (data("file"), data("first chunk"), data("last chunk"));
-    let id = marks.add("upload id", Life::Message);
+fn exercise_files(alice: &mut TestDevice, bob: &TestDevice, canaries: &mut Canaries) {
+    let mut data =
+        |name| STANDARD.encode(canaries.add(name, Retention::Message) + &"0".repeat(9_000));
+    let (single, first, last) = (data("file"), data("first chunk"), data("last chunk"));
+    let id = canaries.add("upload id", Retention::Message);
     let mut file = json!({
-        "recipient_id": bob.id, "file_data": whole, "message_id": id,
-        "file_name": marks.add("file name", Life::Message),
-        "mime_type": marks.add("media type", Life::Message),
+        "recipient_id": bob.id, "file_data": single, "message_id": id,
+        "file_name": canaries.add("file name", Retention::Message),
+        "mime_type": canaries.add("media type", Retention::Message),
     });
     let sent = alice.post(202, "/api/v1/files/send", &file);
     let path = format!("/api/v1/files/{}", sent["file_id"].as_str().unwrap());
     assert!(bob.call(200, "GET", &path, &Value::Null).as_str().unwrap().ends_with("000"));
     alice.sent.push((id, bob.id.clone()));
 
-    let id = marks.add("id of chunks", Life::Message);
-    let name = marks.add("name of chunks", Life::Message);
+    let id = canaries.add("id of chunks", Retention::Message);
+    let name = canaries.add("name of chunks", Retention::Message);
     for (index, data) in [first, last].into_iter().enumerate() {
         file = json!({
             "message_id": id, "chunk_index": index, "total_chunks": 2, "chunk_data": data,
@@ -161,30 +172,30 @@ fn files(alice: &mut Phone, bob: &Phone, marks: &mut Marks) {
         alice.post(200, "/api/v1/files/chunk", &file);
     }
     // Whoever gets a message under the same id gets the file.
-    let reader = marks.add("reader without a key", Life::Message);
-    alice.post(202, "/api/v1/messages/send", &letter(&reader, &id, "a film"));
+    let reader = canaries.add("reader without a key", Retention::Message);
+    alice.post(202, "/api/v1/messages/send", &message_body(&reader, &id, "a film"));
     alice.sent.push((id, reader));
 }
 
 /// Wakes a phone by a push service on this machine.
-fn push(alice: &Phone, carol: &Phone, marks: &mut Marks) {
+fn exercise_push(alice: &TestDevice, carol: &TestDevice, canaries: &mut Canaries) {
     // Those of RFC 8291, section 5.
     let key =
         "BCVxsr7N_eNgVRqvHtD0zTZsEc6-VV-JvLexhqUzORcxaOzi6-AYWXvTBHm4bjyPjs7Vd8pZGH6SRpkNtoIAiw4";
     let secret = "BTBZMqHH6r4Tts7J_aSIgg";
-    marks.note("push key", Life::None, key);
-    marks.note("push secret", Life::None, secret);
-    let path = marks.add_ascii("address at the push service", Life::Message);
+    canaries.insert("push key", Retention::Never, key);
+    canaries.insert("push secret", Retention::Never, secret);
+    let path = canaries.add_ascii("address at the push service", Retention::Message);
     let service = TcpListener::bind("127.0.0.1:0").unwrap();
     // As long as real ones, which do not fit into a page of rows.
     let endpoint = format!("http://{}/{path}{}", service.local_addr().unwrap(), "0".repeat(250));
     let body = json!({"endpoint": endpoint, "keys": {"p256dh": key, "auth": secret}});
     carol.call(200, "PUT", "/api/v1/push", &body);
     assert_eq!(carol.call(200, "GET", "/api/v1/push", &Value::Null)["endpoint"], endpoint);
-    let content = marks.add("content that wakes", Life::Message);
-    alice.post(202, "/api/v1/messages/send", &letter(&carol.id, "wake up", &content));
+    let content = canaries.add("content that wakes", Retention::Message);
+    alice.post(202, "/api/v1/messages/send", &message_body(&carol.id, "wake up", &content));
     service.set_nonblocking(true).unwrap();
-    let (mut stream, _) = support::within(60, || service.accept());
+    let (mut stream, _) = support::eventually(60, || service.accept());
     stream.set_nonblocking(false).unwrap();
     let mut request = [0; 4096];
     let length = stream.read(&mut request).unwrap();
@@ -192,236 +203,254 @@ fn push(alice: &Phone, carol: &Phone, marks: &mut Marks) {
     stream.write_all(b"HTTP/1.1 201 Created\r\ncontent-length: 0\r\n\r\n").unwrap();
 }
 
-fn contacts(bob: &Phone, carol: &Phone, marks: &mut Marks) {
-    let of = |id: &str| format!("/api/v1/contacts/{}", in_path(id));
-    let friend = of(&marks.add("friend", Life::None));
+fn exercise_contacts(bob: &TestDevice, carol: &TestDevice, canaries: &mut Canaries) {
+    let contact_path = |id: &str| format!("/api/v1/contacts/{}", percent_encode(id));
+    let friend = contact_path(&canaries.add("friend", Retention::Never));
     bob.call(200, "PUT", &friend, &json!({"state": "approved"}));
     assert_eq!(bob.call(200, "GET", &friend, &Value::Null)["state"], "approved");
-    bob.call(200, "PUT", &of(&carol.id), &json!({"state": "blocked"}));
-    let content = marks.add("content that is not accepted", Life::Passing);
-    carol.post(403, "/api/v1/messages/send", &letter(&bob.id, "refused", &content));
+    bob.call(200, "PUT", &contact_path(&carol.id), &json!({"state": "blocked"}));
+    let content = canaries.add("content that is not accepted", Retention::Transient);
+    carol.post(403, "/api/v1/messages/send", &message_body(&bob.id, "refused", &content));
 }
 
-fn registrations(node: &Node, token: &str, marks: &mut Marks) {
-    let (admin, door) = (HttpNode::new(&node.admin_url), HttpNode::new(&node.url));
-    let note = marks.add("note of an invitation", Life::Device);
+fn exercise_registration(node: &DevNode, token: &str, canaries: &mut Canaries) {
+    let (admin, client) = (HttpClient::new(&node.admin_url), HttpClient::new(&node.url));
+    let note = canaries.add("note of an invitation", Retention::Device);
     let invitation = json!({"seconds": 600, "note": note}).to_string();
     let (_, invited) = admin.post("/admin/v1/invitations", token, &invitation).unwrap();
     let invitation = invited["token"].as_str().unwrap();
-    marks.note("invitation", Life::None, invitation);
+    canaries.insert("invitation", Retention::Never, invitation);
     let path = format!("/invited/{invitation}/api/v1/auth/register");
-    let id = marks.add("dora", Life::Device);
-    let register = |key: &str, more: Value| {
+    let id = canaries.add("dora", Retention::Device);
+    let register = |key: &str, extra: Value| {
         let mut body = json!({"device_id": id, "public_key": STANDARD.encode(key)});
-        body.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
-        door.post(&path, "", &body.to_string()).unwrap()
+        body.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
+        client.post(&path, "", &body.to_string()).unwrap()
     };
-    let key = marks.add("dora's public key", Life::Passing);
-    let asked = format!("/api/v1/auth/challenge?device_id={}", in_path(&id));
-    let (_, challenge) = door.get(&asked, "").unwrap();
+    let key = canaries.add("dora's public key", Retention::Transient);
+    let challenge_path = format!("/api/v1/auth/challenge?device_id={}", percent_encode(&id));
+    let (_, challenge) = client.get(&challenge_path, "").unwrap();
     let challenge = challenge["challenge"].as_str().unwrap();
-    marks.note("challenge", Life::None, challenge);
-    let signature = marks.add("signature", Life::None);
+    canaries.insert("challenge", Retention::Never, challenge);
+    let signature = canaries.add("signature", Retention::Never);
     let signed = json!({"signature": STANDARD.encode(signature), "challenge": challenge});
     assert_eq!(register(&key, signed).0, 401);
     let (_, registered) = register(&key, json!({}));
     let old = registered["api_key"].as_str().unwrap();
-    marks.note("dora's API key", Life::None, old);
-    let (_, rotated) = door.post("/api/v1/auth/rotate", old, "").unwrap();
-    marks.note("dora's next API key", Life::None, rotated["api_key"].as_str().unwrap());
+    canaries.insert("dora's API key", Retention::Never, old);
+    let (_, rotated) = client.post("/api/v1/auth/rotate", old, "").unwrap();
+    canaries.insert("dora's next API key", Retention::Never, rotated["api_key"].as_str().unwrap());
 
     // Her next phone, which an operator lets in.
-    let next = marks.add("dora's next public key", Life::Device);
-    let (status, taken) = register(&next, json!({}));
-    assert_eq!(status, 409, "{taken}");
-    let release = json!({"code": taken["release_code"], "device": id}).to_string();
+    let next = canaries.add("dora's next public key", Retention::Device);
+    let (status, conflict) = register(&next, json!({}));
+    assert_eq!(status, 409, "{conflict}");
+    let release = json!({"code": conflict["release_code"], "device": id}).to_string();
     let (status, released) = admin.post("/admin/v1/devices/release", token, &release).unwrap();
     assert_eq!(status, 200, "{released}");
 }
 
 /// Somebody gets a lost phone's id back by a recovery code, and links a tablet with the new one.
-fn person(node: &Node, marks: &mut Marks) {
-    let door = HttpNode::new(&node.url);
+fn exercise_recovery_and_linking(node: &DevNode, canaries: &mut Canaries) {
+    let client = HttpClient::new(&node.url);
     // A call with the proof of the key of this seed.
-    let proven = |(id, seed): (&str, u8), method, path, key: &Value, mut body: Value| {
+    let signed_request = |(id, seed): (&str, u8), method, path, key: &Value, mut body: Value| {
         let pair = Ed25519KeyPair::from_seed_unchecked(&[seed; 32]).unwrap();
-        let asked = format!("/api/v1/auth/challenge?device_id={}", in_path(id));
-        let (_, asked) = door.get(&asked, "").unwrap();
-        let signature = pair.sign(asked["text"].as_str().unwrap().as_bytes());
+        let challenge = format!("/api/v1/auth/challenge?device_id={}", percent_encode(id));
+        let (_, challenge) = client.get(&challenge, "").unwrap();
+        let signature = pair.sign(challenge["text"].as_str().unwrap().as_bytes());
         body["device_id"] = id.into();
         body["public_key"] = STANDARD.encode(pair.public_key()).into();
         body["signature"] = STANDARD.encode(signature).into();
-        body["challenge"] = asked["challenge"].clone();
+        body["challenge"] = challenge["challenge"].clone();
         let key = key["api_key"].as_str().unwrap_or_default();
-        let (status, answer) = door.ask(method, path, key, &body.to_string()).unwrap();
-        assert_eq!(status, 200, "{path}: {answer}");
-        answer
+        let (status, response) = client.request(method, path, key, &body.to_string()).unwrap();
+        assert_eq!(status, 200, "{path}: {response}");
+        response
     };
-    let register = |who, body| proven(who, "POST", "/api/v1/auth/register", &Value::Null, body);
-    let ids = ["erin's phone", "erin's tablet"].map(|name| marks.add(name, Life::Device));
+    let register = |identity, body| {
+        signed_request(identity, "POST", "/api/v1/auth/register", &Value::Null, body)
+    };
+    let ids = ["erin's phone", "erin's tablet"].map(|name| canaries.add(name, Retention::Device));
     let (lost, phone, tablet) = ((&*ids[0], 1), (&*ids[0], 2), (&*ids[1], 3));
-    let code = marks.add_ascii("recovery code", Life::None);
+    let code = canaries.add_ascii("recovery code", Retention::Never);
     let groups: Vec<_> = (0..code.len()).step_by(4).map(|at| &code[at..at + 4]).collect();
-    let on_paper = groups.join("-");
-    marks.note("recovery code on paper", Life::None, &on_paper);
+    let formatted_code = groups.join("-");
+    canaries.insert("recovery code on paper", Retention::Never, &formatted_code);
     let key = register(lost, json!({}));
-    proven(lost, "PUT", "/api/v1/auth/recovery", &key, json!({"new_code": code}));
-    let key = register(phone, json!({"recovery_code": on_paper}));
-    marks.note("recovered API key", Life::None, key["api_key"].as_str().unwrap());
+    signed_request(lost, "PUT", "/api/v1/auth/recovery", &key, json!({"new_code": code}));
+    let key = register(phone, json!({"recovery_code": formatted_code}));
+    canaries.insert("recovered API key", Retention::Never, key["api_key"].as_str().unwrap());
 
     let link = "/api/v1/devices/link";
-    let keys = marks.add("keys of a link", Life::Device);
-    let shown = proven(phone, "POST", link, &key, json!({"keys": keys}));
-    let code = shown["code"].as_str().unwrap();
-    marks.note("code of a link", Life::None, code);
-    marks.note("digits of a link", Life::None, &code.replace('-', ""));
+    let keys = canaries.add("keys of a link", Retention::Device);
+    let link_offer = signed_request(phone, "POST", link, &key, json!({"keys": keys}));
+    let code = link_offer["code"].as_str().unwrap();
+    canaries.insert("code of a link", Retention::Never, code);
+    canaries.insert("digits of a link", Retention::Never, &code.replace('-', ""));
     let key = register(tablet, json!({}));
-    assert_eq!(proven(tablet, "POST", link, &key, json!({"code": code}))["keys"], keys);
+    assert_eq!(signed_request(tablet, "POST", link, &key, json!({"code": code}))["keys"], keys);
 }
 
 /// Requests that are wrong, each in its way.
-fn refused(alice: &Phone, marks: &mut Marks) {
-    let mut mark = |name| marks.add(name, Life::None);
+fn exercise_invalid_requests(alice: &TestDevice, canaries: &mut Canaries) {
+    let mut canary = |name| canaries.add(name, Retention::Never);
     let send = "/api/v1/messages/send";
-    let text = json!({"recipient_id": [mark("id of a wrong type")], "message_id": mark("refused id").repeat(9)});
+    let text = json!({"recipient_id": [canary("id of a wrong type")], "message_id": canary("refused id").repeat(9)});
     alice.post(400, send, &text);
-    let path = format!("/api/v1/messages/receive/{}", in_path(&mark("foreign mailbox")));
+    let path = format!("/api/v1/messages/receive/{}", percent_encode(&canary("foreign mailbox")));
     alice.call(403, "GET", &path, &Value::Null);
-    let path = format!("/{}?token={}", in_path(&mark("unknown path")), in_path(&mark("query")));
+    let path = format!(
+        "/{}?token={}",
+        percent_encode(&canary("unknown path")),
+        percent_encode(&canary("query"))
+    );
     alice.call(404, "GET", &path, &Value::Null);
-    let broken = format!("{{\"recipient_id\": \"{}", mark("broken JSON"));
-    let (status, _) = alice.door.post(send, &alice.key, &broken).unwrap();
+    let broken = format!("{{\"recipient_id\": \"{}", canary("broken JSON"));
+    let (status, _) = alice.client.post(send, &alice.key, &broken).unwrap();
     assert_eq!(status, 400);
-    let (status, _) =
-        alice.door.post(send, &marks.add_ascii("unknown API key", Life::None), "{}").unwrap();
+    let (status, _) = alice
+        .client
+        .post(send, &canaries.add_ascii("unknown API key", Retention::Never), "{}")
+        .unwrap();
     assert_eq!(status, 401);
     let key = &alice.key;
     for (status, request) in [
-        ("400", format!("GET {} nonsense", marks.add_ascii("no HTTP", Life::None))),
+        ("400", format!("GET {} nonsense", canaries.add_ascii("no HTTP", Retention::Never))),
         (
             "401",
             format!(
                 "GET /api/v1/push HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {key}\r\nx-mosa-timestamp: {}",
-                marks.add_ascii("no timestamp", Life::None),
+                canaries.add_ascii("no timestamp", Retention::Never),
             ),
         ),
         (
             "406",
             format!(
                 "GET /api/v1/push HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {key}\r\naccept: {}",
-                marks.add_ascii("unknown type", Life::None),
+                canaries.add_ascii("unknown type", Retention::Never),
             ),
         ),
     ] {
-        let mut stream = TcpStream::connect(alice.door.address()).unwrap();
+        let mut stream = TcpStream::connect(alice.client.address()).unwrap();
         write!(stream, "{request}\r\nconnection: close\r\n\r\n").unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{answer}");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
     }
 }
 
 /// A connection of another make.
 struct Socket {
-    line: WebSocket<TcpStream>,
-    is_packed: bool,
+    ws: WebSocket<TcpStream>,
+    is_msgpack: bool,
 }
 
 impl Socket {
-    fn dial(phone: &Phone, is_packed: bool) -> Self {
-        let address = phone.door.address();
+    fn connect(device: &TestDevice, is_msgpack: bool) -> Self {
+        let address = device.client.address();
         let mut request = format!("ws://{address}/ws").into_client_request().unwrap();
-        if is_packed {
+        if is_msgpack {
             let protocol = "mosa.v1.msgpack".parse().unwrap();
             request.headers_mut().insert("sec-websocket-protocol", protocol);
         }
         let stream = TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-        let (line, _) = tungstenite::client(request, stream).unwrap();
-        Self { line, is_packed }
+        let (ws, _) = tungstenite::client(request, stream).unwrap();
+        Self { ws, is_msgpack }
     }
 
-    fn open(phone: &Phone, is_packed: bool) -> Self {
-        let mut socket = Self::dial(phone, is_packed);
-        socket.say(&json!({"type": "auth", "token": phone.key, "ack": "explicit"}));
-        socket.hear("auth_success");
+    fn connect_and_auth(device: &TestDevice, is_msgpack: bool) -> Self {
+        let mut socket = Self::connect(device, is_msgpack);
+        socket.send(&json!({"type": "auth", "token": device.key, "ack": "explicit"}));
+        socket.read_until("auth_success");
         socket
     }
 
-    fn say(&mut self, frame: &Value) {
-        let frame = match self.is_packed {
+    fn send(&mut self, frame: &Value) {
+        let frame = match self.is_msgpack {
             true => Message::binary(rmp_serde::to_vec_named(frame).unwrap()),
             false => Message::text(frame.to_string()),
         };
-        self.line.send(frame).unwrap();
+        self.ws.send(frame).unwrap();
     }
 
     /// Reads until something comes that has this in it.
-    fn hear(&mut self, part: &str) {
+    fn read_until(&mut self, expected: &str) {
         loop {
-            let data = self.line.read().unwrap().into_data();
-            if data.windows(part.len()).any(|window| window == part.as_bytes()) {
+            let data = self.ws.read().unwrap().into_data();
+            if data.windows(expected.len()).any(|window| window == expected.as_bytes()) {
                 return;
             }
         }
     }
 }
 
-fn sockets(alice: &Phone, bob: &Phone, carol: &Phone, marks: &mut Marks) {
-    let mut mark = |name, life| marks.add(name, life);
-    let (mut text, mut packed) = (Socket::open(alice, false), Socket::open(bob, true));
-    let id = mark("id of a frame", Life::Message);
-    let mut frame = letter(&bob.id, &id, &mark("content of a frame", Life::Message));
+fn exercise_websockets(
+    alice: &TestDevice,
+    bob: &TestDevice,
+    carol: &TestDevice,
+    canaries: &mut Canaries,
+) {
+    let mut canary = |name, retention| canaries.add(name, retention);
+    let (mut text, mut msgpack) =
+        (Socket::connect_and_auth(alice, false), Socket::connect_and_auth(bob, true));
+    let id = canary("id of a frame", Retention::Message);
+    let mut frame = message_body(&bob.id, &id, &canary("content of a frame", Retention::Message));
     frame["type"] = "message".into();
-    frame["note"] = mark("field of a frame", Life::Message).into();
-    text.say(&frame);
-    text.hear("accepted");
-    packed.hear(frame["note"].as_str().unwrap());
-    let id = mark("id of MessagePack", Life::Message);
-    let mut frame = letter(&alice.id, &id, &mark("content of MessagePack", Life::Message));
+    frame["note"] = canary("field of a frame", Retention::Message).into();
+    text.send(&frame);
+    text.read_until("accepted");
+    msgpack.read_until(frame["note"].as_str().unwrap());
+    let id = canary("id of MessagePack", Retention::Message);
+    let mut frame =
+        message_body(&alice.id, &id, &canary("content of MessagePack", Retention::Message));
     frame["type"] = "message".into();
-    packed.say(&frame);
-    packed.hear("accepted");
-    text.hear(frame["content"].as_str().unwrap());
+    msgpack.send(&frame);
+    msgpack.read_until("accepted");
+    text.read_until(frame["content"].as_str().unwrap());
 
     for kind in ["audio_stream", "video_signal"] {
-        let data = mark(kind, Life::None);
-        text.say(&json!({"type": kind, "recipient_id": bob.id, "data": data}));
-        packed.hear(&data);
+        let data = canary(kind, Retention::Never);
+        text.send(&json!({"type": kind, "recipient_id": bob.id, "data": data}));
+        msgpack.read_until(&data);
     }
-    let nobody = mark("id of nobody who is called", Life::None);
-    text.say(&json!({"type": "video_signal", "recipient_id": nobody, "data": "x"}));
+    let unregistered_id = canary("id of nobody who is called", Retention::Never);
+    text.send(&json!({"type": "video_signal", "recipient_id": unregistered_id, "data": "x"}));
 
-    text.say(&json!({"type": "attach", "token": carol.key}));
-    text.hear("attached");
-    let foreign = mark("id that is not attached", Life::None);
-    text.say(
+    text.send(&json!({"type": "attach", "token": carol.key}));
+    text.read_until("attached");
+    let foreign = canary("id that is not attached", Retention::Never);
+    text.send(
         &json!({"type": "message", "recipient_id": bob.id, "sender_id": foreign, "content": ""}),
     );
-    text.hear("not_attached");
-    text.say(&json!({"type": mark("type of a frame", Life::None)}));
-    text.hear("unknown_type");
-    text.say(&json!({"type": "ack", "message_ids": [mark("id to acknowledge", Life::None)]}));
-    text.line.send(Message::text(format!("{{{}", mark("broken frame", Life::None)))).unwrap();
-    while text.line.read().is_ok() {}
-    let mut stranger = Socket::dial(bob, false);
-    stranger.say(&json!({"type": "auth", "token": mark("token of a stranger", Life::None)}));
-    stranger.hear("auth_error");
+    text.read_until("not_attached");
+    text.send(&json!({"type": canary("type of a frame", Retention::Never)}));
+    text.read_until("unknown_type");
+    text.send(
+        &json!({"type": "ack", "message_ids": [canary("id to acknowledge", Retention::Never)]}),
+    );
+    text.ws.send(Message::text(format!("{{{}", canary("broken frame", Retention::Never)))).unwrap();
+    while text.ws.read().is_ok() {}
+    let mut unauthenticated = Socket::connect(bob, false);
+    unauthenticated
+        .send(&json!({"type": "auth", "token": canary("token of a stranger", Retention::Never)}));
+    unauthenticated.read_until("auth_error");
 }
 
 /// Server-Sent Events.
-fn stream(bob: &Phone) {
-    let address = bob.door.address();
+fn exercise_sse(bob: &TestDevice) {
+    let address = bob.client.address();
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     let path = "/api/v1/messages/stream";
     let key = &bob.key;
     write!(stream, "GET {path} HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {key}\r\n\r\n")
         .unwrap();
-    let (mut heard, mut part) = (String::new(), [0; 4096]);
-    while !heard.contains("\"content\"") {
-        let length = stream.read(&mut part).unwrap();
-        assert!(length > 0, "{heard}");
-        heard.push_str(&String::from_utf8_lossy(&part[..length]));
+    let (mut received, mut buf) = (String::new(), [0; 4096]);
+    while !received.contains("\"content\"") {
+        let length = stream.read(&mut buf).unwrap();
+        assert!(length > 0, "{received}");
+        received.push_str(&String::from_utf8_lossy(&buf[..length]));
     }
 }

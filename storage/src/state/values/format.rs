@@ -15,8 +15,8 @@ use std::{fs::File, io, os::unix::fs::FileExt};
 use bytes::{Buf, BufMut};
 
 use crate::state::{
-    row_seal::STORED_EXTRA_BYTES,
-    store::{KEY_BYTES_MAX, VALUE_BYTES_MAX},
+    row_seal::MAX_ENCODING_OVERHEAD_BYTES,
+    store::{MAX_KEY_BYTES, MAX_VALUE_BYTES},
 };
 
 /// Leads the checksum of a reference.
@@ -27,20 +27,20 @@ const VERSION: u32 = 1;
 pub(super) const FILE_HEADER_BYTES: usize = 8 + 4 + 4;
 const RECORD_HEADER_BYTES: usize = 2 + 4 + 4;
 /// The largest value as it is stored.
-const STORED_BYTES_MAX: usize = VALUE_BYTES_MAX + STORED_EXTRA_BYTES;
+const MAX_STORED_BYTES: usize = MAX_VALUE_BYTES + MAX_ENCODING_OVERHEAD_BYTES;
 
 /// Where a value stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::state) struct Reference {
+pub(in crate::state) struct ValuePointer {
     /// The number of the file.
-    pub(super) file: u32,
+    pub(super) file_id: u32,
     /// Where in the file the value begins.
     pub(super) offset: u32,
     /// The length of the value.
     pub(super) bytes: u32,
 }
 
-impl Reference {
+impl ValuePointer {
     /// The bytes of a reference among others, under their checksum.
     pub(in crate::state) const FIELDS_BYTES: usize = 12;
     /// The bytes of one that stands by itself.
@@ -50,7 +50,7 @@ impl Reference {
     pub(in crate::state) fn fields(&self) -> [u8; Self::FIELDS_BYTES] {
         let mut fields = [0; Self::FIELDS_BYTES];
         let mut rest = &mut fields[..];
-        rest.put_u32(self.file);
+        rest.put_u32(self.file_id);
         rest.put_u32(self.offset);
         rest.put_u32(self.bytes);
         fields
@@ -59,9 +59,9 @@ impl Reference {
     /// The reference of these fields; `None` where no value is so long.
     pub(in crate::state) fn from_fields(fields: &[u8; Self::FIELDS_BYTES]) -> Option<Self> {
         let mut rest = &fields[..];
-        let reference =
-            Self { file: rest.get_u32(), offset: rest.get_u32(), bytes: rest.get_u32() };
-        (reference.bytes as usize <= STORED_BYTES_MAX).then_some(reference)
+        let pointer =
+            Self { file_id: rest.get_u32(), offset: rest.get_u32(), bytes: rest.get_u32() };
+        (pointer.bytes as usize <= MAX_STORED_BYTES).then_some(pointer)
     }
 
     /// What stands by itself at `key`, in place of the value.
@@ -69,7 +69,7 @@ impl Reference {
         let mut encoded = [0; Self::BYTES];
         let (fields, crc) = encoded.split_at_mut(Self::FIELDS_BYTES);
         fields.copy_from_slice(&self.fields());
-        crc.copy_from_slice(&reference_crc(key, fields).to_be_bytes());
+        crc.copy_from_slice(&pointer_crc(key, fields).to_be_bytes());
         encoded
     }
 
@@ -77,13 +77,13 @@ impl Reference {
     pub(in crate::state) fn decode(key: &[u8], stored: &[u8]) -> Option<Self> {
         let stored = <&[u8; Self::BYTES]>::try_from(stored).ok()?;
         let (fields, crc) = stored.split_first_chunk()?;
-        let is_one = crc == reference_crc(key, fields).to_be_bytes();
-        is_one.then(|| Self::from_fields(fields)).flatten()
+        let is_pointer = crc == pointer_crc(key, fields).to_be_bytes();
+        is_pointer.then(|| Self::from_fields(fields)).flatten()
     }
 
     /// The number of the file.
-    pub(in crate::state) fn file(&self) -> u32 {
-        self.file
+    pub(in crate::state) fn file_id(&self) -> u32 {
+        self.file_id
     }
 
     /// Where the value ends.
@@ -94,49 +94,54 @@ impl Reference {
 
 /// A value as it was found in a file.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::state) struct Record {
+pub(in crate::state) struct ValueRecord {
     /// The key that it stands at: a row's, or a page's.
     pub(in crate::state) key: Vec<u8>,
     /// Where the value stands.
-    pub(in crate::state) reference: Reference,
+    pub(in crate::state) pointer: ValuePointer,
 }
 
-impl Record {
+impl ValueRecord {
     /// Where the next record begins.
     pub(in crate::state) fn end(&self) -> u64 {
-        self.reference.end()
+        self.pointer.end()
     }
 
     /// The record at `at` in a file of this number and length; `None` where no whole one is.
-    pub(super) fn read(file: &File, number: u32, at: u64, bytes: u64) -> io::Result<Option<Self>> {
+    pub(super) fn read(
+        file: &File,
+        file_id: u32,
+        pos: u64,
+        bytes: u64,
+    ) -> io::Result<Option<Self>> {
         let mut header = [0; RECORD_HEADER_BYTES];
-        if at + RECORD_HEADER_BYTES as u64 > bytes {
+        if pos + RECORD_HEADER_BYTES as u64 > bytes {
             return Ok(None);
         }
-        file.read_exact_at(&mut header, at)?;
+        file.read_exact_at(&mut header, pos)?;
         let mut fields = &header[..];
         let (key_bytes, value_bytes) = (usize::from(fields.get_u16()), fields.get_u32());
-        let key_at = at + RECORD_HEADER_BYTES as u64;
-        let offset = key_at + key_bytes as u64;
-        let fits = key_bytes <= KEY_BYTES_MAX
-            && value_bytes as usize <= STORED_BYTES_MAX
+        let key_offset = pos + RECORD_HEADER_BYTES as u64;
+        let offset = key_offset + key_bytes as u64;
+        let fits = key_bytes <= MAX_KEY_BYTES
+            && value_bytes as usize <= MAX_STORED_BYTES
             && offset + u64::from(value_bytes) <= bytes;
         let (true, Ok(offset)) = (fits, u32::try_from(offset)) else { return Ok(None) };
         let mut key = vec![0; key_bytes];
-        file.read_exact_at(&mut key, key_at)?;
+        file.read_exact_at(&mut key, key_offset)?;
         if fields.get_u32() != record_crc(&header, &key) {
             return Ok(None);
         }
-        let reference = Reference { file: number, offset, bytes: value_bytes };
-        Ok(Some(Self { key, reference }))
+        let pointer = ValuePointer { file_id: file_id, offset, bytes: value_bytes };
+        Ok(Some(Self { key, pointer }))
     }
 }
 
 /// Begins a file.
-pub(super) fn put_file_header(number: u32, out: &mut Vec<u8>) {
+pub(super) fn put_file_header(file_id: u32, out: &mut Vec<u8>) {
     out.put_slice(&MAGIC);
     out.put_u32(VERSION);
-    out.put_u32(number);
+    out.put_u32(file_id);
 }
 
 /// Appends a record; answers how far behind its start the value begins.
@@ -151,7 +156,7 @@ pub(super) fn put_record(key: &[u8], value: &[u8], out: &mut Vec<u8>) -> usize {
     RECORD_HEADER_BYTES + key.len()
 }
 
-fn reference_crc(key: &[u8], fields: &[u8]) -> u32 {
+fn pointer_crc(key: &[u8], fields: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c_append(crc32c::crc32c(&TAG), key), fields)
 }
 
@@ -167,7 +172,7 @@ mod tests {
     use super::*;
     use crate::{
         Keyring,
-        state::row_seal::{RowError, close_value, open_value},
+        state::row_seal::{ValueDecodeError, decode_value, encode_value},
     };
 
     fn hex(bytes: &[u8]) -> String {
@@ -176,55 +181,55 @@ mod tests {
 
     /// The bytes as docs/reference/state-format.md shows them.
     #[test]
-    fn layout_stays() {
+    fn format_matches_documentation() {
         let mut file = Vec::new();
         put_file_header(7, &mut file);
         assert_eq!(file.len(), FILE_HEADER_BYTES);
-        let value_at = file.len() + put_record(b"key", b"value", &mut file);
-        let reference = Reference { file: 7, offset: value_at as u32, bytes: 5 };
-        let reference_text = include_str!("../../../../docs/reference/state-format.md");
-        let shown = reference_text.replace(char::is_whitespace, "");
-        for bytes in [&file[..], &reference.encode(b"key")] {
-            assert!(shown.contains(&hex(bytes)), "not shown: {}", hex(bytes));
+        let value_offset = file.len() + put_record(b"key", b"value", &mut file);
+        let pointer = ValuePointer { file_id: 7, offset: value_offset as u32, bytes: 5 };
+        let docs = include_str!("../../../../docs/reference/state-format.md");
+        let documented = docs.replace(char::is_whitespace, "");
+        for bytes in [&file[..], &pointer.encode(b"key")] {
+            assert!(documented.contains(&hex(bytes)), "not shown: {}", hex(bytes));
         }
-        assert_eq!(Reference::decode(b"key", &reference.encode(b"key")), Some(reference));
+        assert_eq!(ValuePointer::decode(b"key", &pointer.encode(b"key")), Some(pointer));
     }
 
     #[test]
-    fn what_is_no_reference_is_none() {
-        let sound = Reference { file: 1, offset: 2, bytes: STORED_BYTES_MAX as u32 };
-        let encoded = sound.encode(b"k");
-        assert_eq!(Reference::decode(b"k", &encoded), Some(sound));
-        let large = Reference { bytes: sound.bytes + 1, ..sound };
-        assert_eq!(Reference::decode(b"k", &large.encode(b"k")), None);
-        assert_eq!(Reference::decode(b"l", &encoded), None);
-        assert_eq!(Reference::decode(b"k", &encoded[1..]), None);
-        assert_eq!(Reference::decode(b"k", &[0; Reference::BYTES + 1]), None);
-        for at in 0..encoded.len() {
+    fn invalid_pointer_decodes_as_none() {
+        let valid = ValuePointer { file_id: 1, offset: 2, bytes: MAX_STORED_BYTES as u32 };
+        let encoded = valid.encode(b"k");
+        assert_eq!(ValuePointer::decode(b"k", &encoded), Some(valid));
+        let large = ValuePointer { bytes: valid.bytes + 1, ..valid };
+        assert_eq!(ValuePointer::decode(b"k", &large.encode(b"k")), None);
+        assert_eq!(ValuePointer::decode(b"l", &encoded), None);
+        assert_eq!(ValuePointer::decode(b"k", &encoded[1..]), None);
+        assert_eq!(ValuePointer::decode(b"k", &[0; ValuePointer::BYTES + 1]), None);
+        for pos in 0..encoded.len() {
             let mut flipped = encoded;
-            flipped[at] ^= 1;
-            assert_eq!(Reference::decode(b"k", &flipped), None, "byte {at}");
+            flipped[pos] ^= 1;
+            assert_eq!(ValuePointer::decode(b"k", &flipped), None, "byte {pos}");
         }
     }
 
     #[test]
-    fn value_as_long_as_a_reference_is_none() {
-        let value = &sealed_or_not(b"k", &[7; Reference::BYTES - 4]);
-        assert_eq!((value.len(), Reference::decode(b"k", value)), (Reference::BYTES, None));
-        let reference = Reference { file: 1, offset: 2, bytes: 3 };
-        let opened = open_value(b"k", &reference.encode(b"k"), &Keyring::unsealed().view());
-        assert_eq!(opened, Err(RowError::Damaged));
+    fn pointer_sized_value_is_not_decoded_as_pointer() {
+        let value = &encode_plaintext(b"k", &[7; ValuePointer::BYTES - 4]);
+        assert_eq!((value.len(), ValuePointer::decode(b"k", value)), (ValuePointer::BYTES, None));
+        let pointer = ValuePointer { file_id: 1, offset: 2, bytes: 3 };
+        let decoded = decode_value(b"k", &pointer.encode(b"k"), &Keyring::unencrypted().view());
+        assert_eq!(decoded, Err(ValueDecodeError::Corrupt));
     }
 
-    fn sealed_or_not(key: &[u8], value: &[u8]) -> Vec<u8> {
-        close_value(key, value, &Keyring::unsealed().sealer())
+    fn encode_plaintext(key: &[u8], value: &[u8]) -> Vec<u8> {
+        encode_value(key, value, &Keyring::unencrypted().encryptor())
     }
 
     #[test]
-    fn records_are_found_until_one_is_cut_or_flipped() {
+    fn record_scan_stops_at_truncated_or_corrupt_record() {
         let mut content = Vec::new();
         put_file_header(3, &mut content);
-        let second_at = {
+        let second_offset = {
             put_record(b"one", &[1; 5_000], &mut content);
             content.len()
         };
@@ -233,21 +238,22 @@ mod tests {
             let mut file = tempfile::tempfile().unwrap();
             file.write_all(content).unwrap();
             let mut found = Vec::new();
-            let mut at = FILE_HEADER_BYTES as u64;
-            while let Some(record) = Record::read(&file, 3, at, content.len() as u64).unwrap() {
-                at = record.end();
+            let mut pos = FILE_HEADER_BYTES as u64;
+            while let Some(record) = ValueRecord::read(&file, 3, pos, content.len() as u64).unwrap()
+            {
+                pos = record.end();
                 found.push(record.key);
             }
             found
         };
         assert_eq!(read(&content), [b"one", b"two"]);
-        for end in second_at..content.len() {
+        for end in second_offset..content.len() {
             assert_eq!(read(&content[..end]), [b"one"]);
         }
-        for at in second_at..second_at + RECORD_HEADER_BYTES + 3 {
+        for pos in second_offset..second_offset + RECORD_HEADER_BYTES + 3 {
             let mut flipped = content.clone();
-            flipped[at] ^= 0x10;
-            assert_eq!(read(&flipped), [b"one"], "byte {at}");
+            flipped[pos] ^= 0x10;
+            assert_eq!(read(&flipped), [b"one"], "byte {pos}");
         }
     }
 }

@@ -10,9 +10,9 @@ mod format;
 mod usage;
 mod writer;
 
-pub(super) use files::ValueFiles;
-pub(super) use format::Reference;
-pub(super) use usage::Usage;
+pub(super) use files::ValueLog;
+pub(super) use format::ValuePointer;
+pub(super) use usage::FileUsage;
 #[cfg(test)]
-pub(super) use writer::Create;
-pub(super) use writer::ValueWriter;
+pub(super) use writer::CreateFileFn;
+pub(super) use writer::ValueLogWriter;

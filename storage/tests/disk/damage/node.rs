@@ -12,12 +12,12 @@ use std::{
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use heliograph_storage::{
-    Error, FileSnapshots, GroupId, GroupState, Health, Keyring, LogEntry, LogStore, Position,
-    RowsRead, RowsWrite, SegmentLog, SegmentLogConfig, SledConfig, SledStore, SnapshotStore,
-    StateStore, log_expectations,
+    Error, FileSnapshots, GroupId, GroupState, Keyring, LogEntry, LogPosition, LogStore, RowsRead,
+    RowsWrite, SegmentLog, SegmentLogConfig, SledConfig, SledStore, SnapshotStore, StateStore,
+    StoreHealth, log_expectations,
 };
 
-use crate::support::{block_on, done};
+use crate::support::{block_on, callback_channel};
 
 /// Groups with traffic of their own; small enough that a trial takes tens of milliseconds.
 pub(crate) const GROUPS: [GroupId; 3] = [GroupId(0), GroupId(1), GroupId(5)];
@@ -27,9 +27,9 @@ const KEYS: u64 = 300;
 const VALUE_BYTES: u64 = 3000;
 
 /// SplitMix64: one seed decides a trial.
-pub(crate) struct Random(u64);
+pub(crate) struct TestRng(u64);
 
-impl Random {
+impl TestRng {
     pub(crate) fn new(seed: u64) -> Self {
         Self(seed)
     }
@@ -44,33 +44,33 @@ impl Random {
 
 /// What a group must be.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Truth {
+pub(crate) struct GroupData {
     pub(crate) rows: BTreeMap<Bytes, Bytes>,
     pub(crate) last: u64,
     pub(crate) vote: Option<Bytes>,
 }
 
 /// What a start makes of a group.
-pub(crate) enum Found {
-    Data(Truth),
-    Damaged(Error),
+pub(crate) enum RecoveredGroup {
+    Intact(GroupData),
+    Corrupt(Error),
 }
 
 /// A node's stores.
-pub(crate) struct Node {
+pub(crate) struct TestNode {
     log: SegmentLog,
     state: Arc<dyn StateStore>,
     snapshots: FileSnapshots,
     groups: BTreeMap<GroupId, GroupState>,
-    pub(crate) truth: BTreeMap<GroupId, Truth>,
+    pub(crate) expected: BTreeMap<GroupId, GroupData>,
 }
 
-fn put(random: &mut Random, out: &mut BytesMut) {
-    let is_put = random.below(3) > 0;
+fn encode_random_op(rng: &mut TestRng, out: &mut BytesMut) {
+    let is_put = rng.below(3) > 0;
     out.put_u8(u8::from(is_put));
-    out.put_u16(random.below(KEYS) as u16);
-    out.put_u16(random.below(VALUE_BYTES) as u16);
-    out.put_u8(random.below(256) as u8);
+    out.put_u16(rng.below(KEYS) as u16);
+    out.put_u16(rng.below(VALUE_BYTES) as u16);
+    out.put_u8(rng.below(256) as u8);
 }
 
 /// Applies an entry: the rows follow from the entries alone.
@@ -84,20 +84,20 @@ fn apply(mut payload: Bytes, rows: &mut dyn FnMut(Bytes, Option<Bytes>)) {
     }
 }
 
-fn index(applied: &[u8]) -> u64 {
+fn decode_index(applied: &[u8]) -> u64 {
     applied.try_into().map(u64::from_be_bytes).unwrap_or(0)
 }
 
-fn lost(reason: &'static str) -> Error {
-    Error::Damage { path: "group".into(), offset: 0, reason }
+fn corruption_error(reason: &'static str) -> Error {
+    Error::Corruption { path: "group".into(), offset: 0, reason }
 }
 
 /// A node's keys; each open draws one.
 fn open_keys(dir: &Path) -> Result<Keyring, Error> {
-    static DRAWN: AtomicU64 = AtomicU64::new(0);
+    static NEXT_SEED: AtomicU64 = AtomicU64::new(0);
     let fill = |bytes: &mut [u8]| {
-        let mut random = Random::new(DRAWN.fetch_add(1, Ordering::Relaxed));
-        bytes.fill_with(|| random.below(256) as u8);
+        let mut rng = TestRng::new(NEXT_SEED.fetch_add(1, Ordering::Relaxed));
+        bytes.fill_with(|| rng.below(256) as u8);
     };
     Keyring::open(&dir.join("keys"), Box::new(fill), 0)
 }
@@ -107,98 +107,101 @@ fn open_log(dir: &Path, state: &dyn StateStore, keys: &Keyring) -> Result<Segmen
     config.keys = keys.clone();
     config.segment_bytes = SEGMENT_BYTES;
     // Everything older is read from the files.
-    config.tail_bytes_max = 4 << 10;
+    config.max_group_cache_bytes = 4 << 10;
     config.expectations = log_expectations(state)?;
     Ok(SegmentLog::open(config)?.0)
 }
 
-impl Node {
-    pub(crate) fn open(dir: &Path, truth: BTreeMap<GroupId, Truth>) -> Self {
+impl TestNode {
+    pub(crate) fn open(dir: &Path, expected: BTreeMap<GroupId, GroupData>) -> Self {
         let keys = open_keys(dir).unwrap();
         let config = SledConfig::default();
-        let (state, _) = SledStore::open_sealed(&dir.join("state"), config, &keys).unwrap();
+        let (state, _) = SledStore::open_encrypted(&dir.join("state"), config, &keys).unwrap();
         let state: Arc<dyn StateStore> = state;
         let log = open_log(dir, &*state, &keys).unwrap();
-        let snapshots = FileSnapshots::open_sealed(&dir.join("snapshots"), keys).unwrap();
+        let snapshots = FileSnapshots::open_encrypted(&dir.join("snapshots"), keys).unwrap();
         let open = |group| (group, GroupState::open(Arc::clone(&state), group).unwrap());
         let groups = GROUPS.into_iter().map(open).collect();
-        Self { log, state, snapshots, groups, truth }
+        Self { log, state, snapshots, groups, expected }
     }
 
     /// Some entries for each group, and votes now and then.
-    pub(crate) fn traffic(&mut self, random: &mut Random, rounds: u64) {
+    pub(crate) fn write_random_entries(&mut self, rng: &mut TestRng, rounds: u64) {
         for _ in 0..rounds {
             for group in GROUPS {
-                let truth = self.truth.entry(group).or_default();
+                let expected = self.expected.entry(group).or_default();
                 let state = &self.groups[&group];
                 let mut entries = Vec::new();
-                for _ in 0..=random.below(4) {
+                for _ in 0..=rng.below(4) {
                     let mut payload = BytesMut::new();
-                    (0..=random.below(3)).for_each(|_| put(random, &mut payload));
+                    (0..=rng.below(3)).for_each(|_| encode_random_op(rng, &mut payload));
                     // Filler, so that the log has a size.
-                    payload.extend_from_slice(&[9; 5][..random.below(5) as usize]);
-                    truth.last += 1;
-                    let position = Position { term: 1, index: truth.last };
+                    payload.extend_from_slice(&[9; 5][..rng.below(5) as usize]);
+                    expected.last += 1;
+                    let position = LogPosition { term: 1, index: expected.last };
                     let payload = payload.freeze();
                     let mut rows = state.write();
                     apply(payload.clone(), &mut |key, value| match value {
                         Some(value) => {
-                            truth.rows.insert(key.clone(), value.clone());
+                            expected.rows.insert(key.clone(), value.clone());
                             rows.put(&key, value);
                         }
                         None => {
-                            truth.rows.remove(&key);
+                            expected.rows.remove(&key);
                             rows.delete(&key);
                         }
                     });
-                    rows.set_applied(truth.last.to_be_bytes().to_vec().into());
+                    rows.set_applied(expected.last.to_be_bytes().to_vec().into());
                     entries.push(LogEntry { position, payload });
                 }
-                self.durable(|log, done| log.append(group, entries, done));
-                if random.below(20) == 0 {
-                    let vote = Bytes::from(format!("vote {}", random.below(1000)));
-                    self.truth.get_mut(&group).unwrap().vote = Some(vote.clone());
-                    self.durable(|log, done| log.save_vote(group, vote, done));
+                self.write_durably(|log, done| log.append(group, entries, done));
+                if rng.below(20) == 0 {
+                    let vote = Bytes::from(format!("vote {}", rng.below(1000)));
+                    self.expected.get_mut(&group).unwrap().vote = Some(vote.clone());
+                    self.write_durably(|log, done| log.save_vote(group, vote, done));
                 }
             }
         }
     }
 
-    fn durable(&self, write: impl FnOnce(&SegmentLog, heliograph_storage::Done)) {
-        let (done, result) = done();
+    fn write_durably(&self, write: impl FnOnce(&SegmentLog, heliograph_storage::WriteCallback)) {
+        let (done, result) = callback_channel();
         write(&self.log, done);
         result.recv().unwrap().unwrap();
     }
 
     pub(crate) fn checkpoint(&self) {
         for (group, state) in &self.groups {
-            state.note_log_records(self.log.durable_records(*group));
+            state.set_log_records(self.log.durable_record_count(*group));
             let frozen = state.write().freeze().unwrap();
             state.commit(frozen).unwrap();
         }
         // Which a node does all the time.
-        while self.log.outline(64 << 10).unwrap() > 0 {}
+        while self.log.build_indexes(64 << 10).unwrap() > 0 {}
     }
 
     /// Snapshots, and the log purged behind them but for `keep` entries.
-    pub(crate) fn snapshot(&self, keep: u64) {
+    pub(crate) fn snapshot(&self, retained_entries: u64) {
         for (group, state) in &self.groups {
-            state.note_log_records(self.log.durable_records(*group));
+            state.set_log_records(self.log.durable_record_count(*group));
             let frozen = state.write().freeze().unwrap();
             let info = self.snapshots.write(state, frozen).unwrap();
-            let upto = Position { term: 1, index: index(&info.applied).saturating_sub(keep) };
-            self.durable(|log, done| log.purge(*group, upto, done));
+            let up_to = LogPosition {
+                term: 1,
+                index: decode_index(&info.applied).saturating_sub(retained_entries),
+            };
+            self.write_durably(|log, done| log.purge(*group, up_to, done));
         }
     }
 
     /// One pass over everything; answers how many damaged places of the log it found, and what is
     /// wrong with whom.
     pub(crate) fn scrub(&self) -> (u32, BTreeMap<GroupId, Error>) {
-        let mut damages = 0;
-        let mut damaged = BTreeMap::new();
+        let mut corruptions = 0;
+        let mut corrupt_groups = BTreeMap::new();
         loop {
             let step = self.log.scrub(5000).unwrap();
-            damages += step.damages;
+            corruptions += step.corruptions;
             if step.is_last {
                 break;
             }
@@ -211,11 +214,11 @@ impl Node {
                     Err(error) => break Err(error),
                 }
             };
-            let log = self.log.damage(*group).map_or(Ok(()), Err);
-            let found = rows.and(log).and_then(|()| self.scrub_snapshot(*group));
-            damaged.extend(found.err().map(|error| (*group, error)));
+            let log = self.log.corruption(*group).map_or(Ok(()), Err);
+            let result = rows.and(log).and_then(|()| self.scrub_snapshot(*group));
+            corrupt_groups.extend(result.err().map(|error| (*group, error)));
         }
-        (damages, damaged)
+        (corruptions, corrupt_groups)
     }
 
     fn scrub_snapshot(&self, group: GroupId) -> Result<(), Error> {
@@ -230,81 +233,81 @@ impl Node {
         }
     }
 
-    pub(crate) fn close(self) -> BTreeMap<GroupId, Truth> {
+    pub(crate) fn close(self) -> BTreeMap<GroupId, GroupData> {
         self.log.close();
         drop(self.groups);
         drop(self.state);
-        self.truth
+        self.expected
     }
 }
 
 /// Opens what is in `dir` and reads everything, as a start of a node does, and as the next one does
 /// where the database was found damaged on the way. `Err`: it does not open.
-pub(crate) fn read(dir: &Path) -> Result<BTreeMap<GroupId, Found>, Error> {
-    let (found, health) = read_once(dir)?;
-    if matches!(health, Health::Sound) {
-        return Ok(found);
+pub(crate) fn recover_all(dir: &Path) -> Result<BTreeMap<GroupId, RecoveredGroup>, Error> {
+    let (recovered, health) = recover_once(dir)?;
+    if matches!(health, StoreHealth::Healthy) {
+        return Ok(recovered);
     }
-    let (found, health) = read_once(dir)?;
+    let (recovered, health) = recover_once(dir)?;
     assert!(
-        matches!(health, Health::Sound),
+        matches!(health, StoreHealth::Healthy),
         "the start after it is served by sound rows: {health:?}"
     );
-    Ok(found)
+    Ok(recovered)
 }
 
-fn read_once(dir: &Path) -> Result<(BTreeMap<GroupId, Found>, Health), Error> {
+fn recover_once(dir: &Path) -> Result<(BTreeMap<GroupId, RecoveredGroup>, StoreHealth), Error> {
     let keys = open_keys(dir)?;
     let config = SledConfig::default();
-    let (state, _) = SledStore::open_sealed(&dir.join("state"), config, &keys)?;
+    let (state, _) = SledStore::open_encrypted(&dir.join("state"), config, &keys)?;
     let state: Arc<dyn StateStore> = state;
     let log = open_log(dir, &*state, &keys)?;
-    let snapshots = FileSnapshots::open_sealed(&dir.join("snapshots"), keys)?;
-    let read = GROUPS.into_iter().map(|group| {
-        let found = match read_group(&log, &state, &snapshots, group) {
-            Ok(truth) => Found::Data(truth),
-            Err(error) => Found::Damaged(error),
+    let snapshots = FileSnapshots::open_encrypted(&dir.join("snapshots"), keys)?;
+    let groups = GROUPS.into_iter().map(|group| {
+        let recovered = match recover_group(&log, &state, &snapshots, group) {
+            Ok(expected) => RecoveredGroup::Intact(expected),
+            Err(error) => RecoveredGroup::Corrupt(error),
         };
-        (group, found)
+        (group, recovered)
     });
-    let found = read.collect();
-    Ok((found, state.health()))
+    let recovered = groups.collect();
+    Ok((recovered, state.health()))
 }
 
-fn read_group(
+fn recover_group(
     log: &SegmentLog,
     store: &Arc<dyn StateStore>,
     snapshots: &FileSnapshots,
     group: GroupId,
-) -> Result<Truth, Error> {
-    if let Some(damage) = log.damage(group) {
-        return Err(damage);
+) -> Result<GroupData, Error> {
+    if let Some(corruption) = log.corruption(group) {
+        return Err(corruption);
     }
     let state = GroupState::open(Arc::clone(store), group)?;
-    let mut applied = state.applied().map_or(0, |applied| index(&applied));
-    let held = log.group(group);
+    let mut applied = state.applied().map_or(0, |applied| decode_index(&applied));
+    let log_state = log.group(group);
     let snapshot = snapshots.current(group);
-    let covered = snapshot.as_ref().map_or(0, |info| index(&info.applied));
+    let snapshot_index = snapshot.as_ref().map_or(0, |info| decode_index(&info.applied));
     if let Some(info) = snapshot {
         snapshots.verify(&info)?;
-        if covered > applied {
+        if snapshot_index > applied {
             snapshots.install(&state, &info)?;
-            applied = covered;
+            applied = snapshot_index;
         }
     }
-    let purged = held.purged.map_or(0, |purged| purged.index);
-    if purged > applied || purged > covered {
-        return Err(lost("entries are purged that neither rows nor snapshot hold"));
+    let purged = log_state.purged.map_or(0, |purged| purged.index);
+    if purged > applied || purged > snapshot_index {
+        return Err(corruption_error("entries are purged that neither rows nor snapshot hold"));
     }
-    let last = held.last.map_or(0, |last| last.index);
+    let last = log_state.last.map_or(0, |last| last.index);
     if last < applied {
-        return Err(lost("the log ends before the rows"));
+        return Err(corruption_error("the log ends before the rows"));
     }
     let mut next = applied + 1;
     while next <= last {
         let entries = block_on(log.read(group, next..last + 1, 64 << 10))?;
         if entries.is_empty() {
-            return Err(lost("entries are missing"));
+            return Err(corruption_error("entries are missing"));
         }
         for entry in entries {
             assert_eq!(entry.position.index, next, "entries come in order");
@@ -320,15 +323,17 @@ fn read_group(
     let mut next = purged + 1;
     while next <= last {
         let entries = block_on(log.read(group, next..last + 1, 64 << 10))?;
-        next = entries.last().ok_or_else(|| lost("entries are missing"))?.position.index + 1;
+        next =
+            entries.last().ok_or_else(|| corruption_error("entries are missing"))?.position.index
+                + 1;
     }
     let rows = state.read().scan(b"", &[0xff], usize::MAX)?;
-    Ok(Truth { rows: rows.into_iter().collect(), last, vote: held.vote })
+    Ok(GroupData { rows: rows.into_iter().collect(), last, vote: log_state.vote })
 }
 
 /// All files below `dir`, by their path in it.
-pub(crate) fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let mut found = BTreeMap::new();
+pub(crate) fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut contents = BTreeMap::new();
     let mut dirs = vec![dir.to_path_buf()];
     while let Some(next) = dirs.pop() {
         for entry in fs::read_dir(next).unwrap() {
@@ -338,15 +343,15 @@ pub(crate) fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
             } else {
                 let name = path.strip_prefix(dir).unwrap().to_path_buf();
                 // A running node may remove a file that was just listed.
-                found.extend(fs::read(path).ok().map(|content| (name, content)));
+                contents.extend(fs::read(path).ok().map(|content| (name, content)));
             }
         }
     }
-    found
+    contents
 }
 
 /// Writes files below `dir`.
-pub(crate) fn restore(files: &BTreeMap<PathBuf, Vec<u8>>, dir: &Path) {
+pub(crate) fn write_files(files: &BTreeMap<PathBuf, Vec<u8>>, dir: &Path) {
     for sub in ["log", "state/blobs", "snapshots", "keys"] {
         fs::create_dir_all(dir.join(sub)).unwrap();
     }

@@ -5,10 +5,10 @@ use std::{fs, path::Path, sync::Arc};
 
 use bytes::Bytes;
 use heliograph_storage::{
-    GroupId, GroupState, RowsRead, RowsWrite, SledConfig, SledStore, StateOpen, StateStore,
+    GroupId, GroupState, RowsRead, RowsWrite, SledConfig, SledStore, StateOpenOutcome, StateStore,
 };
 
-use super::{node::Random, trials};
+use super::{iteration_multiplier, node::TestRng};
 
 const GROUP: GroupId = GroupId(4);
 /// Each commit writes about 1 MiB to sled, so that some 24 MiB are written: three segments and a tip.
@@ -20,7 +20,7 @@ const VALUE_BYTES: usize = 20;
 
 type Rows = Vec<(Bytes, Bytes)>;
 
-fn open(dir: &Path) -> (GroupState, StateOpen) {
+fn open(dir: &Path) -> (GroupState, StateOpenOutcome) {
     let (store, opened) = SledStore::open(dir, SledConfig::default()).unwrap();
     let store: Arc<dyn StateStore> = Arc::new(store);
     (GroupState::open(store, GROUP).unwrap(), opened)
@@ -44,7 +44,7 @@ fn fill(state: &GroupState) {
     }
 }
 
-fn copy(from: &Path, to: &Path) {
+fn copy_database(from: &Path, to: &Path) {
     fs::create_dir_all(to.join("blobs")).unwrap();
     for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
         if entry.file_type().unwrap().is_file() {
@@ -54,36 +54,38 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-fn pages_that_sled_falls_back_to_are_never_served() {
+fn stale_pages_are_never_served_after_sled_corruption() {
     let dir = crate::scratch::dir();
-    let sound = dir.path().join("sound");
-    let (state, _) = open(&sound);
+    let intact_dir = dir.path().join("sound");
+    let (state, _) = open(&intact_dir);
     fill(&state);
-    let truth = rows(&state);
-    assert_eq!(truth.len(), ROWS as usize);
+    let expected = rows(&state);
+    assert_eq!(expected.len(), ROWS as usize);
     drop(state);
-    let len = fs::metadata(sound.join("db")).unwrap().len();
+    let len = fs::metadata(intact_dir.join("db")).unwrap().len();
     assert!(len > 3 * (8 << 20), "several segments: {len}");
     let mut rebuilt = 0;
-    for seed in 0..4 * trials() {
-        let mut random = Random::new(seed);
-        let damaged = dir.path().join("damaged");
-        copy(&sound, &damaged);
-        let at = random.below(len) as usize;
-        let mut content = fs::read(damaged.join("db")).unwrap();
-        content[at] ^= 1 << random.below(8);
-        fs::write(damaged.join("db"), content).unwrap();
-        let (state, opened) = open(&damaged);
+    for seed in 0..4 * iteration_multiplier() {
+        let mut rng = TestRng::new(seed);
+        let corrupt_dir = dir.path().join("damaged");
+        copy_database(&intact_dir, &corrupt_dir);
+        let offset = rng.below(len) as usize;
+        let mut content = fs::read(corrupt_dir.join("db")).unwrap();
+        content[offset] ^= 1 << rng.below(8);
+        fs::write(corrupt_dir.join("db"), content).unwrap();
+        let (state, opened) = open(&corrupt_dir);
         match opened {
-            StateOpen::Opened => assert_eq!(rows(&state), truth, "seed {seed}: byte {at}"),
-            StateOpen::Rebuilt { moved_to } => {
-                assert!(rows(&state).is_empty(), "seed {seed}: byte {at}");
+            StateOpenOutcome::Opened => {
+                assert_eq!(rows(&state), expected, "seed {seed}: byte {offset}")
+            }
+            StateOpenOutcome::Rebuilt { moved_to } => {
+                assert!(rows(&state).is_empty(), "seed {seed}: byte {offset}");
                 rebuilt += 1;
                 fs::remove_dir_all(moved_to).unwrap();
             }
         }
         drop(state);
-        fs::remove_dir_all(&damaged).unwrap();
+        fs::remove_dir_all(&corrupt_dir).unwrap();
     }
     assert!(rebuilt > 0, "some byte was in use");
 }

@@ -7,11 +7,11 @@ use rcgen::{
 };
 
 /// Signs node certificates.
-pub struct Authority {
+pub struct TestCa {
     issuer: CertifiedIssuer<'static, KeyPair>,
 }
 
-impl Authority {
+impl TestCa {
     pub fn new() -> Self {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -21,18 +21,18 @@ impl Authority {
     }
 
     /// The identity of `node`.
-    pub fn node(&self, node: NodeId, cluster_id: [u8; 16]) -> Identity {
-        self.named(vec![node_dns_name(node, cluster_id)])
+    pub fn issue_for_node(&self, node: NodeId, cluster_id: [u8; 16]) -> Identity {
+        self.issue(vec![node_dns_name(node, cluster_id)])
     }
 
     /// An identity with these names.
-    pub fn named(&self, names: Vec<String>) -> Identity {
-        let [chain, key, roots] = self.named_pem(names);
+    pub fn issue(&self, names: Vec<String>) -> Identity {
+        let [chain, key, roots] = self.issue_pem(names);
         Identity::from_pem(chain.as_bytes(), key.as_bytes(), roots.as_bytes()).unwrap()
     }
 
     /// Chain, key and CA of an identity with these names.
-    pub fn named_pem(&self, names: Vec<String>) -> [String; 3] {
+    pub fn issue_pem(&self, names: Vec<String>) -> [String; 3] {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(names).unwrap();
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];

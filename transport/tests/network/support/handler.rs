@@ -3,19 +3,19 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use heliograph_transport::{BoxFuture, FRAME_BYTES_MAX, Handler, Lane, NodeId, PeerEvent};
+use heliograph_transport::{BoxFuture, Handler, Lane, MAX_FRAME_BYTES, NodeId, PeerEvent};
 use tokio::{
     sync::{Semaphore, mpsc},
     time::{Instant, timeout},
 };
 
-use super::PATIENCE;
+use super::TEST_TIMEOUT;
 
 /// What a handler saw, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Seen {
+pub enum Observed {
     Peer(PeerEvent),
-    Notice(NodeId, Lane, Bytes),
+    Notification(NodeId, Lane, Bytes),
     Call(NodeId, Lane, Bytes),
     /// The future of a call was dropped before it was done.
     Dropped(Bytes),
@@ -25,14 +25,14 @@ pub enum Seen {
 /// `wait…` when the test releases it, `refuse…` not at all, `huge…` over the limit, else at once
 /// with the request itself.
 pub struct TestHandler {
-    seen: mpsc::UnboundedSender<Seen>,
+    observed: mpsc::UnboundedSender<Observed>,
     release: Arc<Semaphore>,
 }
 
 impl TestHandler {
-    pub fn new() -> (Arc<Self>, mpsc::UnboundedReceiver<Seen>) {
-        let (seen, receiver) = mpsc::unbounded_channel();
-        (Arc::new(Self { seen, release: Arc::new(Semaphore::new(0)) }), receiver)
+    pub fn new() -> (Arc<Self>, mpsc::UnboundedReceiver<Observed>) {
+        let (observed, receiver) = mpsc::unbounded_channel();
+        (Arc::new(Self { observed, release: Arc::new(Semaphore::new(0)) }), receiver)
     }
 
     /// Lets `calls` waiting calls answer.
@@ -40,9 +40,9 @@ impl TestHandler {
         self.release.add_permits(calls);
     }
 
-    fn see(&self, seen: Seen) {
+    fn record(&self, observed: Observed) {
         // Nobody listens once the test is done.
-        let _ = self.seen.send(seen);
+        let _ = self.observed.send(observed);
     }
 }
 
@@ -55,13 +55,13 @@ impl Handler for TestHandler {
         _deadline: Instant,
     ) -> BoxFuture<'static, Option<Bytes>> {
         Box::pin(async move {
-            self.see(Seen::Call(from, lane, request.clone()));
+            self.record(Observed::Call(from, lane, request.clone()));
             assert!(!request.starts_with(b"panic"), "as it was asked to");
             if request.starts_with(b"refuse") {
                 return None;
             }
             if request.starts_with(b"huge") {
-                return Some(Bytes::from(vec![0; FRAME_BYTES_MAX + 1]));
+                return Some(Bytes::from(vec![0; MAX_FRAME_BYTES + 1]));
             }
             if request.starts_with(b"wait") {
                 let mut guard = DropGuard(Some((Arc::clone(&self), request.clone())));
@@ -74,11 +74,11 @@ impl Handler for TestHandler {
 
     fn notify(&self, from: NodeId, lane: Lane, payload: Bytes) {
         assert!(!payload.starts_with(b"panic"), "as it was asked to");
-        self.see(Seen::Notice(from, lane, payload));
+        self.record(Observed::Notification(from, lane, payload));
     }
 
-    fn peer(&self, event: PeerEvent) {
-        self.see(Seen::Peer(event));
+    fn on_peer_event(&self, event: PeerEvent) {
+        self.record(Observed::Peer(event));
     }
 }
 
@@ -87,21 +87,21 @@ struct DropGuard(Option<(Arc<TestHandler>, Bytes)>);
 impl Drop for DropGuard {
     fn drop(&mut self) {
         if let Some((handler, request)) = self.0.take() {
-            handler.see(Seen::Dropped(request));
+            handler.record(Observed::Dropped(request));
         }
     }
 }
 
 /// The next thing seen for which `matches` holds; what comes before it is skipped.
-pub async fn expect(
-    seen: &mut mpsc::UnboundedReceiver<Seen>,
-    matches: impl Fn(&Seen) -> bool,
-) -> Seen {
+pub async fn wait_for(
+    observed: &mut mpsc::UnboundedReceiver<Observed>,
+    predicate: impl Fn(&Observed) -> bool,
+) -> Observed {
     let mut skipped = Vec::new();
-    let found = timeout(PATIENCE, async {
+    let found = timeout(TEST_TIMEOUT, async {
         loop {
-            let next = seen.recv().await.expect("the handler lives");
-            if matches(&next) {
+            let next = observed.recv().await.expect("the handler lives");
+            if predicate(&next) {
                 return next;
             }
             skipped.push(next);

@@ -11,112 +11,112 @@ use std::{
 };
 
 use heliograph_transport::{
-    Announcement, BindError, Limits, Network, NodeId, PeerEvent, QuicConfig, QuicNetwork,
+    BindError, Capabilities, Network, NodeId, PeerEvent, QuicConfig, QuicLimits, QuicNetwork,
     SimConfig, SimFabric,
 };
 use tokio::{sync::mpsc, time::Instant};
 
-use super::{Seen, TestHandler, certs::Authority, expect, patient};
+use super::{Observed, TestHandler, certs::TestCa, test_deadline, wait_for};
 
 pub const CLUSTER: [u8; 16] = *b"contract-cluster";
 
 /// A node under test.
-pub struct Node {
+pub struct TestNode {
     pub id: NodeId,
     pub network: Arc<dyn Network>,
     pub handler: Arc<TestHandler>,
-    pub seen: mpsc::UnboundedReceiver<Seen>,
+    pub observed: mpsc::UnboundedReceiver<Observed>,
 }
 
-impl Node {
+impl TestNode {
     /// Waits for an event of a peer.
-    pub async fn event(&mut self, event: PeerEvent) {
-        expect(&mut self.seen, |seen| *seen == Seen::Peer(event)).await;
+    pub async fn wait_for_event(&mut self, event: PeerEvent) {
+        wait_for(&mut self.observed, |observed| *observed == Observed::Peer(event)).await;
     }
 }
 
 /// Makes networks of one implementation.
 pub trait Harness {
     /// How many calls of a peer a node serves at once.
-    fn new(calls_per_peer_max: usize) -> Self;
+    fn new(max_calls_per_peer: usize) -> Self;
 
     /// A network of node `id`, again if the former has ended. It does not serve yet.
     fn network(&mut self, id: NodeId) -> Arc<dyn Network> {
-        let announced = announcement();
-        self.network_announcing(id, announced)
+        let capabilities = test_capabilities();
+        self.network_with(id, capabilities)
     }
 
     /// The same, of a process that says this of itself.
-    fn network_announcing(&mut self, id: NodeId, announced: Announcement) -> Arc<dyn Network>;
+    fn network_with(&mut self, id: NodeId, capabilities: Capabilities) -> Arc<dyn Network>;
 
     /// Where node `id` listens.
     fn address(&self, id: NodeId) -> String;
 
     /// A node that serves and knows these peers.
-    fn node(&mut self, id: u16, peers: &[u16]) -> Node {
-        self.node_announcing(id, peers, announcement())
+    fn start_node(&mut self, id: u16, peers: &[u16]) -> TestNode {
+        self.start_node_with(id, peers, test_capabilities())
     }
 
     /// The same, of a process that says this of itself.
-    fn node_announcing(&mut self, id: u16, peers: &[u16], announced: Announcement) -> Node {
+    fn start_node_with(&mut self, id: u16, peers: &[u16], capabilities: Capabilities) -> TestNode {
         let id = NodeId(id);
-        let network = self.network_announcing(id, announced);
-        let (handler, seen) = TestHandler::new();
+        let network = self.network_with(id, capabilities);
+        let (handler, observed) = TestHandler::new();
         network.serve(Arc::clone(&handler) as _);
-        let node = Node { id, network, handler, seen };
-        self.introduce(&node, peers);
+        let node = TestNode { id, network, handler, observed };
+        self.set_peers(&node, peers);
         node
     }
 
     /// Sets the peers of a node.
-    fn introduce(&self, node: &Node, peers: &[u16]) {
+    fn set_peers(&self, node: &TestNode, peers: &[u16]) {
         let peers = peers.iter().map(|&peer| (NodeId(peer), self.address(NodeId(peer))));
         node.network.set_peers(peers.collect());
     }
 }
 
 /// What a new process of this release says, with features 5.
-pub fn announcement() -> Announcement {
-    static BOOTS: AtomicU64 = AtomicU64::new(1);
-    Announcement::new(BOOTS.fetch_add(1, Ordering::Relaxed), 5)
+pub fn test_capabilities() -> Capabilities {
+    static NEXT_BOOT_ID: AtomicU64 = AtomicU64::new(1);
+    Capabilities::new(NEXT_BOOT_ID.fetch_add(1, Ordering::Relaxed), 5)
 }
 
 /// Nodes 1 and 2, connected both ways on both connections.
-pub async fn pair<H: Harness>(harness: &mut H) -> (Node, Node) {
-    let mut one = harness.node(1, &[]);
-    let mut two = harness.node(2, &[1]);
-    harness.introduce(&one, &[2]);
-    one.event(PeerEvent::Connected(two.id)).await;
-    two.event(PeerEvent::Connected(one.id)).await;
+pub async fn connected_pair<H: Harness>(harness: &mut H) -> (TestNode, TestNode) {
+    let mut one = harness.start_node(1, &[]);
+    let mut two = harness.start_node(2, &[1]);
+    harness.set_peers(&one, &[2]);
+    one.wait_for_event(PeerEvent::Connected(two.id)).await;
+    two.wait_for_event(PeerEvent::Connected(one.id)).await;
     (one, two)
 }
 
 pub struct QuicHarness {
-    authority: Authority,
+    ca: TestCa,
     addresses: BTreeMap<NodeId, SocketAddr>,
-    calls_per_peer_max: usize,
+    max_calls_per_peer: usize,
 }
 
 impl QuicHarness {
     /// A network with this identity and these limits, of a process that says this of itself.
-    pub fn bind_announcing(
+    pub fn bind_with(
         &mut self,
         id: NodeId,
         incarnation: u32,
-        limits: Limits,
-        announced: Announcement,
+        limits: QuicLimits,
+        capabilities: Capabilities,
     ) -> Arc<QuicNetwork> {
         let listen = self.addresses.get(&id).copied();
-        let deadline = patient();
+        let deadline = test_deadline();
         let network = loop {
             let config = QuicConfig {
                 node: id,
                 cluster_id: CLUSTER,
                 incarnation,
                 listen: listen.unwrap_or_else(|| "127.0.0.1:0".parse().unwrap()),
-                identity: self.authority.node(id, CLUSTER),
+                identity: self.ca.issue_for_node(id, CLUSTER),
                 limits: limits.clone(),
-                announced: announced.clone(),
+                capabilities: capabilities.clone(),
             };
             match QuicNetwork::bind(config) {
                 Ok(network) => break network,
@@ -134,16 +134,16 @@ impl QuicHarness {
     }
 
     /// A harness whose certificates the nodes of another one accept.
-    pub fn with_authority(authority: Authority, calls_per_peer_max: usize) -> Self {
-        Self { authority, addresses: BTreeMap::new(), calls_per_peer_max }
+    pub fn with_ca(ca: TestCa, max_calls_per_peer: usize) -> Self {
+        Self { ca, addresses: BTreeMap::new(), max_calls_per_peer }
     }
 
-    pub fn into_authority(self) -> Authority {
-        self.authority
+    pub fn into_ca(self) -> TestCa {
+        self.ca
     }
 
-    pub fn authority(&self) -> &Authority {
-        &self.authority
+    pub fn ca(&self) -> &TestCa {
+        &self.ca
     }
 
     pub fn socket_address(&self, id: NodeId) -> SocketAddr {
@@ -152,13 +152,14 @@ impl QuicHarness {
 }
 
 impl Harness for QuicHarness {
-    fn new(calls_per_peer_max: usize) -> Self {
-        Self::with_authority(Authority::new(), calls_per_peer_max)
+    fn new(max_calls_per_peer: usize) -> Self {
+        Self::with_ca(TestCa::new(), max_calls_per_peer)
     }
 
-    fn network_announcing(&mut self, id: NodeId, announced: Announcement) -> Arc<dyn Network> {
-        let limits = Limits { calls_per_peer_max: self.calls_per_peer_max, ..Limits::default() };
-        self.bind_announcing(id, 1, limits, announced)
+    fn network_with(&mut self, id: NodeId, capabilities: Capabilities) -> Arc<dyn Network> {
+        let limits =
+            QuicLimits { max_calls_per_peer: self.max_calls_per_peer, ..QuicLimits::default() };
+        self.bind_with(id, 1, limits, capabilities)
     }
 
     fn address(&self, id: NodeId) -> String {
@@ -171,13 +172,13 @@ pub struct SimHarness {
 }
 
 impl Harness for SimHarness {
-    fn new(calls_per_peer_max: usize) -> Self {
-        let config = SimConfig { calls_per_peer_max, ..SimConfig::default() };
+    fn new(max_calls_per_peer: usize) -> Self {
+        let config = SimConfig { max_calls_per_peer, ..SimConfig::default() };
         Self { fabric: SimFabric::with_config(7, config) }
     }
 
-    fn network_announcing(&mut self, id: NodeId, announced: Announcement) -> Arc<dyn Network> {
-        self.fabric.node_announcing(id, announced)
+    fn network_with(&mut self, id: NodeId, capabilities: Capabilities) -> Arc<dyn Network> {
+        self.fabric.start_node_with(id, capabilities)
     }
 
     fn address(&self, id: NodeId) -> String {

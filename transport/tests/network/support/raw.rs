@@ -11,7 +11,7 @@ use quinn::{
 use rustls::RootCertStore;
 use tokio::time::timeout;
 
-use super::{PATIENCE, harness::CLUSTER};
+use super::{TEST_TIMEOUT, harness::CLUSTER};
 
 /// Lanes of a control connection.
 pub const CONTROL_LANES: u8 = 9;
@@ -26,35 +26,35 @@ pub struct RawHello {
 }
 
 impl RawHello {
-    pub fn of(node: u16) -> Self {
+    pub fn new(node: u16) -> Self {
         Self { version: 1, cluster_id: CLUSTER, node, incarnation: 1 }
     }
 
     /// The frame, for a control connection.
-    pub fn bytes(self) -> Vec<u8> {
+    pub fn encode(self) -> Vec<u8> {
         let mut body = vec![self.version];
         body.extend(self.cluster_id);
         body.extend(self.node.to_be_bytes());
         body.extend(self.incarnation.to_be_bytes());
         body.push(0);
         body.extend([0; 34]);
-        framed(body)
+        with_length_prefix(body)
     }
 
     /// The frame of the second version, with a field no release knows yet.
-    pub fn announcing(self, min: u16, max: u16, boot: u64) -> Vec<u8> {
-        let mut body = self.bytes().split_off(2);
+    pub fn encode_v2(self, min: u16, max: u16, boot_id: u64) -> Vec<u8> {
+        let mut body = self.encode().split_off(2);
         body.extend(min.to_be_bytes());
         body.extend(max.to_be_bytes());
         body.extend(0u64.to_be_bytes());
-        body.extend(boot.to_be_bytes());
+        body.extend(boot_id.to_be_bytes());
         body.extend(b"\x03raw");
         body.extend([9; 5]);
-        framed(body)
+        with_length_prefix(body)
     }
 }
 
-fn framed(body: Vec<u8>) -> Vec<u8> {
+fn with_length_prefix(body: Vec<u8>) -> Vec<u8> {
     let mut bytes = (body.len() as u16).to_be_bytes().to_vec();
     bytes.extend(body);
     bytes
@@ -70,18 +70,18 @@ impl RawPeer {
     /// Connects with TLS alone; with `None` without a certificate.
     pub async fn connect(
         roots: &Identity,
-        own: Option<&Identity>,
+        identity: Option<&Identity>,
         target: NodeId,
         address: SocketAddr,
     ) -> Result<Self, ConnectionError> {
-        Self::connect_speaking(b"heliograph/1", roots, own, target, address).await
+        Self::connect_with_alpn(b"heliograph/1", roots, identity, target, address).await
     }
 
     /// The same, with a handshake frame of this version.
-    pub async fn connect_speaking(
-        version: &[u8],
+    pub async fn connect_with_alpn(
+        alpn: &[u8],
         roots: &Identity,
-        own: Option<&Identity>,
+        identity: Option<&Identity>,
         target: NodeId,
         address: SocketAddr,
     ) -> Result<Self, ConnectionError> {
@@ -94,13 +94,13 @@ impl RawPeer {
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()
             .with_root_certificates(store);
-        let mut config = match own {
-            Some(own) => {
-                config.with_client_auth_cert(own.chain.clone(), own.key.clone_key()).unwrap()
-            }
+        let mut config = match identity {
+            Some(identity) => config
+                .with_client_auth_cert(identity.chain.clone(), identity.key.clone_key())
+                .unwrap(),
             None => config.with_no_client_auth(),
         };
-        config.alpn_protocols = vec![version.to_vec()];
+        config.alpn_protocols = vec![alpn.to_vec()];
         let config = ClientConfig::new(Arc::new(QuicClientConfig::try_from(config).unwrap()));
         let endpoint = Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
         let name = node_dns_name(target, CLUSTER);
@@ -109,23 +109,23 @@ impl RawPeer {
     }
 
     /// Says hello; the stream on which the welcome comes.
-    pub async fn greet(&self, hello: &[u8]) -> RecvStream {
-        let (mut send, receive) = self.connection.open_bi().await.unwrap();
+    pub async fn send_hello(&self, hello: &[u8]) -> RecvStream {
+        let (mut send, recv) = self.connection.open_bi().await.unwrap();
         // The other end may refuse before all is said.
         let _ = send.write_all(hello).await;
-        receive
+        recv
     }
 
     /// Says hello as it should be, and opens the lanes.
     pub async fn establish(&self, node: u16) -> Vec<(SendStream, RecvStream)> {
-        let mut welcome = self.greet(&RawHello::of(node).bytes()).await;
+        let mut server_hello = self.send_hello(&RawHello::new(node).encode()).await;
         let mut bytes = [0; 60];
-        welcome.read_exact(&mut bytes).await.unwrap();
+        server_hello.read_exact(&mut bytes).await.unwrap();
         let mut lanes = Vec::new();
         for index in 0..CONTROL_LANES {
-            let (mut send, receive) = self.connection.open_bi().await.unwrap();
+            let (mut send, recv) = self.connection.open_bi().await.unwrap();
             send.write_all(&[1, index]).await.unwrap();
-            lanes.push((send, receive));
+            lanes.push((send, recv));
         }
         lanes
     }
@@ -137,7 +137,7 @@ impl RawPeer {
 
     /// The code with which the other end closes, and what it says.
     pub async fn closed(&self) -> (u64, String) {
-        let error = timeout(PATIENCE, self.connection.closed()).await.expect("a close");
+        let error = timeout(TEST_TIMEOUT, self.connection.closed()).await.expect("a close");
         match error {
             ConnectionError::ApplicationClosed(close) => {
                 let reason = String::from_utf8_lossy(&close.reason).into_owned();

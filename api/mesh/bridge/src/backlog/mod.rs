@@ -8,21 +8,21 @@ mod ring;
 
 use std::{io, path::PathBuf};
 
-use heliograph_mesh_wire::stream::Published;
+use heliograph_mesh_wire::stream::MqttProxyMessage;
 use tokio::{task::spawn_blocking, time::Instant};
 
 use self::{
-    queue::{Chore, Queue},
-    ring::Ring,
+    queue::{BacklogQueue, SpoolOp},
+    ring::RingFile,
 };
 
-pub(crate) use ring::{DATA_BYTES_MAX, TOPIC_BYTES_MAX};
+pub(crate) use ring::{MAX_DATA_BYTES, MAX_TOPIC_BYTES};
 
 /// See the module.
 pub(crate) struct Backlog {
-    queue: Queue,
+    queue: BacklogQueue,
     /// At work elsewhere while a chore is done.
-    ring: Option<Ring>,
+    ring: Option<RingFile>,
 }
 
 impl Backlog {
@@ -30,11 +30,11 @@ impl Backlog {
     ///
     /// # Errors
     /// The system's; [`io::ErrorKind::WouldBlock`] where another program uses the file.
-    pub(crate) async fn open(path: PathBuf, bytes_max: u64) -> io::Result<Self> {
-        let opened = spawn_blocking(move || Ring::open(&path, bytes_max)).await;
-        let (ring, found) = opened.expect("reading a file does not panic")?;
-        let room = usize::try_from(ring.slots()).expect("a file of some MiB has few slots");
-        Ok(Self { queue: Queue::new(found, room, Instant::now()), ring: Some(ring) })
+    pub(crate) async fn open(path: PathBuf, max_bytes: u64) -> io::Result<Self> {
+        let result = spawn_blocking(move || RingFile::open(&path, max_bytes)).await;
+        let (ring, recovered) = result.expect("reading a file does not panic")?;
+        let capacity = usize::try_from(ring.slots()).expect("a file of some MiB has few slots");
+        Ok(Self { queue: BacklogQueue::new(recovered, capacity, Instant::now()), ring: Some(ring) })
     }
 
     /// How many wait.
@@ -43,18 +43,18 @@ impl Backlog {
     }
 
     /// How many were dropped to make room, since somebody asked.
-    pub(crate) fn dropped(&mut self) -> u64 {
+    pub(crate) fn take_dropped(&mut self) -> u64 {
         self.queue.dropped()
     }
 
     /// Takes what the radio said. The oldest makes room where there is none.
-    pub(crate) fn push(&mut self, message: Published) {
+    pub(crate) fn push(&mut self, message: MqttProxyMessage) {
         self.queue.push(message, Instant::now());
     }
 
     /// The next one to send on this connection, with its number.
-    pub(crate) fn next(&mut self) -> Option<(u64, Published)> {
-        self.queue.next()
+    pub(crate) fn next_unsent(&mut self) -> Option<(u64, MqttProxyMessage)> {
+        self.queue.next_unsent()
     }
 
     /// The connection is gone: all that waits goes out again on the next.
@@ -63,11 +63,11 @@ impl Backlog {
     }
 
     /// The relay has that one.
-    pub(crate) fn acknowledged(&mut self, number: u64) {
-        self.queue.acknowledged(number);
+    pub(crate) fn ack(&mut self, seq: u64) {
+        self.queue.ack(seq);
     }
 
-    /// When [`Backlog::keep`] has something to do, if nothing else happens.
+    /// When [`Backlog::flush_if_due`] has something to do, if nothing else happens.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         self.queue.deadline()
     }
@@ -76,10 +76,10 @@ impl Backlog {
     ///
     /// # Errors
     /// The system's.
-    pub(crate) async fn keep(&mut self) -> io::Result<()> {
+    pub(crate) async fn flush_if_due(&mut self) -> io::Result<()> {
         let now = Instant::now();
-        match self.queue.chore(now) {
-            Some(chore) => self.work(chore, now).await,
+        match self.queue.due_op(now) {
+            Some(op) => self.execute(op, now).await,
             None => Ok(()),
         }
     }
@@ -88,27 +88,27 @@ impl Backlog {
     ///
     /// # Errors
     /// The system's.
-    pub(crate) async fn keep_all(&mut self) -> io::Result<()> {
-        self.work(self.queue.rest(), Instant::now()).await
+    pub(crate) async fn flush(&mut self) -> io::Result<()> {
+        self.execute(self.queue.flush_op(), Instant::now()).await
     }
 
-    async fn work(&mut self, chore: Chore, now: Instant) -> io::Result<()> {
+    async fn execute(&mut self, op: SpoolOp, now: Instant) -> io::Result<()> {
         let Some(mut ring) = self.ring.take() else { return Ok(()) };
-        let (first, is_write) = (self.queue.first(), matches!(chore, Chore::Write(_)));
-        let work = move || {
-            let outcome = match chore {
-                Chore::Write(messages) => ring.write(&messages, first),
-                Chore::Clear => ring.clear(),
+        let (first_seq, is_write) = (self.queue.first_seq(), matches!(op, SpoolOp::Write(_)));
+        let job = move || {
+            let result = match op {
+                SpoolOp::Write(messages) => ring.write(&messages, first_seq),
+                SpoolOp::Clear => ring.clear(),
             };
-            (ring, outcome)
+            (ring, result)
         };
-        let (ring, outcome) = spawn_blocking(work).await.expect("writing a file does not panic");
+        let (ring, result) = spawn_blocking(job).await.expect("writing a file does not panic");
         self.ring = Some(ring);
-        match &outcome {
-            Ok(()) if is_write => self.queue.written(),
-            Ok(()) => self.queue.cleared(),
-            Err(_) => self.queue.failed(now),
+        match &result {
+            Ok(()) if is_write => self.queue.on_written(),
+            Ok(()) => self.queue.on_cleared(),
+            Err(_) => self.queue.on_failed(now),
         }
-        outcome
+        result
     }
 }

@@ -2,161 +2,174 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use heliograph_mesh_wire::stream::Published;
+use heliograph_mesh_wire::stream::MqttProxyMessage;
 use tokio::time::Instant;
 
 /// How long an envelope waits in memory alone: what a power cut may cost. A relay that is there answers within a second.
-const KEEP_AFTER: Duration = Duration::from_secs(5);
+const FLUSH_DELAY: Duration = Duration::from_secs(5);
 /// When a file that took nothing is tried again.
-const TRY_AGAIN_AFTER: Duration = Duration::from_secs(60);
+const RETRY_BACKOFF: Duration = Duration::from_secs(60);
 /// Acknowledgements after which the file learns of them: so many envelopes may go out twice after a power cut.
-const FORGET_EVERY: u64 = 64;
+const ACKS_PER_WATERMARK: u64 = 64;
 
 /// What the file has to do.
 #[derive(Debug, PartialEq)]
-pub(super) enum Chore {
+pub(super) enum SpoolOp {
     /// Take these, and forget what is older than the first that waits.
-    Write(Vec<(u64, Published)>),
+    Write(Vec<(u64, MqttProxyMessage)>),
     /// Forget everything.
     Clear,
 }
 
 struct Entry {
-    message: Published,
-    since: Instant,
-    is_acknowledged: bool,
+    message: MqttProxyMessage,
+    queued_at: Instant,
+    is_acked: bool,
 }
 
 /// See the module.
-pub(super) struct Queue {
+pub(super) struct BacklogQueue {
     entries: VecDeque<Entry>,
     /// The number of the first entry; those behind it have the next ones.
-    first: u64,
+    first_seq: u64,
     /// How many of them were sent on this connection.
     sent: usize,
     /// How many of them are in the file.
-    kept: usize,
+    persisted: usize,
     /// Which was the first when the file was told. None: it is empty.
-    told: Option<u64>,
-    room: usize,
+    watermark: Option<u64>,
+    capacity: usize,
     dropped: u64,
-    not_before: Option<Instant>,
+    retry_at: Option<Instant>,
 }
 
-impl Queue {
+impl BacklogQueue {
     /// What was found in the file, in its order, with numbers that differ by less than `room`: how many it holds.
-    pub(super) fn new(found: Vec<(u64, Published)>, room: usize, now: Instant) -> Self {
-        let first = found.first().map_or(0, |(number, _)| *number);
+    pub(super) fn new(
+        recovered: Vec<(u64, MqttProxyMessage)>,
+        capacity: usize,
+        now: Instant,
+    ) -> Self {
+        let first_seq = recovered.first().map_or(0, |(seq, _)| *seq);
         let mut entries: VecDeque<Entry> = VecDeque::new();
-        for (number, message) in found {
+        for (seq, message) in recovered {
             // What is missing between others was acknowledged before them, or is damaged.
-            while first + (entries.len() as u64) < number {
-                let message = Published::default();
-                entries.push_back(Entry { message, since: now, is_acknowledged: true });
+            while first_seq + (entries.len() as u64) < seq {
+                let message = MqttProxyMessage::default();
+                entries.push_back(Entry { message, queued_at: now, is_acked: true });
             }
-            entries.push_back(Entry { message, since: now, is_acknowledged: false });
+            entries.push_back(Entry { message, queued_at: now, is_acked: false });
         }
-        let kept = entries.len();
-        let told = (kept > 0).then_some(first);
-        Self { entries, first, sent: 0, kept, told, room, dropped: 0, not_before: None }
+        let persisted = entries.len();
+        let watermark = (persisted > 0).then_some(first_seq);
+        Self {
+            entries,
+            first_seq,
+            sent: 0,
+            persisted,
+            watermark,
+            capacity,
+            dropped: 0,
+            retry_at: None,
+        }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.entries.iter().filter(|entry| !entry.is_acknowledged).count()
+        self.entries.iter().filter(|entry| !entry.is_acked).count()
     }
 
     /// The number of the oldest one that waits, or else of the next.
-    pub(super) fn first(&self) -> u64 {
-        self.first
+    pub(super) fn first_seq(&self) -> u64 {
+        self.first_seq
     }
 
     pub(super) fn dropped(&mut self) -> u64 {
         std::mem::take(&mut self.dropped)
     }
 
-    pub(super) fn push(&mut self, message: Published, now: Instant) {
-        if self.entries.len() >= self.room {
+    pub(super) fn push(&mut self, message: MqttProxyMessage, now: Instant) {
+        if self.entries.len() >= self.capacity {
             self.pop();
             self.dropped += 1;
         }
-        self.entries.push_back(Entry { message, since: now, is_acknowledged: false });
+        self.entries.push_back(Entry { message, queued_at: now, is_acked: false });
     }
 
     fn pop(&mut self) {
         self.entries.pop_front();
-        self.first += 1;
+        self.first_seq += 1;
         self.sent = self.sent.saturating_sub(1);
-        self.kept = self.kept.saturating_sub(1);
+        self.persisted = self.persisted.saturating_sub(1);
     }
 
-    pub(super) fn next(&mut self) -> Option<(u64, Published)> {
-        let waiting = self.entries.iter().enumerate().skip(self.sent);
-        let (at, entry) = waiting.into_iter().find(|(_, entry)| !entry.is_acknowledged)?;
-        self.sent = at + 1;
-        Some((self.first + at as u64, entry.message.clone()))
+    pub(super) fn next_unsent(&mut self) -> Option<(u64, MqttProxyMessage)> {
+        let pending = self.entries.iter().enumerate().skip(self.sent);
+        let (index, entry) = pending.into_iter().find(|(_, entry)| !entry.is_acked)?;
+        self.sent = index + 1;
+        Some((self.first_seq + index as u64, entry.message.clone()))
     }
 
     pub(super) fn rewind(&mut self) {
         self.sent = 0;
     }
 
-    pub(super) fn acknowledged(&mut self, number: u64) {
+    pub(super) fn ack(&mut self, seq: u64) {
         // One that is not there any more has made room for others.
-        let at = number.checked_sub(self.first).and_then(|at| usize::try_from(at).ok());
-        if let Some(entry) = at.and_then(|at| self.entries.get_mut(at)) {
-            entry.is_acknowledged = true;
+        let index = seq.checked_sub(self.first_seq).and_then(|index| usize::try_from(index).ok());
+        if let Some(entry) = index.and_then(|index| self.entries.get_mut(index)) {
+            entry.is_acked = true;
         }
-        while self.entries.front().is_some_and(|entry| entry.is_acknowledged) {
+        while self.entries.front().is_some_and(|entry| entry.is_acked) {
             self.pop();
         }
     }
 
     /// When something has been in memory alone for too long.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        let due = self.entries.get(self.kept)?.since + KEEP_AFTER;
-        Some(self.not_before.map_or(due, |not_before| due.max(not_before)))
+        let due = self.entries.get(self.persisted)?.queued_at + FLUSH_DELAY;
+        Some(self.retry_at.map_or(due, |retry_at| due.max(retry_at)))
     }
 
     /// What it is time for.
-    pub(super) fn chore(&self, now: Instant) -> Option<Chore> {
-        if self.not_before.is_some_and(|not_before| now < not_before) {
+    pub(super) fn due_op(&self, now: Instant) -> Option<SpoolOp> {
+        if self.retry_at.is_some_and(|retry_at| now < retry_at) {
             return None;
         }
         if self.deadline().is_some_and(|deadline| now >= deadline) {
-            return Some(self.rest());
+            return Some(self.flush_op());
         }
-        let told = self.told?;
-        if self.kept == 0 {
-            return Some(Chore::Clear);
+        let watermark = self.watermark?;
+        if self.persisted == 0 {
+            return Some(SpoolOp::Clear);
         }
-        (self.first >= told + FORGET_EVERY).then(|| self.rest())
+        (self.first_seq >= watermark + ACKS_PER_WATERMARK).then(|| self.flush_op())
     }
 
     /// What makes the file complete.
-    pub(super) fn rest(&self) -> Chore {
+    pub(super) fn flush_op(&self) -> SpoolOp {
         if self.entries.is_empty() {
-            return Chore::Clear;
+            return SpoolOp::Clear;
         }
-        let numbered = (self.first..).zip(&self.entries).skip(self.kept);
-        let waiting = numbered.filter(|(_, entry)| !entry.is_acknowledged);
-        Chore::Write(waiting.map(|(number, entry)| (number, entry.message.clone())).collect())
+        let numbered = (self.first_seq..).zip(&self.entries).skip(self.persisted);
+        let pending = numbered.filter(|(_, entry)| !entry.is_acked);
+        SpoolOp::Write(pending.map(|(seq, entry)| (seq, entry.message.clone())).collect())
     }
 
     /// All that waits is in the file.
-    pub(super) fn written(&mut self) {
-        self.kept = self.entries.len();
-        self.told = Some(self.first);
-        self.not_before = None;
+    pub(super) fn on_written(&mut self) {
+        self.persisted = self.entries.len();
+        self.watermark = Some(self.first_seq);
+        self.retry_at = None;
     }
 
     /// Nothing is in the file.
-    pub(super) fn cleared(&mut self) {
-        (self.kept, self.told, self.not_before) = (0, None, None);
+    pub(super) fn on_cleared(&mut self) {
+        (self.persisted, self.watermark, self.retry_at) = (0, None, None);
     }
 
     /// The file took nothing.
-    pub(super) fn failed(&mut self, now: Instant) {
-        self.not_before = Some(now + TRY_AGAIN_AFTER);
+    pub(super) fn on_failed(&mut self, now: Instant) {
+        self.retry_at = Some(now + RETRY_BACKOFF);
     }
 }
 
@@ -164,106 +177,106 @@ impl Queue {
 mod tests {
     use super::*;
 
-    fn message(number: u64) -> Published {
-        Published { topic: number.to_string(), ..Published::default() }
+    fn message(seq: u64) -> MqttProxyMessage {
+        MqttProxyMessage { topic: seq.to_string(), ..MqttProxyMessage::default() }
     }
 
-    fn queue(room: usize) -> (Queue, Instant) {
+    fn queue(capacity: usize) -> (BacklogQueue, Instant) {
         let now = Instant::now();
-        (Queue::new(Vec::new(), room, now), now)
+        (BacklogQueue::new(Vec::new(), capacity, now), now)
     }
 
-    fn sent(queue: &mut Queue) -> Vec<u64> {
-        let numbers = std::iter::from_fn(|| queue.next());
-        numbers
-            .map(|(number, sent)| {
-                assert_eq!(sent, message(number));
-                number
+    fn drain_unsent(queue: &mut BacklogQueue) -> Vec<u64> {
+        let unsent = std::iter::from_fn(|| queue.next_unsent());
+        unsent
+            .map(|(seq, actual)| {
+                assert_eq!(actual, message(seq));
+                seq
             })
             .collect()
     }
 
     #[test]
-    fn what_is_acknowledged_at_once_never_reaches_the_file() {
+    fn promptly_acked_messages_are_never_written() {
         let (mut queue, now) = queue(10);
-        for number in 0..100 {
-            queue.push(message(number), now);
-            assert_eq!(queue.next(), Some((number, message(number))));
-            queue.acknowledged(number);
-            assert_eq!((queue.chore(now + KEEP_AFTER), queue.deadline()), (None, None));
+        for seq in 0..100 {
+            queue.push(message(seq), now);
+            assert_eq!(queue.next_unsent(), Some((seq, message(seq))));
+            queue.ack(seq);
+            assert_eq!((queue.due_op(now + FLUSH_DELAY), queue.deadline()), (None, None));
         }
         assert_eq!((queue.len(), queue.dropped()), (0, 0));
     }
 
     #[test]
-    fn all_goes_out_again_but_what_was_acknowledged() {
+    fn rewind_resends_only_unacked_messages() {
         let (mut queue, now) = queue(10);
-        (0..4).for_each(|number| queue.push(message(number), now));
-        assert_eq!(sent(&mut queue), [0, 1, 2, 3]);
-        queue.acknowledged(0);
-        queue.acknowledged(2);
-        assert_eq!(sent(&mut queue).len(), 0);
+        (0..4).for_each(|seq| queue.push(message(seq), now));
+        assert_eq!(drain_unsent(&mut queue), [0, 1, 2, 3]);
+        queue.ack(0);
+        queue.ack(2);
+        assert_eq!(drain_unsent(&mut queue).len(), 0);
         queue.rewind();
-        assert_eq!((queue.len(), sent(&mut queue)), (2, vec![1, 3]));
+        assert_eq!((queue.len(), drain_unsent(&mut queue)), (2, vec![1, 3]));
     }
 
     #[test]
-    fn the_oldest_makes_room() {
+    fn full_queue_drops_oldest_message() {
         let (mut queue, now) = queue(3);
-        (0..3).for_each(|number| queue.push(message(number), now));
-        assert_eq!(queue.next(), Some((0, message(0))));
-        (3..5).for_each(|number| queue.push(message(number), now));
+        (0..3).for_each(|seq| queue.push(message(seq), now));
+        assert_eq!(queue.next_unsent(), Some((0, message(0))));
+        (3..5).for_each(|seq| queue.push(message(seq), now));
         assert_eq!((queue.dropped(), queue.dropped()), (2, 0));
         // Its acknowledgement comes late, and is nobody else's.
-        queue.acknowledged(0);
-        assert_eq!((queue.len(), sent(&mut queue)), (3, vec![2, 3, 4]));
+        queue.ack(0);
+        assert_eq!((queue.len(), drain_unsent(&mut queue)), (3, vec![2, 3, 4]));
     }
 
     #[test]
-    fn the_file_gets_what_waits_for_long() {
+    fn unacked_messages_are_flushed_after_delay() {
         let (mut queue, now) = queue(1000);
-        (0..200).for_each(|number| queue.push(message(number), now));
-        queue.acknowledged(1);
-        assert_eq!((queue.chore(now), queue.deadline()), (None, Some(now + KEEP_AFTER)));
-        let later = now + KEEP_AFTER;
-        let Some(Chore::Write(messages)) = queue.chore(later) else { panic!("it has waited") };
+        (0..200).for_each(|seq| queue.push(message(seq), now));
+        queue.ack(1);
+        assert_eq!((queue.due_op(now), queue.deadline()), (None, Some(now + FLUSH_DELAY)));
+        let later = now + FLUSH_DELAY;
+        let Some(SpoolOp::Write(messages)) = queue.due_op(later) else { panic!("it has waited") };
         assert_eq!((messages.len(), &messages[1]), (199, &(2, message(2))));
-        queue.written();
-        assert_eq!((queue.chore(later), queue.deadline()), (None, None));
+        queue.on_written();
+        assert_eq!((queue.due_op(later), queue.deadline()), (None, None));
         // It learns of acknowledgements now and then, and of the last.
-        (0..FORGET_EVERY - 1).for_each(|number| queue.acknowledged(number));
-        assert_eq!(queue.chore(later), None);
-        queue.acknowledged(FORGET_EVERY - 1);
-        assert_eq!(queue.chore(later), Some(Chore::Write(Vec::new())));
-        queue.written();
+        (0..ACKS_PER_WATERMARK - 1).for_each(|seq| queue.ack(seq));
+        assert_eq!(queue.due_op(later), None);
+        queue.ack(ACKS_PER_WATERMARK - 1);
+        assert_eq!(queue.due_op(later), Some(SpoolOp::Write(Vec::new())));
+        queue.on_written();
         queue.push(message(200), later);
-        (FORGET_EVERY..200).for_each(|number| queue.acknowledged(number));
-        assert_eq!(queue.chore(later), Some(Chore::Clear));
-        queue.cleared();
-        assert_eq!(queue.chore(later), None);
-        assert_eq!(queue.rest(), Chore::Write(vec![(200, message(200))]));
+        (ACKS_PER_WATERMARK..200).for_each(|seq| queue.ack(seq));
+        assert_eq!(queue.due_op(later), Some(SpoolOp::Clear));
+        queue.on_cleared();
+        assert_eq!(queue.due_op(later), None);
+        assert_eq!(queue.flush_op(), SpoolOp::Write(vec![(200, message(200))]));
     }
 
     #[test]
-    fn a_file_that_fails_is_tried_again_later() {
+    fn failed_write_is_retried_after_backoff() {
         let (mut queue, now) = queue(10);
         queue.push(message(0), now);
-        let later = now + KEEP_AFTER;
-        queue.failed(later);
-        assert_eq!((queue.chore(later), queue.deadline()), (None, Some(later + TRY_AGAIN_AFTER)));
-        assert!(queue.chore(later + TRY_AGAIN_AFTER).is_some());
+        let later = now + FLUSH_DELAY;
+        queue.on_failed(later);
+        assert_eq!((queue.due_op(later), queue.deadline()), (None, Some(later + RETRY_BACKOFF)));
+        assert!(queue.due_op(later + RETRY_BACKOFF).is_some());
     }
 
     #[test]
-    fn it_goes_on_with_what_was_found() {
+    fn queue_resumes_from_recovered_messages() {
         let now = Instant::now();
-        let found = [7, 8, 11].map(|number| (number, message(number)));
-        let mut queue = Queue::new(found.into(), 10, now);
-        assert_eq!((queue.len(), queue.chore(now + KEEP_AFTER)), (3, None));
+        let recovered = [7, 8, 11].map(|seq| (seq, message(seq)));
+        let mut queue = BacklogQueue::new(recovered.into(), 10, now);
+        assert_eq!((queue.len(), queue.due_op(now + FLUSH_DELAY)), (3, None));
         queue.push(message(12), now);
-        assert_eq!(sent(&mut queue), [7, 8, 11, 12]);
-        queue.acknowledged(7);
-        queue.acknowledged(8);
-        assert_eq!(queue.first(), 11);
+        assert_eq!(drain_unsent(&mut queue), [7, 8, 11, 12]);
+        queue.ack(7);
+        queue.ack(8);
+        assert_eq!(queue.first_seq(), 11);
     }
 }

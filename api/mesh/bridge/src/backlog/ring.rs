@@ -10,50 +10,53 @@ use std::{
 };
 
 use bytes::Bytes;
-use heliograph_mesh_wire::stream::Published;
+use heliograph_mesh_wire::stream::MqttProxyMessage;
 
 /// A sector of all disks and cards.
 const SLOT_BYTES: usize = 512;
 const VERSION: u8 = 1;
-const HEAD_BYTES: usize = 16;
-const MARKS: u64 = 2;
+const HEADER_BYTES: usize = 16;
+const WATERMARK_SLOTS: u64 = 2;
 /// The longest topic that radios have room for.
-pub(crate) const TOPIC_BYTES_MAX: usize = 60;
+pub(crate) const MAX_TOPIC_BYTES: usize = 60;
 /// The largest envelope that goes over their cable.
-pub(crate) const DATA_BYTES_MAX: usize = 435;
-const _: () = assert!(HEAD_BYTES + TOPIC_BYTES_MAX + DATA_BYTES_MAX <= SLOT_BYTES);
+pub(crate) const MAX_DATA_BYTES: usize = 435;
+const _: () = assert!(HEADER_BYTES + MAX_TOPIC_BYTES + MAX_DATA_BYTES <= SLOT_BYTES);
 
 type Slot = [u8; SLOT_BYTES];
 
 /// See the module.
-pub(super) struct Ring {
+pub(super) struct RingFile {
     file: File,
     /// How many envelopes there is room for.
     slots: u64,
     /// How many marks were written.
-    marks: u64,
+    watermarks_written: u64,
 }
 
-impl Ring {
+impl RingFile {
     /// Opens a file, or makes one, for so many bytes, and reads what waits in it. What is damaged is left out.
-    pub(super) fn open(path: &Path, bytes_max: u64) -> io::Result<(Self, Vec<(u64, Published)>)> {
-        let slots = (bytes_max / SLOT_BYTES as u64).saturating_sub(MARKS).max(1);
-        let mut ring = Self { file: open(path)?, slots, marks: 0 };
-        let (found, is_in_place) = ring.read()?;
-        if !is_in_place {
+    pub(super) fn open(
+        path: &Path,
+        max_bytes: u64,
+    ) -> io::Result<(Self, Vec<(u64, MqttProxyMessage)>)> {
+        let slots = (max_bytes / SLOT_BYTES as u64).saturating_sub(WATERMARK_SLOTS).max(1);
+        let mut ring = Self { file: open(path)?, slots, watermarks_written: 0 };
+        let (recovered, layout_matches) = ring.recover()?;
+        if !layout_matches {
             // It had another size. The new file is whole before it takes the old one's place.
-            let new = path.with_extension("new");
-            fs::remove_file(&new).or_else(missing_is_fine)?;
-            ring = Self { file: open(&new)?, slots, marks: 0 };
-            ring.write(&found, found.first().map_or(0, |(number, _)| *number))?;
-            fs::rename(&new, path)?;
-        } else if found.is_empty() {
+            let tmp_path = path.with_extension("new");
+            fs::remove_file(&tmp_path).or_else(ignore_not_found)?;
+            ring = Self { file: open(&tmp_path)?, slots, watermarks_written: 0 };
+            ring.write(&recovered, recovered.first().map_or(0, |(seq, _)| *seq))?;
+            fs::rename(&tmp_path, path)?;
+        } else if recovered.is_empty() {
             // Marks of what is over would hide what gets lower numbers now.
             ring.clear()?;
         }
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
         File::open(dir.unwrap_or(Path::new(".")))?.sync_all()?;
-        Ok((ring, found))
+        Ok((ring, recovered))
     }
 
     /// How many envelopes there is room for.
@@ -62,43 +65,47 @@ impl Ring {
     }
 
     /// What waits, in its order, and whether each has the place that it would have now.
-    fn read(&mut self) -> io::Result<(Vec<(u64, Published)>, bool)> {
+    fn recover(&mut self) -> io::Result<(Vec<(u64, MqttProxyMessage)>, bool)> {
         let slots = self.file.metadata()?.len() / SLOT_BYTES as u64;
-        let (mut first, mut is_in_place) = (0, slots <= MARKS + self.slots);
-        let mut found = Vec::new();
+        let (mut first_seq, mut layout_matches) = (0, slots <= WATERMARK_SLOTS + self.slots);
+        let mut recovered = Vec::new();
         let mut slot: Slot = [0; SLOT_BYTES];
-        for at in 0..slots {
-            self.file.read_exact_at(&mut slot, at * SLOT_BYTES as u64)?;
-            match decode(&slot) {
-                Some((number, None)) => first = first.max(number),
-                Some((number, Some(message))) => {
-                    is_in_place &= at == self.place(number);
-                    found.push((number, message));
+        for index in 0..slots {
+            self.file.read_exact_at(&mut slot, index * SLOT_BYTES as u64)?;
+            match decode_slot(&slot) {
+                Some((seq, None)) => first_seq = first_seq.max(seq),
+                Some((seq, Some(message))) => {
+                    layout_matches &= index == self.slot_index(seq);
+                    recovered.push((seq, message));
                 }
                 None => {}
             }
         }
-        found.sort_unstable_by_key(|(number, _)| *number);
+        recovered.sort_unstable_by_key(|(seq, _)| *seq);
         // Older ones were acknowledged before their place was needed again.
-        let last = found.last().map_or(0, |(number, _)| *number);
-        found.retain(|(number, _)| *number >= first && last - number < self.slots);
-        Ok((found, is_in_place))
+        let last_seq = recovered.last().map_or(0, |(seq, _)| *seq);
+        recovered.retain(|(seq, _)| *seq >= first_seq && last_seq - seq < self.slots);
+        Ok((recovered, layout_matches))
     }
 
-    fn place(&self, number: u64) -> u64 {
-        MARKS + number % self.slots
+    fn slot_index(&self, seq: u64) -> u64 {
+        WATERMARK_SLOTS + seq % self.slots
     }
 
     /// Takes envelopes, and forgets those before `first`. All of it is on disk afterwards.
-    pub(super) fn write(&mut self, messages: &[(u64, Published)], first: u64) -> io::Result<()> {
-        for (number, message) in messages {
-            let slot = encode(*number, Some(message));
-            self.file.write_all_at(&slot, self.place(*number) * SLOT_BYTES as u64)?;
+    pub(super) fn write(
+        &mut self,
+        messages: &[(u64, MqttProxyMessage)],
+        first_seq: u64,
+    ) -> io::Result<()> {
+        for (seq, message) in messages {
+            let slot = encode_slot(*seq, Some(message));
+            self.file.write_all_at(&slot, self.slot_index(*seq) * SLOT_BYTES as u64)?;
         }
         // Where the power fails now, the other mark is whole.
-        let at = self.marks % MARKS * SLOT_BYTES as u64;
-        self.marks += 1;
-        self.file.write_all_at(&encode(first, None), at)?;
+        let offset = self.watermarks_written % WATERMARK_SLOTS * SLOT_BYTES as u64;
+        self.watermarks_written += 1;
+        self.file.write_all_at(&encode_slot(first_seq, None), offset)?;
         self.file.sync_data()
     }
 
@@ -121,20 +128,20 @@ fn open(path: &Path) -> io::Result<File> {
     }
 }
 
-fn missing_is_fine(error: io::Error) -> io::Result<()> {
+fn ignore_not_found(error: io::Error) -> io::Result<()> {
     if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) }
 }
 
 /// An envelope, or without one a mark.
-fn encode(number: u64, message: Option<&Published>) -> Slot {
+fn encode_slot(seq: u64, message: Option<&MqttProxyMessage>) -> Slot {
     let mut slot = [0; SLOT_BYTES];
     slot[4] = VERSION;
-    slot[8..HEAD_BYTES].copy_from_slice(&number.to_le_bytes());
-    if let Some(Published { topic, data }) = message {
+    slot[8..HEADER_BYTES].copy_from_slice(&seq.to_le_bytes());
+    if let Some(MqttProxyMessage { topic, data }) = message {
         slot[5] = u8::try_from(topic.len()).expect("only what fits is taken");
         let length = u16::try_from(data.len()).expect("only what fits is taken");
         slot[6..8].copy_from_slice(&length.to_le_bytes());
-        let body = &mut slot[HEAD_BYTES..][..topic.len() + data.len()];
+        let body = &mut slot[HEADER_BYTES..][..topic.len() + data.len()];
         body[..topic.len()].copy_from_slice(topic.as_bytes());
         body[topic.len()..].copy_from_slice(data);
     }
@@ -144,19 +151,19 @@ fn encode(number: u64, message: Option<&Published>) -> Slot {
 }
 
 /// None: nothing was written there, or not all of it.
-fn decode(slot: &Slot) -> Option<(u64, Option<Published>)> {
+fn decode_slot(slot: &Slot) -> Option<(u64, Option<MqttProxyMessage>)> {
     let (checksum, rest) = slot.split_first_chunk::<4>()?;
     if u32::from_le_bytes(*checksum) != crc32fast::hash(rest) || slot[4] != VERSION {
         return None;
     }
-    let number = u64::from_le_bytes(slot[8..HEAD_BYTES].try_into().ok()?);
+    let seq = u64::from_le_bytes(slot[8..HEADER_BYTES].try_into().ok()?);
     if slot[5] == 0 {
-        return Some((number, None));
+        return Some((seq, None));
     }
-    let (topic, rest) = slot[HEAD_BYTES..].split_at_checked(slot[5].into())?;
+    let (topic, rest) = slot[HEADER_BYTES..].split_at_checked(slot[5].into())?;
     let data = rest.get(..u16::from_le_bytes([slot[6], slot[7]]).into())?;
     let topic = str::from_utf8(topic).ok()?.to_owned();
-    Some((number, Some(Published { topic, data: Bytes::copy_from_slice(data) })))
+    Some((seq, Some(MqttProxyMessage { topic, data: Bytes::copy_from_slice(data) })))
 }
 
 #[cfg(test)]
@@ -165,114 +172,119 @@ mod tests {
 
     use super::*;
 
-    fn message(number: u64) -> (u64, Published) {
-        let data = vec![number.to_le_bytes()[0]; DATA_BYTES_MAX].into();
-        (number, Published { topic: "t".repeat(TOPIC_BYTES_MAX), data })
+    fn message(seq: u64) -> (u64, MqttProxyMessage) {
+        let data = vec![seq.to_le_bytes()[0]; MAX_DATA_BYTES].into();
+        (seq, MqttProxyMessage { topic: "t".repeat(MAX_TOPIC_BYTES), data })
     }
 
-    fn messages(numbers: impl IntoIterator<Item = u64>) -> Vec<(u64, Published)> {
-        numbers.into_iter().map(message).collect()
+    fn messages(seqs: impl IntoIterator<Item = u64>) -> Vec<(u64, MqttProxyMessage)> {
+        seqs.into_iter().map(message).collect()
     }
 
     /// Ten slots.
-    const BYTES: u64 = 12 * SLOT_BYTES as u64;
+    const FILE_BYTES: u64 = 12 * SLOT_BYTES as u64;
 
     #[test]
-    fn a_slot_is_these_bytes() {
-        let published = Published { topic: "msh/2/e/A/!00000007".into(), data: "ab".into() };
-        let slot = encode(258, Some(&published));
-        let text = slot.iter().take(40).map(|byte| format!("{byte:02x}")).collect::<String>();
+    fn slot_encoding_matches_golden_bytes() {
+        let message = MqttProxyMessage { topic: "msh/2/e/A/!00000007".into(), data: "ab".into() };
+        let slot = encode_slot(258, Some(&message));
+        let hex = slot.iter().take(40).map(|byte| format!("{byte:02x}")).collect::<String>();
         assert_eq!(
-            text,
+            hex,
             "f258bf390113020002010000000000006d73682f322f652f412f2130303030303030376162000000"
         );
-        assert_eq!(decode(&slot), Some((258, Some(published))));
-        let mark = encode(5, None);
-        let text = mark.iter().take(16).map(|byte| format!("{byte:02x}")).collect::<String>();
-        assert_eq!(text, "9c08c4f4010000000500000000000000");
-        assert_eq!(decode(&mark), Some((5, None)));
-        assert_eq!(decode(&[0; SLOT_BYTES]), None);
+        assert_eq!(decode_slot(&slot), Some((258, Some(message))));
+        let watermark = encode_slot(5, None);
+        let hex = watermark.iter().take(16).map(|byte| format!("{byte:02x}")).collect::<String>();
+        assert_eq!(hex, "9c08c4f4010000000500000000000000");
+        assert_eq!(decode_slot(&watermark), Some((5, None)));
+        assert_eq!(decode_slot(&[0; SLOT_BYTES]), None);
     }
 
     #[test]
-    fn what_waits_is_there_after_a_restart() {
+    fn pending_messages_survive_reopen() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("backlog");
-        let (mut ring, found) = Ring::open(&path, BYTES).unwrap();
-        assert_eq!((ring.slots(), found), (10, Vec::new()));
-        assert_eq!(Ring::open(&path, BYTES).err().unwrap().kind(), io::ErrorKind::WouldBlock);
+        let (mut ring, recovered) = RingFile::open(&path, FILE_BYTES).unwrap();
+        assert_eq!((ring.slots(), recovered), (10, Vec::new()));
+        assert_eq!(
+            RingFile::open(&path, FILE_BYTES).err().unwrap().kind(),
+            io::ErrorKind::WouldBlock
+        );
         ring.write(&messages(0..8), 0).unwrap();
         ring.write(&messages(8..15), 7).unwrap();
         drop(ring);
-        assert_eq!(fs::metadata(&path).unwrap().len(), BYTES);
-        let (mut ring, found) = Ring::open(&path, BYTES).unwrap();
-        assert_eq!(found, messages(7..15));
+        assert_eq!(fs::metadata(&path).unwrap().len(), FILE_BYTES);
+        let (mut ring, recovered) = RingFile::open(&path, FILE_BYTES).unwrap();
+        assert_eq!(recovered, messages(7..15));
         ring.clear().unwrap();
         drop(ring);
         assert_eq!(fs::metadata(&path).unwrap().len(), 0);
-        assert_eq!(Ring::open(&path, BYTES).unwrap().1, []);
+        assert_eq!(RingFile::open(&path, FILE_BYTES).unwrap().1, []);
     }
 
     #[test]
-    fn another_size_keeps_the_newest() {
+    fn resize_retains_newest_messages() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("backlog");
-        let (mut ring, _) = Ring::open(&path, BYTES).unwrap();
+        let (mut ring, _) = RingFile::open(&path, FILE_BYTES).unwrap();
         ring.write(&messages(13..21), 13).unwrap();
         drop(ring);
-        for (bytes, expected) in [(BYTES * 2, 13..21), (BYTES / 2, 17..21), (BYTES, 17..21)] {
-            let (ring, found) = Ring::open(&path, bytes).unwrap();
-            assert_eq!(found, messages(expected.clone()));
+        for (bytes, expected) in
+            [(FILE_BYTES * 2, 13..21), (FILE_BYTES / 2, 17..21), (FILE_BYTES, 17..21)]
+        {
+            let (ring, recovered) = RingFile::open(&path, bytes).unwrap();
+            assert_eq!(recovered, messages(expected.clone()));
             drop(ring);
-            assert_eq!(Ring::open(&path, bytes).unwrap().1, messages(expected));
+            assert_eq!(RingFile::open(&path, bytes).unwrap().1, messages(expected));
         }
     }
 
     #[test]
-    fn marks_of_what_is_over_hide_nothing() {
+    fn stale_watermark_does_not_hide_new_messages() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("backlog");
-        let (mut ring, _) = Ring::open(&path, BYTES).unwrap();
+        let (mut ring, _) = RingFile::open(&path, FILE_BYTES).unwrap();
         ring.write(&messages(0..5), 0).unwrap();
         ring.write(&[], 5).unwrap();
         drop(ring);
-        let (mut ring, found) = Ring::open(&path, BYTES).unwrap();
-        assert_eq!(found, []);
+        let (mut ring, recovered) = RingFile::open(&path, FILE_BYTES).unwrap();
+        assert_eq!(recovered, []);
         ring.write(&messages(0..2), 0).unwrap();
         drop(ring);
-        assert_eq!(Ring::open(&path, BYTES).unwrap().1, messages(0..2));
+        assert_eq!(RingFile::open(&path, FILE_BYTES).unwrap().1, messages(0..2));
     }
 
     proptest! {
         #[test]
-        fn damage_costs_what_is_damaged(at in 0..BYTES, length in 1..2000_usize, cut: bool) {
+        fn corruption_loses_only_affected_slots(offset in 0..FILE_BYTES, length in 1..2000_usize, truncate: bool) {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("backlog");
-            let (mut ring, _) = Ring::open(&path, BYTES).unwrap();
+            let (mut ring, _) = RingFile::open(&path, FILE_BYTES).unwrap();
             ring.write(&messages(3..13), 3).unwrap();
-            if cut {
-                ring.file.set_len(at).unwrap();
+            if truncate {
+                ring.file.set_len(offset).unwrap();
             } else {
-                ring.file.write_all_at(&vec![0xa5; length], at).unwrap();
+                ring.file.write_all_at(&vec![0xa5; length], offset).unwrap();
             }
             drop(ring);
-            let end = if cut { BYTES } else { at + length as u64 };
-            let whole = |number: &u64| {
-                let start = (MARKS + number % 10) * SLOT_BYTES as u64;
-                start + SLOT_BYTES as u64 <= at || start >= end
+            let end = if truncate { FILE_BYTES } else { offset + length as u64 };
+            let is_intact = |seq: &u64| {
+                let start = (WATERMARK_SLOTS + seq % 10) * SLOT_BYTES as u64;
+                start + SLOT_BYTES as u64 <= offset || start >= end
             };
-            let found = Ring::open(&path, BYTES).unwrap().1;
-            prop_assert_eq!(found, messages((3..13).filter(whole)));
+            let recovered = RingFile::open(&path, FILE_BYTES).unwrap().1;
+            prop_assert_eq!(recovered, messages((3..13).filter(is_intact)));
         }
 
         #[test]
-        fn any_slot_is_read(mut slot in prop::collection::vec(any::<u8>(), SLOT_BYTES)) {
+        fn decoding_arbitrary_slot_stays_in_bounds(mut slot in prop::collection::vec(any::<u8>(), SLOT_BYTES)) {
             slot[4] = VERSION;
             let checksum = crc32fast::hash(&slot[4..]);
             slot[..4].copy_from_slice(&checksum.to_le_bytes());
             let slot: Slot = slot.try_into().unwrap();
-            if let Some((_, Some(message))) = decode(&slot) {
-                prop_assert!(message.topic.len() + message.data.len() <= SLOT_BYTES - HEAD_BYTES);
+            if let Some((_, Some(message))) = decode_slot(&slot) {
+                prop_assert!(message.topic.len() + message.data.len() <= SLOT_BYTES - HEADER_BYTES);
             }
         }
     }

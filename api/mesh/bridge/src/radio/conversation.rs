@@ -3,216 +3,230 @@
 use std::time::Duration;
 
 use heliograph_mesh_wire::{
-    Envelope, NodeNumber, Packet,
+    Envelope, NodeNum, Packet,
     stream::{
-        FRAME_BYTES_MAX, Frames, FromRadio, MqttSettings, Published, SETTINGS_ONLY, Tells, ToRadio,
-        Told, WAKE_UP, frame,
+        CONFIG_ONLY_ID, FrameDecoder, FromRadio, FromRadioPayload, MAX_FRAME_BYTES,
+        MqttModuleConfig, MqttProxyMessage, ToRadio, ToRadioPayload, WAKE_UP, encode_frame,
     },
 };
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::Node;
-use crate::backlog::{DATA_BYTES_MAX, TOPIC_BYTES_MAX};
+use super::RadioInfo;
+use crate::backlog::{MAX_DATA_BYTES, MAX_TOPIC_BYTES};
 
 /// How long a radio may take to tell its settings. It does so in a second or two, after a start in ten.
-const ANSWER_MAX: Duration = Duration::from_secs(20);
+const CONFIG_TIMEOUT: Duration = Duration::from_secs(20);
 /// When a radio that is set otherwise is asked again.
-const ASK_AGAIN_AFTER: Duration = Duration::from_secs(60);
+const CONFIG_POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// How often we say that we are there: a radio closes after 15 minutes, and its answer is how we know that it is there.
-const HEARTBEAT: Duration = Duration::from_secs(60);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 /// How long it may say nothing: two heartbeats, and time for the answer.
-const SILENCE_MAX: Duration = Duration::from_secs(150);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(150);
 /// How long it may take to its first word: the settings are asked for twice.
-const FIRST_WORD_MAX: Duration = Duration::from_secs(45);
+const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(45);
 /// Between two texts that we have it send. It refuses one that follows within two seconds, and when that comes again it
 /// takes it for a repeat.
-const TEXT_PAUSE: Duration = Duration::from_millis(2_500);
+const MIN_TEXT_INTERVAL: Duration = Duration::from_millis(2_500);
 /// How long it may take to say whether it has room for a text. It says nothing of one that it knows.
-const ROOM_ANSWER_MAX: Duration = Duration::from_secs(5);
+const QUEUE_STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Where radios publish of which nobody has set that.
-const DEFAULT_ROOT: &str = "msh";
+const DEFAULT_ROOT_TOPIC: &str = "msh";
 
 /// What we learned.
 #[derive(Debug, PartialEq)]
-pub(super) enum Learned {
+pub(super) enum RadioSessionEvent {
     /// It is set as we need it, about.
-    Ready(Node),
+    Ready(RadioInfo),
     /// It does not publish by us.
-    NotByProxy,
+    ProxyDisabled,
     /// This is for the relay.
-    Publish(Published),
+    Publish(MqttProxyMessage),
     /// It got this, or has something to say of what it sent.
-    Heard(Packet),
+    Received(Packet),
     /// It has the text with this id in its queue, or has no room for it and says why: not 0.
     Queued(u32, i32),
 }
 
 /// A radio that says nothing any more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Silent;
+pub(super) struct RadioTimeout;
 
 /// See the module.
-pub(super) struct Conversation {
-    input: Frames,
-    out: Vec<u8>,
-    number: Option<NodeNumber>,
-    mqtt: Option<MqttSettings>,
+pub(super) struct RadioSession {
+    decoder: FrameDecoder,
+    output: Vec<u8>,
+    number: Option<NodeNum>,
+    mqtt: Option<MqttModuleConfig>,
     has_uplink: bool,
     has_downlink: bool,
     /// When it is asked for its settings, once more.
-    ask_at: Option<Instant>,
+    request_config_at: Option<Instant>,
     /// When it takes something again.
-    free_at: Option<Instant>,
+    next_send_at: Option<Instant>,
     /// The id of the text that it has not said yet whether it has room for, and until when it may.
-    asked: Option<(u32, Instant)>,
-    heard_at: Instant,
-    said_at: Instant,
-    silence_max: Duration,
+    pending_text: Option<(u32, Instant)>,
+    last_received_at: Instant,
+    last_sent_at: Instant,
+    idle_timeout: Duration,
 }
 
-impl Conversation {
+impl RadioSession {
     /// Begins with a question.
     pub(super) fn new(now: Instant) -> Self {
-        let (input, number, mqtt, has_uplink, has_downlink) = Default::default();
-        let mut conversation = Self {
-            input,
-            out: WAKE_UP.to_vec(),
+        let (decoder, number, mqtt, has_uplink, has_downlink) = Default::default();
+        let mut session = Self {
+            decoder,
+            output: WAKE_UP.to_vec(),
             number,
             mqtt,
             has_uplink,
             has_downlink,
-            ask_at: None,
-            free_at: None,
-            asked: None,
-            heard_at: now,
-            said_at: now,
-            silence_max: FIRST_WORD_MAX,
+            request_config_at: None,
+            next_send_at: None,
+            pending_text: None,
+            last_received_at: now,
+            last_sent_at: now,
+            idle_timeout: FIRST_FRAME_TIMEOUT,
         };
-        conversation.ask(now);
-        conversation
+        session.request_config(now);
+        session
     }
 
-    fn ask(&mut self, now: Instant) {
+    fn request_config(&mut self, now: Instant) {
         (self.number, self.mqtt, self.has_uplink, self.has_downlink) = Default::default();
-        self.ask_at = Some(now + ANSWER_MAX);
-        self.say(Told::WantSettings(SETTINGS_ONLY), now);
+        self.request_config_at = Some(now + CONFIG_TIMEOUT);
+        self.send(ToRadioPayload::WantConfig(CONFIG_ONLY_ID), now);
     }
 
-    fn say(&mut self, told: Told, now: Instant) {
-        self.out.extend(frame(&ToRadio { told: Some(told) }));
-        self.said_at = now;
+    fn send(&mut self, payload: ToRadioPayload, now: Instant) {
+        self.output.extend(encode_frame(&ToRadio { payload: Some(payload) }));
+        self.last_sent_at = now;
     }
 
-    /// Takes what came from the radio; [`Conversation::next`] says what it was.
-    pub(super) fn read(&mut self, bytes: &[u8]) {
-        self.input.feed(bytes);
+    /// Takes what came from the radio; [`RadioSession::poll_event`] says what it was.
+    pub(super) fn handle_input(&mut self, bytes: &[u8]) {
+        self.decoder.feed(bytes);
     }
 
     /// What is to be written to the radio.
-    pub(super) fn written(&mut self) -> Vec<u8> {
-        std::mem::take(&mut self.out)
+    pub(super) fn take_output(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.output)
     }
 
-    /// Whether it is time for [`Conversation::pass_on`].
-    pub(super) fn is_free(&self) -> bool {
-        self.free_at.is_none() && self.asked.is_none()
+    /// Whether it is time for [`RadioSession::forward`].
+    pub(super) fn can_forward(&self) -> bool {
+        self.next_send_at.is_none() && self.pending_text.is_none()
     }
 
-    /// Passes on what the relay published, if a radio can take that. Of a text [`Learned::Queued`] follows.
-    pub(super) fn pass_on(&mut self, told: Told, now: Instant) -> bool {
-        let text = match &told {
-            Told::Packet(packet) => Some(packet.id),
+    /// Passes on what the relay published, if a radio can take that. Of a text [`RadioSessionEvent::Queued`] follows.
+    pub(super) fn forward(&mut self, payload: ToRadioPayload, now: Instant) -> bool {
+        let text_id = match &payload {
+            ToRadioPayload::Packet(packet) => Some(packet.id),
             _ => None,
         };
-        let message = ToRadio { told: Some(told) };
-        let fits = message.encoded_len() <= FRAME_BYTES_MAX;
+        let message = ToRadio { payload: Some(payload) };
+        let fits = message.encoded_len() <= MAX_FRAME_BYTES;
         if fits {
-            self.free_at = text.map(|_| now + TEXT_PAUSE);
-            self.asked = text.map(|id| (id, now + ROOM_ANSWER_MAX));
-            self.out.extend(frame(&message));
-            self.said_at = now;
+            self.next_send_at = text_id.map(|_| now + MIN_TEXT_INTERVAL);
+            self.pending_text = text_id.map(|id| (id, now + QUEUE_STATUS_TIMEOUT));
+            self.output.extend(encode_frame(&message));
+            self.last_sent_at = now;
         }
         fits
     }
 
     /// Says goodbye.
-    pub(super) fn leave(&mut self, now: Instant) {
-        self.say(Told::Goodbye(true), now);
+    pub(super) fn disconnect(&mut self, now: Instant) {
+        self.send(ToRadioPayload::Disconnect(true), now);
     }
 
     /// What we learned next from what came.
-    pub(super) fn next(&mut self, now: Instant) -> Option<Learned> {
-        while let Some(message) = self.input.message::<FromRadio>() {
-            (self.heard_at, self.silence_max) = (now, SILENCE_MAX);
-            match message.tells {
-                Some(Tells::Me(me)) => self.number = Some(NodeNumber(me.number)),
-                Some(Tells::Module(module)) => self.mqtt = module.mqtt.or(self.mqtt.take()),
-                Some(Tells::Channel(channel)) if channel.role != 0 => {
-                    let settings = channel.settings.unwrap_or_default();
-                    self.has_uplink |= settings.has_uplink;
-                    self.has_downlink |= settings.has_downlink;
+    pub(super) fn poll_event(&mut self, now: Instant) -> Option<RadioSessionEvent> {
+        while let Some(message) = self.decoder.next_message::<FromRadio>() {
+            (self.last_received_at, self.idle_timeout) = (now, IDLE_TIMEOUT);
+            match message.payload {
+                Some(FromRadioPayload::MyInfo(info)) => self.number = Some(NodeNum(info.number)),
+                Some(FromRadioPayload::ModuleConfig(module)) => {
+                    self.mqtt = module.mqtt.or(self.mqtt.take())
                 }
-                Some(Tells::Complete(_)) if self.ask_at.is_some() => {
-                    if let Some(learned) = self.judge(now) {
-                        return Some(learned);
+                Some(FromRadioPayload::Channel(channel)) if channel.role != 0 => {
+                    let settings = channel.settings.unwrap_or_default();
+                    self.has_uplink |= settings.uplink_enabled;
+                    self.has_downlink |= settings.downlink_enabled;
+                }
+                Some(FromRadioPayload::ConfigComplete(_)) if self.request_config_at.is_some() => {
+                    if let Some(event) = self.evaluate_config(now) {
+                        return Some(event);
                     }
                 }
                 // It has forgotten us, and may be set in another way now.
-                Some(Tells::Rebooted(_)) => self.ask(now),
-                Some(Tells::Publish(published)) if is_sound(&published) => {
-                    return Some(Learned::Publish(published));
+                Some(FromRadioPayload::Rebooted(_)) => self.request_config(now),
+                Some(FromRadioPayload::MqttProxy(message)) if is_valid_publish(&message) => {
+                    return Some(RadioSessionEvent::Publish(message));
                 }
-                Some(Tells::Packet(packet)) if self.number == Some(packet.recipient()) => {
-                    return Some(Learned::Heard(packet));
+                Some(FromRadioPayload::Packet(packet))
+                    if self.number == Some(packet.recipient()) =>
+                {
+                    return Some(RadioSessionEvent::Received(packet));
                 }
-                Some(Tells::Queue(queue)) => {
-                    let asked = self.asked.take_if(|(id, _)| *id == queue.packet_id);
-                    if let Some((id, _)) = asked {
-                        return Some(Learned::Queued(id, queue.error));
+                Some(FromRadioPayload::QueueStatus(status)) => {
+                    let pending_text = self.pending_text.take_if(|(id, _)| *id == status.packet_id);
+                    if let Some((id, _)) = pending_text {
+                        return Some(RadioSessionEvent::Queued(id, status.error));
                     }
                 }
                 _ => {}
             }
         }
-        self.asked.take_if(|(_, until)| now >= *until).map(|(id, _)| Learned::Queued(id, 0))
+        self.pending_text
+            .take_if(|(_, expires_at)| now >= *expires_at)
+            .map(|(id, _)| RadioSessionEvent::Queued(id, 0))
     }
 
     /// What the settings mean. None: something of them was lost on the cable, and they are asked for again.
-    fn judge(&mut self, now: Instant) -> Option<Learned> {
-        let number = self.number.filter(|number| number.is_one_node())?;
+    fn evaluate_config(&mut self, now: Instant) -> Option<RadioSessionEvent> {
+        let number = self.number.filter(|number| number.is_unicast())?;
         let mqtt = self.mqtt.as_ref()?;
-        if !mqtt.is_enabled || !mqtt.is_by_proxy {
-            self.ask_at = Some(now + ASK_AGAIN_AFTER);
-            return Some(Learned::NotByProxy);
+        if !mqtt.enabled || !mqtt.proxy_enabled {
+            self.request_config_at = Some(now + CONFIG_POLL_INTERVAL);
+            return Some(RadioSessionEvent::ProxyDisabled);
         }
-        self.ask_at = None;
-        Some(Learned::Ready(Node {
+        self.request_config_at = None;
+        Some(RadioSessionEvent::Ready(RadioInfo {
             number,
-            root: if mqtt.root.is_empty() { DEFAULT_ROOT.into() } else { mqtt.root.clone() },
-            is_encrypted: mqtt.is_encrypted,
+            root_topic: if mqtt.root.is_empty() {
+                DEFAULT_ROOT_TOPIC.into()
+            } else {
+                mqtt.root.clone()
+            },
+            is_encrypted: mqtt.encryption_enabled,
             has_uplink: self.has_uplink,
             has_downlink: self.has_downlink,
         }))
     }
 
-    /// When [`Conversation::turn`] has something to do.
+    /// When [`RadioSession::tick`] has something to do.
     pub(super) fn deadline(&self) -> Instant {
-        let next = (self.said_at + HEARTBEAT).min(self.heard_at + self.silence_max);
-        let asked = self.asked.map(|(_, until)| until);
-        [self.ask_at, self.free_at, asked].into_iter().flatten().fold(next, Instant::min)
+        let deadline =
+            (self.last_sent_at + HEARTBEAT_INTERVAL).min(self.last_received_at + self.idle_timeout);
+        let pending_text = self.pending_text.map(|(_, expires_at)| expires_at);
+        [self.request_config_at, self.next_send_at, pending_text]
+            .into_iter()
+            .flatten()
+            .fold(deadline, Instant::min)
     }
 
     /// Says what it is time for.
-    pub(super) fn turn(&mut self, now: Instant) -> Result<(), Silent> {
-        if now >= self.heard_at + self.silence_max {
-            return Err(Silent);
+    pub(super) fn tick(&mut self, now: Instant) -> Result<(), RadioTimeout> {
+        if now >= self.last_received_at + self.idle_timeout {
+            return Err(RadioTimeout);
         }
-        self.free_at = self.free_at.filter(|free_at| now < *free_at);
-        if self.ask_at.is_some_and(|ask_at| now >= ask_at) {
-            self.ask(now);
-        } else if now >= self.said_at + HEARTBEAT {
-            self.say(Told::Heartbeat(()), now);
+        self.next_send_at = self.next_send_at.filter(|next_send_at| now < *next_send_at);
+        if self.request_config_at.is_some_and(|request_config_at| now >= request_config_at) {
+            self.request_config(now);
+        } else if now >= self.last_sent_at + HEARTBEAT_INTERVAL {
+            self.send(ToRadioPayload::Heartbeat(()), now);
         }
         Ok(())
     }
@@ -220,11 +234,11 @@ impl Conversation {
 
 /// Whether it is an envelope that a relay takes. What was damaged on the cable could end our connection there, time and
 /// again.
-fn is_sound(published: &Published) -> bool {
-    let Published { topic, data } = published;
-    let is_topic =
-        (1..=TOPIC_BYTES_MAX).contains(&topic.len()) && !topic.contains(['+', '#', '\0']);
-    is_topic && data.len() <= DATA_BYTES_MAX && Envelope::read(data).is_ok()
+fn is_valid_publish(message: &MqttProxyMessage) -> bool {
+    let MqttProxyMessage { topic, data } = message;
+    let is_valid_topic =
+        (1..=MAX_TOPIC_BYTES).contains(&topic.len()) && !topic.contains(['+', '#', '\0']);
+    is_valid_topic && data.len() <= MAX_DATA_BYTES && Envelope::parse(data).is_ok()
 }
 
 #[cfg(test)]
@@ -232,200 +246,230 @@ mod tests {
     use bytes::Bytes;
     use heliograph_mesh_wire::{
         Packet,
-        stream::{ChannelSettings, ChannelSlot, Me, Module, Queue},
+        stream::{ChannelSettings, ChannelSlot, ModuleConfig, MyNodeInfo, QueueStatus},
     };
 
     use super::*;
 
     /// What a radio tells that is set as `change` leaves it.
-    fn settings(change: impl Fn(&mut MqttSettings)) -> Vec<Tells> {
-        let mut mqtt = MqttSettings {
-            is_enabled: true,
-            is_encrypted: true,
-            is_by_proxy: true,
+    fn config_frames(change: impl Fn(&mut MqttModuleConfig)) -> Vec<FromRadioPayload> {
+        let mut mqtt = MqttModuleConfig {
+            enabled: true,
+            encryption_enabled: true,
+            proxy_enabled: true,
             root: "r".into(),
         };
         change(&mut mqtt);
-        let settings = Some(ChannelSettings { has_uplink: true, has_downlink: true });
+        let settings = Some(ChannelSettings { uplink_enabled: true, downlink_enabled: true });
         vec![
-            Tells::Channel(ChannelSlot { index: 0, settings, role: 1 }),
-            Tells::Module(Module { mqtt: Some(mqtt) }),
-            Tells::Module(Module::default()),
-            Tells::Me(Me { number: 7 }),
-            Tells::Complete(SETTINGS_ONLY),
+            FromRadioPayload::Channel(ChannelSlot { index: 0, settings, role: 1 }),
+            FromRadioPayload::ModuleConfig(ModuleConfig { mqtt: Some(mqtt) }),
+            FromRadioPayload::ModuleConfig(ModuleConfig::default()),
+            FromRadioPayload::MyInfo(MyNodeInfo { number: 7 }),
+            FromRadioPayload::ConfigComplete(CONFIG_ONLY_ID),
         ]
     }
 
-    fn node() -> Node {
-        let (number, root) = (NodeNumber(7), "r".into());
-        Node { number, root, is_encrypted: true, has_uplink: true, has_downlink: true }
+    fn radio_info() -> RadioInfo {
+        let (number, root_topic) = (NodeNum(7), "r".into());
+        RadioInfo { number, root_topic, is_encrypted: true, has_uplink: true, has_downlink: true }
     }
 
-    fn hears(conversation: &mut Conversation, tells: Vec<Tells>, now: Instant) -> Vec<Learned> {
-        for tells in tells {
-            conversation.read(&frame(&FromRadio { id: 1, tells: Some(tells) }));
+    fn receive(
+        session: &mut RadioSession,
+        payloads: Vec<FromRadioPayload>,
+        now: Instant,
+    ) -> Vec<RadioSessionEvent> {
+        for payloads in payloads {
+            session.handle_input(&encode_frame(&FromRadio { id: 1, payload: Some(payloads) }));
         }
-        std::iter::from_fn(|| conversation.next(now)).collect()
+        std::iter::from_fn(|| session.poll_event(now)).collect()
     }
 
-    fn said(conversation: &mut Conversation) -> Vec<Told> {
-        let mut frames = Frames::default();
-        frames.feed(&conversation.written());
-        std::iter::from_fn(|| frames.message::<ToRadio>())
-            .filter_map(|message| message.told)
+    fn sent_payloads(session: &mut RadioSession) -> Vec<ToRadioPayload> {
+        let mut frames = FrameDecoder::default();
+        frames.feed(&session.take_output());
+        std::iter::from_fn(|| frames.next_message::<ToRadio>())
+            .filter_map(|message| message.payload)
             .collect()
     }
 
-    fn published(topic: &str) -> Published {
+    fn published(topic: &str) -> MqttProxyMessage {
         let [channel_id, gateway_id] = ["LongFast", "!00000007"].map(str::to_owned);
         let envelope = Envelope { packet: Some(Packet::default()), channel_id, gateway_id };
-        Published { topic: topic.into(), data: envelope.write() }
+        MqttProxyMessage { topic: topic.into(), data: envelope.to_bytes() }
     }
 
-    const ASKED: Told = Told::WantSettings(SETTINGS_ONLY);
+    const WANT_CONFIG: ToRadioPayload = ToRadioPayload::WantConfig(CONFIG_ONLY_ID);
 
     #[test]
-    fn a_radio_is_ready_once_it_told_its_settings() {
+    fn radio_is_ready_after_sending_its_config() {
         let now = Instant::now();
-        let mut conversation = Conversation::new(now);
-        assert_eq!(said(&mut conversation), [ASKED]);
-        let learned = hears(&mut conversation, settings(|_| {}), now);
-        assert_eq!(learned, [Learned::Ready(node())]);
-        let unset = settings(|mqtt| mqtt.root.clear());
-        conversation.ask(now);
-        let learned = hears(&mut conversation, unset, now);
-        assert_eq!(learned, [Learned::Ready(Node { root: "msh".into(), ..node() })]);
+        let mut session = RadioSession::new(now);
+        assert_eq!(sent_payloads(&mut session), [WANT_CONFIG]);
+        let events = receive(&mut session, config_frames(|_| {}), now);
+        assert_eq!(events, [RadioSessionEvent::Ready(radio_info())]);
+        let without_root = config_frames(|mqtt| mqtt.root.clear());
+        session.request_config(now);
+        let events = receive(&mut session, without_root, now);
+        assert_eq!(
+            events,
+            [RadioSessionEvent::Ready(RadioInfo { root_topic: "msh".into(), ..radio_info() })]
+        );
         // After a start it is asked again, and may be another one.
-        assert_eq!(hears(&mut conversation, vec![Tells::Rebooted(true)], now), []);
-        assert_eq!(said(&mut conversation), [ASKED, ASKED]);
-        assert_eq!(hears(&mut conversation, settings(|_| {}), now).len(), 1);
+        assert_eq!(receive(&mut session, vec![FromRadioPayload::Rebooted(true)], now), []);
+        assert_eq!(sent_payloads(&mut session), [WANT_CONFIG, WANT_CONFIG]);
+        assert_eq!(receive(&mut session, config_frames(|_| {}), now).len(), 1);
     }
 
     #[test]
-    fn what_got_lost_is_asked_for_again() {
+    fn incomplete_config_is_requested_again() {
         let now = Instant::now();
         for lost in [1, 3, 4] {
-            let mut conversation = Conversation::new(now);
-            said(&mut conversation);
-            let mut tells = settings(|_| {});
-            tells.remove(lost);
-            assert_eq!(hears(&mut conversation, tells, now), []);
-            assert_eq!(conversation.deadline(), now + ANSWER_MAX);
-            assert_eq!(conversation.turn(now + ANSWER_MAX), Ok(()));
-            assert_eq!(said(&mut conversation), [ASKED]);
+            let mut session = RadioSession::new(now);
+            sent_payloads(&mut session);
+            let mut payloads = config_frames(|_| {});
+            payloads.remove(lost);
+            assert_eq!(receive(&mut session, payloads, now), []);
+            assert_eq!(session.deadline(), now + CONFIG_TIMEOUT);
+            assert_eq!(session.tick(now + CONFIG_TIMEOUT), Ok(()));
+            assert_eq!(sent_payloads(&mut session), [WANT_CONFIG]);
         }
     }
 
     #[test]
-    fn a_radio_that_is_set_otherwise_is_asked_until_it_is_not() {
+    fn radio_without_proxy_mode_is_polled_until_reconfigured() {
         let now = Instant::now();
         for change in [
-            |mqtt: &mut MqttSettings| mqtt.is_by_proxy = false,
-            |mqtt: &mut MqttSettings| mqtt.is_enabled = false,
+            |mqtt: &mut MqttModuleConfig| mqtt.proxy_enabled = false,
+            |mqtt: &mut MqttModuleConfig| mqtt.enabled = false,
         ] {
-            let mut conversation = Conversation::new(now);
-            said(&mut conversation);
-            assert_eq!(hears(&mut conversation, settings(change), now), [Learned::NotByProxy]);
-            assert_eq!(conversation.turn(conversation.deadline()), Ok(()));
+            let mut session = RadioSession::new(now);
+            sent_payloads(&mut session);
             assert_eq!(
-                (said(&mut conversation), conversation.said_at),
-                (vec![ASKED], now + ASK_AGAIN_AFTER)
+                receive(&mut session, config_frames(change), now),
+                [RadioSessionEvent::ProxyDisabled]
             );
-            assert_eq!(hears(&mut conversation, settings(|_| {}), now), [Learned::Ready(node())]);
+            assert_eq!(session.tick(session.deadline()), Ok(()));
+            assert_eq!(
+                (sent_payloads(&mut session), session.last_sent_at),
+                (vec![WANT_CONFIG], now + CONFIG_POLL_INTERVAL)
+            );
+            assert_eq!(
+                receive(&mut session, config_frames(|_| {}), now),
+                [RadioSessionEvent::Ready(radio_info())]
+            );
         }
     }
 
     #[test]
-    fn silence_ends_it() {
+    fn unresponsive_radio_times_out() {
         let start = Instant::now();
-        let mut conversation = Conversation::new(start);
-        hears(&mut conversation, settings(|_| {}), start);
-        said(&mut conversation);
+        let mut session = RadioSession::new(start);
+        receive(&mut session, config_frames(|_| {}), start);
+        sent_payloads(&mut session);
         let mut now = start;
         for _ in 0..100 {
-            now = conversation.deadline();
-            assert_eq!(conversation.turn(now), Ok(()));
-            assert_eq!(said(&mut conversation), [Told::Heartbeat(())]);
-            hears(&mut conversation, vec![Tells::Queue(Queue::default())], now);
+            now = session.deadline();
+            assert_eq!(session.tick(now), Ok(()));
+            assert_eq!(sent_payloads(&mut session), [ToRadioPayload::Heartbeat(())]);
+            receive(&mut session, vec![FromRadioPayload::QueueStatus(QueueStatus::default())], now);
         }
-        let heard_at = now;
-        while conversation.turn(now).is_ok() {
-            now = conversation.deadline();
+        let last_received_at = now;
+        while session.tick(now).is_ok() {
+            now = session.deadline();
         }
-        assert_eq!(now, heard_at + SILENCE_MAX);
-        let mut unheard = Conversation::new(start);
-        assert_eq!((unheard.turn(start + ANSWER_MAX), said(&mut unheard).len()), (Ok(()), 2));
-        assert_eq!(unheard.turn(start + FIRST_WORD_MAX), Err(Silent));
+        assert_eq!(now, last_received_at + IDLE_TIMEOUT);
+        let mut unresponsive = RadioSession::new(start);
+        assert_eq!(
+            (unresponsive.tick(start + CONFIG_TIMEOUT), sent_payloads(&mut unresponsive).len()),
+            (Ok(()), 2)
+        );
+        assert_eq!(unresponsive.tick(start + FIRST_FRAME_TIMEOUT), Err(RadioTimeout));
     }
 
     #[test]
-    fn only_envelopes_go_on() {
+    fn only_valid_envelopes_are_published() {
         let now = Instant::now();
-        let mut conversation = Conversation::new(now);
-        let good = published("msh/2/e/LongFast/!00000007");
-        let text = Published { data: Bytes::new(), ..good.clone() };
-        let broken = Published { data: "{}".into(), ..good.clone() };
-        let all = [
+        let mut session = RadioSession::new(now);
+        let valid = published("msh/2/e/LongFast/!00000007");
+        let empty = MqttProxyMessage { data: Bytes::new(), ..valid.clone() };
+        let malformed = MqttProxyMessage { data: "{}".into(), ..valid.clone() };
+        let cases = [
             published("msh/#"),
             published(""),
             published(&"t".repeat(61)),
-            text,
-            broken,
-            good.clone(),
+            empty,
+            malformed,
+            valid.clone(),
         ];
-        let learned = hears(&mut conversation, all.map(Tells::Publish).into(), now);
-        assert_eq!(learned, [Learned::Publish(good)]);
+        let events = receive(&mut session, cases.map(FromRadioPayload::MqttProxy).into(), now);
+        assert_eq!(events, [RadioSessionEvent::Publish(valid)]);
     }
 
     #[test]
-    fn what_no_radio_takes_is_not_passed_on() {
+    fn oversized_message_is_not_forwarded() {
         let now = Instant::now();
-        let mut conversation = Conversation::new(now);
-        said(&mut conversation);
-        let good = published("msh/2/e/LongFast/!00000007");
-        assert!(conversation.pass_on(Told::Published(good.clone()), now));
-        assert_eq!(said(&mut conversation), [Told::Published(good.clone())]);
-        let large = Published { data: vec![0; 500].into(), ..good };
-        assert!(!conversation.pass_on(Told::Published(large), now));
-        assert_eq!(said(&mut conversation), []);
+        let mut session = RadioSession::new(now);
+        sent_payloads(&mut session);
+        let valid = published("msh/2/e/LongFast/!00000007");
+        assert!(session.forward(ToRadioPayload::MqttProxy(valid.clone()), now));
+        assert_eq!(sent_payloads(&mut session), [ToRadioPayload::MqttProxy(valid.clone())]);
+        let large = MqttProxyMessage { data: vec![0; 500].into(), ..valid };
+        assert!(!session.forward(ToRadioPayload::MqttProxy(large), now));
+        assert_eq!(sent_payloads(&mut session), []);
     }
 
     #[test]
-    fn a_radio_gets_one_text_at_a_time() {
+    fn texts_are_forwarded_one_at_a_time() {
         let now = Instant::now();
-        let mut conversation = Conversation::new(now);
-        hears(&mut conversation, settings(|_| {}), now);
-        said(&mut conversation);
-        let text = Told::Packet(Packet { id: 5, ..Packet::default() });
-        assert!(conversation.is_free() && conversation.pass_on(text.clone(), now));
-        assert_eq!(said(&mut conversation), [text]);
-        assert_eq!((conversation.turn(now), conversation.is_free()), (Ok(()), false));
-        let later = conversation.deadline();
-        assert_eq!((later, conversation.turn(later)), (now + TEXT_PAUSE, Ok(())));
-        assert!(!conversation.is_free(), "it has not said whether it has room");
-        let queue = |packet_id, error| Tells::Queue(Queue { packet_id, error, ..Queue::default() });
-        let learned = hears(&mut conversation, vec![queue(0, 0), queue(5, 32), queue(5, 0)], now);
-        assert_eq!(learned, [Learned::Queued(5, 32)]);
-        assert!(conversation.is_free() && conversation.deadline() == now + HEARTBEAT);
+        let mut session = RadioSession::new(now);
+        receive(&mut session, config_frames(|_| {}), now);
+        sent_payloads(&mut session);
+        let text = ToRadioPayload::Packet(Packet { id: 5, ..Packet::default() });
+        assert!(session.can_forward() && session.forward(text.clone(), now));
+        assert_eq!(sent_payloads(&mut session), [text]);
+        assert_eq!((session.tick(now), session.can_forward()), (Ok(()), false));
+        let later = session.deadline();
+        assert_eq!((later, session.tick(later)), (now + MIN_TEXT_INTERVAL, Ok(())));
+        assert!(!session.can_forward(), "it has not said whether it has room");
+        let queue_status = |packet_id, error| {
+            FromRadioPayload::QueueStatus(QueueStatus {
+                packet_id,
+                error,
+                ..QueueStatus::default()
+            })
+        };
+        let events = receive(
+            &mut session,
+            vec![queue_status(0, 0), queue_status(5, 32), queue_status(5, 0)],
+            now,
+        );
+        assert_eq!(events, [RadioSessionEvent::Queued(5, 32)]);
+        assert!(session.can_forward() && session.deadline() == now + HEARTBEAT_INTERVAL);
     }
 
     #[test]
-    fn a_radio_says_nothing_of_a_text_that_it_has() {
+    fn missing_queue_status_counts_as_accepted() {
         let now = Instant::now();
-        let mut conversation = Conversation::new(now);
-        hears(&mut conversation, settings(|_| {}), now);
-        conversation.pass_on(Told::Packet(Packet { id: 5, ..Packet::default() }), now);
-        assert_eq!(conversation.next(now), None);
-        assert_eq!(conversation.next(now + ROOM_ANSWER_MAX), Some(Learned::Queued(5, 0)));
+        let mut session = RadioSession::new(now);
+        receive(&mut session, config_frames(|_| {}), now);
+        session.forward(ToRadioPayload::Packet(Packet { id: 5, ..Packet::default() }), now);
+        assert_eq!(session.poll_event(now), None);
+        assert_eq!(
+            session.poll_event(now + QUEUE_STATUS_TIMEOUT),
+            Some(RadioSessionEvent::Queued(5, 0))
+        );
     }
 
     #[test]
-    fn what_is_for_others_is_nothing_to_us() {
+    fn packets_for_other_nodes_are_ignored() {
         let now = Instant::now();
-        let mut conversation = Conversation::new(now);
-        hears(&mut conversation, settings(|_| {}), now);
-        let heard = [7, 8, u32::MAX].map(|to| Packet { to, ..Packet::default() });
-        let learned = hears(&mut conversation, heard.clone().map(Tells::Packet).into(), now);
-        assert_eq!(learned, [Learned::Heard(heard[0].clone())]);
+        let mut session = RadioSession::new(now);
+        receive(&mut session, config_frames(|_| {}), now);
+        let packets = [7, 8, u32::MAX].map(|to| Packet { to, ..Packet::default() });
+        let events =
+            receive(&mut session, packets.clone().map(FromRadioPayload::Packet).into(), now);
+        assert_eq!(events, [RadioSessionEvent::Received(packets[0].clone())]);
     }
 }

@@ -9,8 +9,8 @@ mod serial;
 use std::{fmt, io, num::NonZeroU16, time::Duration};
 
 use heliograph_mesh_wire::{
-    NodeNumber, Packet,
-    stream::{Published, Told},
+    NodeNum, Packet,
+    stream::{MqttProxyMessage, ToRadioPayload},
 };
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -19,26 +19,26 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout},
 };
 
-pub(crate) use self::port::Port;
+pub(crate) use self::port::RadioPort;
 
-use self::conversation::{Conversation, Learned, Silent};
-use crate::{Duplex, complaint::Complaint, rounds::Rounds};
+use self::conversation::{RadioSession, RadioSessionEvent, RadioTimeout};
+use crate::{Duplex, complaint::ThrottledLog, rounds::Failover};
 
 /// What the radio said and nobody looked at yet: a minute of a busy mesh.
-const EVENTS_MAX: usize = 64;
+const EVENT_QUEUE_CAPACITY: usize = 64;
 /// What a relay published and the radio has not: the relay sends four at a time.
-const ORDERS_MAX: usize = 16;
+const COMMAND_QUEUE_CAPACITY: usize = 16;
 /// What is read at once.
-const READ_BYTES: usize = 4096;
+const READ_BUFFER_BYTES: usize = 4096;
 /// How long a radio may take nothing.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A radio that publishes by us, as far as a relay has to do with it.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Node {
-    pub(crate) number: NodeNumber,
+pub(crate) struct RadioInfo {
+    pub(crate) number: NodeNum,
     /// What stands before its topics.
-    pub(crate) root: String,
+    pub(crate) root_topic: String,
     pub(crate) is_encrypted: bool,
     /// Whether a channel sends to the relay, and whether one takes from there.
     pub(crate) has_uplink: bool,
@@ -46,212 +46,224 @@ pub(crate) struct Node {
 }
 
 /// Who it is reaches no log.
-impl fmt::Debug for Node {
+impl fmt::Debug for RadioInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Node(…)")
     }
 }
 
 /// What happened at the radio.
-pub(crate) enum Event {
+pub(crate) enum RadioEvent {
     /// It is there, and set as we need it.
-    Ready(Node),
+    Ready(RadioInfo),
     /// It is not there any more.
-    Gone,
+    Disconnected,
     /// This is for the relay.
-    Publish(Published),
+    Publish(MqttProxyMessage),
     /// It got this in clear, or has something to say of what it sent.
-    Heard(Packet),
+    Received(Packet),
     /// It has taken what has this ticket.
-    Taken(Ticket),
+    Accepted(AckToken),
     /// It has not, a text with this id: for this reason.
-    Refused(Ticket, u32, i32),
+    Rejected(AckToken, u32, i32),
 }
 
 /// By which a relay knows what it published: ids begin anew with each connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Ticket {
-    pub(crate) connection: u64,
+pub(crate) struct AckToken {
+    pub(crate) connection_id: u64,
     pub(crate) id: NonZeroU16,
 }
 
 /// Something that a relay published.
-pub(crate) struct Order {
+pub(crate) struct RadioCommand {
     /// Where the relay wants to know that it arrived.
-    pub(crate) ticket: Option<Ticket>,
-    pub(crate) told: Told,
+    pub(crate) token: Option<AckToken>,
+    pub(crate) payload: ToRadioPayload,
 }
 
 /// A radio, or the place where one should be.
-pub(crate) struct Radio {
-    pub(crate) events: mpsc::Receiver<Event>,
-    pub(crate) orders: mpsc::Sender<Order>,
+pub(crate) struct RadioHandle {
+    pub(crate) events: mpsc::Receiver<RadioEvent>,
+    pub(crate) commands: mpsc::Sender<RadioCommand>,
     task: JoinHandle<()>,
 }
 
-impl Radio {
+impl RadioHandle {
     /// Looks for a radio at a port, for as long as it takes.
-    pub(crate) fn find(port: Port) -> Self {
-        let (told, events) = mpsc::channel(EVENTS_MAX);
-        let (orders, taken) = mpsc::channel(ORDERS_MAX);
-        let life = Life { port, told, orders: taken, complaint: Complaint::default() };
-        let task = tokio::spawn(async { drop(life.live().await) });
-        Self { events, orders, task }
+    pub(crate) fn spawn(port: RadioPort) -> Self {
+        let (events_tx, events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
+        let (commands, commands_rx) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
+        let radio_task = RadioTask {
+            port,
+            events: events_tx,
+            commands: commands_rx,
+            log: ThrottledLog::default(),
+        };
+        let task = tokio::spawn(async { drop(radio_task.run().await) });
+        Self { events, commands, task }
     }
 
     /// Says goodbye to it.
-    pub(crate) async fn leave(self) {
-        let Self { events, orders, task } = self;
-        drop((events, orders));
+    pub(crate) async fn shutdown(self) {
+        let Self { events, commands, task } = self;
+        drop((events, commands));
         // It ends by itself; a cable that takes nothing is no reason to wait.
         let _ = timeout(Duration::from_secs(1), task).await;
     }
 }
 
 /// Nobody needs the radio any more.
-struct Over;
+struct HandleDropped;
 
 /// Why a conversation ended.
-enum End {
-    Cable(io::Error),
-    Silent,
+enum ConnectionError {
+    Io(io::Error),
+    Timeout,
 }
 
-impl From<Silent> for End {
-    fn from(Silent: Silent) -> Self {
-        Self::Silent
+impl From<RadioTimeout> for ConnectionError {
+    fn from(RadioTimeout: RadioTimeout) -> Self {
+        Self::Timeout
     }
 }
 
-impl fmt::Display for End {
+impl fmt::Display for ConnectionError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Cable(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+            Self::Io(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 f.write_str("the radio is gone: unplugged, or it starts anew")
             }
-            Self::Cable(error) => write!(f, "the radio is gone: {error}"),
-            Self::Silent => f.write_str("the radio says nothing: is it one, and is it on?"),
+            Self::Io(error) => write!(f, "the radio is gone: {error}"),
+            Self::Timeout => f.write_str("the radio says nothing: is it one, and is it on?"),
         }
     }
 }
 
 /// The task's own.
-struct Life {
-    port: Port,
-    told: mpsc::Sender<Event>,
-    orders: mpsc::Receiver<Order>,
-    complaint: Complaint,
+struct RadioTask {
+    port: RadioPort,
+    events: mpsc::Sender<RadioEvent>,
+    commands: mpsc::Receiver<RadioCommand>,
+    log: ThrottledLog,
 }
 
-impl Life {
-    async fn live(mut self) -> Result<(), Over> {
-        let mut rounds = Rounds::new(1);
+impl RadioTask {
+    async fn run(mut self) -> Result<(), HandleDropped> {
+        let mut failover = Failover::new(1);
         loop {
-            let since = Instant::now();
+            let started_at = Instant::now();
             match self.port.open().await {
-                Ok(cable) => {
-                    let end = self.talk(cable).await?;
-                    self.complaint.tell(&end);
-                    self.tell(Event::Gone).await?;
+                Ok(stream) => {
+                    let error = self.run_session(stream).await?;
+                    self.log.warn(&error);
+                    self.emit(RadioEvent::Disconnected).await?;
                 }
-                Err(error) => self.complaint.tell(&error),
+                Err(error) => self.log.warn(&error),
             }
-            let mut pause = std::pin::pin!(sleep(rounds.ended(since.elapsed())));
+            let mut backoff = std::pin::pin!(sleep(failover.on_failure(started_at.elapsed())));
             loop {
                 tokio::select! {
                     biased; // when it is time it is
-                    () = &mut pause => break,
+                    () = &mut backoff => break,
                     // Not taken, so the relay gives it out again. None: we go.
-                    order = self.orders.recv() => drop(order.ok_or(Over)?),
+                    command = self.commands.recv() => drop(command.ok_or(HandleDropped)?),
                 }
             }
         }
     }
 
     /// Speaks with a radio until it is gone.
-    async fn talk(&mut self, mut cable: Box<dyn Duplex>) -> Result<End, Over> {
-        let mut conversation = Conversation::new(Instant::now());
-        let mut buffer = vec![0; READ_BYTES];
-        let mut taken = None;
+    async fn run_session(
+        &mut self,
+        mut stream: Box<dyn Duplex>,
+    ) -> Result<ConnectionError, HandleDropped> {
+        let mut session = RadioSession::new(Instant::now());
+        let mut buffer = vec![0; READ_BUFFER_BYTES];
+        let mut accepted = None;
         // That of a text which it may have no room for.
-        let mut asked = None;
+        let mut pending_text = None;
         loop {
-            let out = conversation.written();
+            let out = session.take_output();
             if !out.is_empty() {
-                match timeout(WRITE_TIMEOUT, cable.write_all(&out)).await {
+                match timeout(WRITE_TIMEOUT, stream.write_all(&out)).await {
                     Ok(Ok(())) => {}
-                    Ok(Err(error)) => return Ok(End::Cable(error)),
-                    Err(_) => return Ok(End::Silent),
+                    Ok(Err(error)) => return Ok(ConnectionError::Io(error)),
+                    Err(_) => return Ok(ConnectionError::Timeout),
                 }
             }
-            if let Some(ticket) = taken.take() {
-                self.tell(Event::Taken(ticket)).await?;
+            if let Some(token) = accepted.take() {
+                self.emit(RadioEvent::Accepted(token)).await?;
             }
             tokio::select! {
                 biased; // our end does not wait, and what people wait for on the air goes before what they said
-                () = self.told.closed() => {
-                    conversation.leave(Instant::now());
-                    let _ = timeout(WRITE_TIMEOUT, cable.write_all(&conversation.written())).await;
-                    return Err(Over);
+                () = self.events.closed() => {
+                    session.disconnect(Instant::now());
+                    let _ = timeout(WRITE_TIMEOUT, stream.write_all(&session.take_output())).await;
+                    return Err(HandleDropped);
                 }
-                Some(Order { ticket, told }) = self.orders.recv(), if conversation.is_free() => {
-                    let is_text = matches!(told, Told::Packet(_));
-                    let is_passed_on = conversation.pass_on(told, Instant::now());
-                    if !is_passed_on {
+                Some(RadioCommand { token, payload: events }) = self.commands.recv(), if session.can_forward() => {
+                    let is_text = matches!(events, ToRadioPayload::Packet(_));
+                    let is_forwarded = session.forward(events, Instant::now());
+                    if !is_forwarded {
                         tracing::warn!("an envelope is too large for the radio");
                     }
                     // Also then: the relay would give it out again and again.
-                    *if is_text && is_passed_on { &mut asked } else { &mut taken } = ticket;
+                    *if is_text && is_forwarded { &mut pending_text } else { &mut accepted } = token;
                 }
-                read = cable.read(&mut buffer) => match read {
-                    Ok(0) => return Ok(End::Cable(io::ErrorKind::UnexpectedEof.into())),
-                    Ok(bytes) => conversation.read(&buffer[..bytes]),
-                    Err(error) => return Ok(End::Cable(error)),
+                read = stream.read(&mut buffer) => match read {
+                    Ok(0) => return Ok(ConnectionError::Io(io::ErrorKind::UnexpectedEof.into())),
+                    Ok(len) => session.handle_input(&buffer[..len]),
+                    Err(error) => return Ok(ConnectionError::Io(error)),
                 },
-                () = sleep_until(conversation.deadline()) => {}
+                () = sleep_until(session.deadline()) => {}
             }
-            while let Some(learned) = conversation.next(Instant::now()) {
-                self.learned(learned, &mut asked).await?;
+            while let Some(event) = session.poll_event(Instant::now()) {
+                self.on_session_event(event, &mut pending_text).await?;
             }
-            if let Err(silent) = conversation.turn(Instant::now()) {
-                return Ok(silent.into());
+            if let Err(error) = session.tick(Instant::now()) {
+                return Ok(error.into());
             }
         }
     }
 
-    async fn learned(&mut self, learned: Learned, asked: &mut Option<Ticket>) -> Result<(), Over> {
-        match learned {
-            Learned::Ready(node) => {
-                self.complaint.is_over();
+    async fn on_session_event(
+        &mut self,
+        event: RadioSessionEvent,
+        pending_text: &mut Option<AckToken>,
+    ) -> Result<(), HandleDropped> {
+        match event {
+            RadioSessionEvent::Ready(node) => {
+                self.log.reset();
                 tracing::info!("the radio is ready");
-                advise(&node);
-                self.tell(Event::Ready(node)).await
+                warn_about_settings(&node);
+                self.emit(RadioEvent::Ready(node)).await
             }
-            Learned::NotByProxy => {
-                self.complaint.tell(
+            RadioSessionEvent::ProxyDisabled => {
+                self.log.warn(
                     "the radio does not publish by its cable: set mqtt.enabled and \
                      mqtt.proxy_to_client_enabled to true (`meshtastic --set mqtt.enabled true --set \
                      mqtt.proxy_to_client_enabled true`)",
                 );
-                self.tell(Event::Gone).await
+                self.emit(RadioEvent::Disconnected).await
             }
-            Learned::Publish(published) => self.tell(Event::Publish(published)).await,
-            Learned::Heard(packet) => self.tell(Event::Heard(packet)).await,
-            Learned::Queued(id, error) => match asked.take() {
-                Some(ticket) if error == 0 => self.tell(Event::Taken(ticket)).await,
-                Some(ticket) => self.tell(Event::Refused(ticket, id, error)).await,
+            RadioSessionEvent::Publish(message) => self.emit(RadioEvent::Publish(message)).await,
+            RadioSessionEvent::Received(packet) => self.emit(RadioEvent::Received(packet)).await,
+            RadioSessionEvent::Queued(id, error) => match pending_text.take() {
+                Some(token) if error == 0 => self.emit(RadioEvent::Accepted(token)).await,
+                Some(token) => self.emit(RadioEvent::Rejected(token, id, error)).await,
                 None => Ok(()),
             },
         }
     }
 
-    async fn tell(&self, event: Event) -> Result<(), Over> {
-        self.told.send(event).await.map_err(|_| Over)
+    async fn emit(&self, event: RadioEvent) -> Result<(), HandleDropped> {
+        self.events.send(event).await.map_err(|_| HandleDropped)
     }
 }
 
 /// Says what of a radio's settings keeps messages away.
-fn advise(node: &Node) {
+fn warn_about_settings(node: &RadioInfo) {
     if !node.is_encrypted {
         tracing::warn!(
             "sealed messages do not leave the radio: set mqtt.encryption_enabled to true"

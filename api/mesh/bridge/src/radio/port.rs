@@ -8,18 +8,18 @@ use super::serial;
 use crate::Duplex;
 
 /// Where radios with Wi-Fi or Ethernet listen for applications.
-const TCP_PORT: u16 = 4403;
+const DEFAULT_TCP_PORT: u16 = 4403;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// See the module.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Port {
+pub(crate) enum RadioPort {
     Serial(PathBuf),
     /// Host and port.
     Tcp(String),
 }
 
-impl FromStr for Port {
+impl FromStr for RadioPort {
     type Err = Infallible;
 
     fn from_str(text: &str) -> Result<Self, Infallible> {
@@ -32,13 +32,13 @@ impl FromStr for Port {
         let is_bare_v6 = !has_port && text.contains(':') && !text.starts_with('[');
         Ok(Self::Tcp(match (has_port, is_bare_v6) {
             (true, _) => text.to_owned(),
-            (_, true) => format!("[{text}]:{TCP_PORT}"),
-            _ => format!("{text}:{TCP_PORT}"),
+            (_, true) => format!("[{text}]:{DEFAULT_TCP_PORT}"),
+            _ => format!("{text}:{DEFAULT_TCP_PORT}"),
         }))
     }
 }
 
-impl fmt::Display for Port {
+impl fmt::Display for RadioPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Serial(path) => path.display().fmt(f),
@@ -51,22 +51,22 @@ impl fmt::Display for Port {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PortError {
     #[error("there is no {0}: plug the radio in; `ls /dev/serial/by-id/` lists those that are")]
-    Missing(Port),
+    NotFound(RadioPort),
     #[error(
         "{0} is not for this user: `sudo usermod -aG dialout $USER` lets them use it, after the next login"
     )]
-    Forbidden(Port),
+    PermissionDenied(RadioPort),
     #[error("another program uses {0}: end it, only one can speak with a radio")]
-    Busy(Port),
+    Busy(RadioPort),
     #[error("{0} is no serial port")]
-    NoSerialPort(Port),
+    NotSerialPort(RadioPort),
     #[error("no radio answers at {0}: is it on, and is its network on in its settings?")]
-    Silent(Port),
+    Unreachable(RadioPort),
     #[error("cannot use {0}: {1}")]
-    Other(Port, io::Error),
+    Other(RadioPort, io::Error),
 }
 
-impl Port {
+impl RadioPort {
     /// Opens it.
     pub(super) async fn open(&self) -> Result<Box<dyn Duplex>, PortError> {
         match self {
@@ -84,7 +84,7 @@ impl Port {
                     Ok(Err(error)) if error.kind() != io::ErrorKind::ConnectionRefused => {
                         Err(PortError::Other(self.clone(), error))
                     }
-                    _ => Err(PortError::Silent(self.clone())),
+                    _ => Err(PortError::Unreachable(self.clone())),
                 }
             }
         }
@@ -93,10 +93,10 @@ impl Port {
     fn serial_error(&self, error: io::Error) -> PortError {
         use rustix::io::Errno;
         match Errno::from_io_error(&error) {
-            Some(Errno::NOENT | Errno::NODEV | Errno::NXIO) => PortError::Missing(self.clone()),
-            Some(Errno::ACCESS | Errno::PERM) => PortError::Forbidden(self.clone()),
+            Some(Errno::NOENT | Errno::NODEV | Errno::NXIO) => PortError::NotFound(self.clone()),
+            Some(Errno::ACCESS | Errno::PERM) => PortError::PermissionDenied(self.clone()),
             Some(Errno::BUSY) => PortError::Busy(self.clone()),
-            Some(Errno::NOTTY) => PortError::NoSerialPort(self.clone()),
+            Some(Errno::NOTTY) => PortError::NotSerialPort(self.clone()),
             _ => PortError::Other(self.clone(), error),
         }
     }
@@ -107,9 +107,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_are_named_as_people_do() {
-        let port = |text: &str| text.parse::<Port>().unwrap();
-        assert_eq!(port("/dev/ttyUSB0"), Port::Serial("/dev/ttyUSB0".into()));
+    fn port_parses_serial_paths_and_tcp_addresses() {
+        let port = |text: &str| text.parse::<RadioPort>().unwrap();
+        assert_eq!(port("/dev/ttyUSB0"), RadioPort::Serial("/dev/ttyUSB0".into()));
         for (text, address) in [
             ("192.168.1.20", "192.168.1.20:4403"),
             ("meshtastic.local", "meshtastic.local:4403"),
@@ -118,23 +118,23 @@ mod tests {
             ("[::1]", "[::1]:4403"),
             ("[::1]:5", "[::1]:5"),
         ] {
-            assert_eq!(port(text), Port::Tcp(address.into()), "{text}");
+            assert_eq!(port(text), RadioPort::Tcp(address.into()), "{text}");
         }
     }
 
     #[tokio::test]
-    async fn errors_say_what_helps() {
-        let error = async |text: &str| {
-            text.parse::<Port>().unwrap().open().await.err().unwrap().to_string()
+    async fn open_errors_suggest_a_fix() {
+        let open_error = async |text: &str| {
+            text.parse::<RadioPort>().unwrap().open().await.err().unwrap().to_string()
         };
-        assert!(error("/dev/nothing").await.contains("plug the radio in"));
-        assert!(error("/dev/null").await.ends_with("is no serial port"));
-        let forbidden = io::Error::from_raw_os_error(rustix::io::Errno::ACCESS.raw_os_error());
-        let port = Port::Serial("/dev/ttyUSB0".into());
-        assert!(port.serial_error(forbidden).to_string().contains("usermod -aG dialout"));
+        assert!(open_error("/dev/nothing").await.contains("plug the radio in"));
+        assert!(open_error("/dev/null").await.ends_with("is no serial port"));
+        let denied = io::Error::from_raw_os_error(rustix::io::Errno::ACCESS.raw_os_error());
+        let port = RadioPort::Serial("/dev/ttyUSB0".into());
+        assert!(port.serial_error(denied).to_string().contains("usermod -aG dialout"));
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         drop(listener);
-        assert!(error(&address).await.contains("no radio answers"));
+        assert!(open_error(&address).await.contains("no radio answers"));
     }
 }

@@ -12,33 +12,33 @@ use tokio::{
 };
 
 /// What all radios speak at.
-const BAUD: u32 = 115_200;
+const BAUD_RATE: u32 = 115_200;
 
 /// A port. What tokio has for pipes reads and writes any file that does not block.
-pub(crate) type Serial = Join<Receiver, Sender>;
+pub(crate) type SerialPort = Join<Receiver, Sender>;
 
 /// Opens a port for us alone.
-pub(crate) fn open(path: &Path) -> io::Result<Serial> {
+pub(crate) fn open(path: &Path) -> io::Result<SerialPort> {
     let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
     ioctl_tiocexcl(&file)?;
-    let mut settings = tcgetattr(&file)?;
-    prepare(&mut settings)?;
-    tcsetattr(&file, OptionalActions::Now, &settings)?;
-    serial(file)
+    let mut termios = tcgetattr(&file)?;
+    configure(&mut termios)?;
+    tcsetattr(&file, OptionalActions::Now, &termios)?;
+    from_file(file)
 }
 
 /// A port that is open and does not block.
-pub(crate) fn serial(file: File) -> io::Result<Serial> {
+pub(crate) fn from_file(file: File) -> io::Result<SerialPort> {
     let reader = Receiver::from_file_unchecked(file.try_clone()?)?;
     Ok(join(reader, Sender::from_file_unchecked(file)?))
 }
 
-fn prepare(settings: &mut Termios) -> io::Result<()> {
-    settings.make_raw();
-    settings.set_speed(BAUD)?;
-    settings.control_modes |= ControlModes::CLOCAL | ControlModes::CREAD;
+fn configure(termios: &mut Termios) -> io::Result<()> {
+    termios.make_raw();
+    termios.set_speed(BAUD_RATE)?;
+    termios.control_modes |= ControlModes::CLOCAL | ControlModes::CREAD;
     // Many boards take a line that falls when we close for their reset button.
-    settings.control_modes -= ControlModes::HUPCL | ControlModes::CRTSCTS | ControlModes::CSTOPB;
+    termios.control_modes -= ControlModes::HUPCL | ControlModes::CRTSCTS | ControlModes::CSTOPB;
     Ok(())
 }

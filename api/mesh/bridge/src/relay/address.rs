@@ -5,11 +5,11 @@ use std::{fmt, net::IpAddr, str::FromStr};
 use tokio_tungstenite::tungstenite::http::Uri;
 
 /// Where nodes speak MQTT by WebSocket.
-const PATH: &str = "/mqtt";
+const DEFAULT_PATH: &str = "/mqtt";
 
 /// A URL like `wss://relay.example.org`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Address {
+pub(crate) struct RelayUrl {
     pub(super) host: String,
     pub(super) port: u16,
     pub(super) is_tls: bool,
@@ -21,37 +21,37 @@ pub(crate) struct Address {
 #[error(
     "a relay is named like wss://relay.example.org, in a private network also ws://10.0.0.2:8080"
 )]
-pub(crate) struct NotARelay;
+pub(crate) struct InvalidRelayUrl;
 
-impl FromStr for Address {
-    type Err = NotARelay;
+impl FromStr for RelayUrl {
+    type Err = InvalidRelayUrl;
 
-    fn from_str(text: &str) -> Result<Self, NotARelay> {
-        let url: Uri = text.trim().parse().map_err(|_| NotARelay)?;
+    fn from_str(text: &str) -> Result<Self, InvalidRelayUrl> {
+        let url: Uri = text.trim().parse().map_err(|_| InvalidRelayUrl)?;
         // People copy the address that their browser shows.
         let is_tls = match url.scheme_str() {
             Some("wss" | "https") => true,
             Some("ws" | "http") => false,
-            _ => return Err(NotARelay),
+            _ => return Err(InvalidRelayUrl),
         };
-        let host = url.host().filter(|host| !host.is_empty()).ok_or(NotARelay)?.to_owned();
+        let host = url.host().filter(|host| !host.is_empty()).ok_or(InvalidRelayUrl)?.to_owned();
         if url.authority().is_some_and(|authority| authority.as_str().contains('@')) {
-            return Err(NotARelay);
+            return Err(InvalidRelayUrl);
         }
         let port = url.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
-        let path = if url.path() == "/" { PATH } else { url.path() }.to_owned();
+        let path = if url.path() == "/" { DEFAULT_PATH } else { url.path() }.to_owned();
         Ok(Self { host, port, is_tls, path })
     }
 }
 
-impl Address {
+impl RelayUrl {
     /// The name or address alone; URLs have brackets around those of version 6.
     pub(super) fn bare_host(&self) -> &str {
         self.host.trim_start_matches('[').trim_end_matches(']')
     }
 }
 
-impl fmt::Display for Address {
+impl fmt::Display for RelayUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { host, port, is_tls, path } = self;
         let scheme = if *is_tls { "wss" } else { "ws" };
@@ -79,29 +79,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn relays_are_named_by_urls() {
-        for (text, shown) in [
+    fn relay_urls_are_parsed_and_normalized() {
+        for (text, expected) in [
             ("wss://relay.example.org", "wss://relay.example.org/mqtt"),
             ("https://relay.example.org/", "wss://relay.example.org/mqtt"),
             ("wss://relay.example.org:8443/radios", "wss://relay.example.org:8443/radios"),
             ("ws://10.0.0.2:8080", "ws://10.0.0.2:8080/mqtt"),
             ("ws://[::1]:8080", "ws://[::1]:8080/mqtt"),
         ] {
-            let address: Address = text.parse().unwrap();
-            assert_eq!(address.to_string(), shown);
-            assert_eq!(shown.parse(), Ok(address));
+            let address: RelayUrl = text.parse().unwrap();
+            assert_eq!(address.to_string(), expected);
+            assert_eq!(expected.parse(), Ok(address));
         }
-        for wrong in
+        for invalid in
             ["", "relay.example.org", "mqtt://a", "wss://", "wss://a b", "wss://me:secret@a"]
         {
-            assert_eq!(wrong.parse::<Address>(), Err(NotARelay), "{wrong}");
+            assert_eq!(invalid.parse::<RelayUrl>(), Err(InvalidRelayUrl), "{invalid}");
         }
-        assert_eq!("ws://[::1]".parse::<Address>().unwrap().bare_host(), "::1");
+        assert_eq!("ws://[::1]".parse::<RelayUrl>().unwrap().bare_host(), "::1");
     }
 
     #[test]
-    fn passwords_go_in_clear_to_private_places_alone() {
-        let is = |text: &str| is_private(text.parse().unwrap());
+    fn private_and_public_addresses_are_distinguished() {
+        let is_private_ip = |text: &str| is_private(text.parse().unwrap());
         for private in [
             "127.0.0.1",
             "10.1.2.3",
@@ -111,10 +111,10 @@ mod tests {
             "fd00::1",
             "::ffff:10.0.0.1",
         ] {
-            assert!(is(private), "{private}");
+            assert!(is_private_ip(private), "{private}");
         }
         for public in ["1.1.1.1", "100.128.0.1", "2001:db8::1", "::ffff:1.1.1.1"] {
-            assert!(!is(public), "{public}");
+            assert!(!is_private_ip(public), "{public}");
         }
     }
 }

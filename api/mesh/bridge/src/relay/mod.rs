@@ -24,8 +24,8 @@ use tokio_tungstenite::{
 };
 
 pub(crate) use self::{
-    address::Address,
-    session::{Got, Login, Lost, Session},
+    address::RelayUrl,
+    session::{Credentials, MqttEvent, MqttSession, SessionError},
 };
 
 use crate::Duplex;
@@ -33,7 +33,7 @@ use crate::Duplex;
 /// The whole way: name, TCP, TLS and WebSocket, over a slow mobile network.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The largest message of a relay that is read: many of its packets.
-const MESSAGE_BYTES_MAX: usize = 64 * 1024;
+const MAX_MESSAGE_BYTES: usize = 64 * 1024;
 /// How long it may take nothing of what is written to it.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -41,41 +41,41 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConnectError {
     #[error("it does not answer")]
-    Silent,
+    Timeout,
     #[error("it is at a public address: its password would go there in clear, so use wss://")]
-    Public,
+    PlaintextToPublicAddress,
     #[error("it speaks no MQTT there: is it a Heliograph node with `mesh` in its settings? ({0})")]
-    NoMqtt(WebSocketError),
+    Upgrade(WebSocketError),
     #[error("its certificate is not good: {0} (--ca-file names an authority of your own)")]
     Certificate(io::Error),
     #[error("{0}")]
-    Network(#[from] io::Error),
+    Io(#[from] io::Error),
 }
 
 /// A file that names no authorities.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum AuthorityError {
+pub enum CaFileError {
     /// It cannot be read.
     #[error(transparent)]
-    File(#[from] io::Error),
+    Io(#[from] io::Error),
     /// It can, and says nothing.
     #[error("it holds no certificates in PEM")]
     NoCertificate,
 }
 
 /// Trusts the authorities that browsers trust, or those of a file alone.
-pub(crate) fn tls(authorities: Option<&Path>) -> Result<TlsConnector, AuthorityError> {
+pub(crate) fn tls_connector(ca_file: Option<&Path>) -> Result<TlsConnector, CaFileError> {
     let mut roots = RootCertStore::empty();
-    match authorities {
+    match ca_file {
         None => roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned()),
         Some(path) => {
             for certificate in CertificateDer::pem_slice_iter(&fs::read(path)?) {
-                let certificate = certificate.map_err(|_| AuthorityError::NoCertificate)?;
-                roots.add(certificate).map_err(|_| AuthorityError::NoCertificate)?;
+                let certificate = certificate.map_err(|_| CaFileError::NoCertificate)?;
+                roots.add(certificate).map_err(|_| CaFileError::NoCertificate)?;
             }
             if roots.is_empty() {
-                return Err(AuthorityError::NoCertificate);
+                return Err(CaFileError::NoCertificate);
             }
         }
     }
@@ -89,19 +89,22 @@ pub(crate) fn tls(authorities: Option<&Path>) -> Result<TlsConnector, AuthorityE
 }
 
 /// A connection to a relay.
-pub(crate) struct Socket(WebSocketStream<Box<dyn Duplex>>);
+pub(crate) struct RelaySocket(WebSocketStream<Box<dyn Duplex>>);
 
-impl Socket {
+impl RelaySocket {
     /// Opens one.
-    pub(crate) async fn open(relay: &Address, tls: &TlsConnector) -> Result<Self, ConnectError> {
-        timeout(CONNECT_TIMEOUT, Self::dial(relay, tls)).await.unwrap_or(Err(ConnectError::Silent))
+    pub(crate) async fn connect(
+        relay: &RelayUrl,
+        tls: &TlsConnector,
+    ) -> Result<Self, ConnectError> {
+        timeout(CONNECT_TIMEOUT, Self::dial(relay, tls)).await.unwrap_or(Err(ConnectError::Timeout))
     }
 
-    async fn dial(relay: &Address, tls: &TlsConnector) -> Result<Self, ConnectError> {
+    async fn dial(relay: &RelayUrl, tls: &TlsConnector) -> Result<Self, ConnectError> {
         let tcp = TcpStream::connect((relay.bare_host(), relay.port)).await?;
         tcp.set_nodelay(true)?;
         if !relay.is_tls && !address::is_private(tcp.peer_addr()?.ip()) {
-            return Err(ConnectError::Public);
+            return Err(ConnectError::PlaintextToPublicAddress);
         }
         let stream: Box<dyn Duplex> = if relay.is_tls {
             let name = ServerName::try_from(relay.bare_host().to_owned());
@@ -110,15 +113,15 @@ impl Socket {
         } else {
             Box::new(tcp)
         };
-        let mut request = relay.to_string().into_client_request().map_err(ConnectError::NoMqtt)?;
+        let mut request = relay.to_string().into_client_request().map_err(ConnectError::Upgrade)?;
         request.headers_mut().insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("mqtt"));
         let config = WebSocketConfig::default()
-            .max_message_size(Some(MESSAGE_BYTES_MAX))
-            .max_frame_size(Some(MESSAGE_BYTES_MAX));
+            .max_message_size(Some(MAX_MESSAGE_BYTES))
+            .max_frame_size(Some(MAX_MESSAGE_BYTES));
         match client_async_with_config(request, stream, Some(config)).await {
             Ok((socket, _)) => Ok(Self(socket)),
             Err(WebSocketError::Io(error)) => Err(error.into()),
-            Err(error) => Err(ConnectError::NoMqtt(error)),
+            Err(error) => Err(ConnectError::Upgrade(error)),
         }
     }
 
@@ -135,12 +138,12 @@ impl Socket {
     }
 
     /// Writes all of it, or says that it did not.
-    pub(crate) async fn write(&mut self, bytes: Bytes) -> Result<(), Lost> {
+    pub(crate) async fn write(&mut self, bytes: Bytes) -> Result<(), SessionError> {
         if bytes.is_empty() {
             return Ok(());
         }
-        let written = timeout(WRITE_TIMEOUT, self.0.send(Message::Binary(bytes))).await;
-        written.map_err(|_| Lost::Silent)?.map_err(|_| Lost::Closed)
+        let result = timeout(WRITE_TIMEOUT, self.0.send(Message::Binary(bytes))).await;
+        result.map_err(|_| SessionError::Timeout)?.map_err(|_| SessionError::Closed)
     }
 
     /// Says that nothing follows.
@@ -154,6 +157,6 @@ fn tls_error(error: io::Error) -> ConnectError {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match inner {
         Some(rustls::Error::InvalidCertificate(_)) => ConnectError::Certificate(error),
-        _ => ConnectError::Network(error),
+        _ => ConnectError::Io(error),
     }
 }

@@ -7,8 +7,8 @@ use futures_util::{SinkExt as _, StreamExt as _};
 use heliograph_mesh_wire::{
     Envelope, Packet as MeshPacket,
     stream::{
-        ChannelSettings, ChannelSlot, Frames, FromRadio, Me, Module, MqttSettings, Published,
-        Tells, ToRadio, Told, frame,
+        ChannelSettings, ChannelSlot, FrameDecoder, FromRadio, FromRadioPayload, ModuleConfig,
+        MqttModuleConfig, MqttProxyMessage, MyNodeInfo, ToRadio, ToRadioPayload, encode_frame,
     },
 };
 use rmqtt_codec::{
@@ -35,27 +35,27 @@ use tokio_tungstenite::{
 use tokio_util::codec::{Decoder as _, Encoder as _};
 
 /// How long anything may take that has to happen.
-pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The radio's number, and its id.
-pub(crate) const NUMBER: u32 = 0xa1b2_c3d4;
-pub(crate) const ID: &str = "!a1b2c3d4";
+pub(crate) const RADIO_NUMBER: u32 = 0xa1b2_c3d4;
+pub(crate) const RADIO_ID: &str = "!a1b2c3d4";
 
 /// What each bridge asks for.
-pub(crate) const ENVELOPES: &str = "msh/EU_868/2/e/#";
+pub(crate) const ENVELOPE_FILTER: &str = "msh/EU_868/2/e/#";
 
 /// The program. It ends with this.
-pub(crate) struct Bridge {
+pub(crate) struct BridgeProcess {
     child: Child,
     log: Lines<BufReader<ChildStderr>>,
 }
 
-impl Bridge {
+impl BridgeProcess {
     /// Starts it in `dir`, where its password is `secret`.
-    pub(crate) fn start(dir: &Path, radio: &str, relays: &str, more: &[&str]) -> Self {
+    pub(crate) fn start(dir: &Path, radio: &str, relays: &str, extra_args: &[&str]) -> Self {
         fs::write(dir.join("password"), "secret\n").unwrap();
         let mut child = Command::new(env!("CARGO_BIN_EXE_heliograph-bridge"))
             .args(["--radio", radio, "--relay", relays, "--password-file", "password"])
-            .args(more)
+            .args(extra_args)
             .current_dir(dir)
             .env("JOURNAL_STREAM", "1:1")
             .stderr(Stdio::piped())
@@ -67,25 +67,25 @@ impl Bridge {
     }
 
     /// Waits for a line of its log.
-    pub(crate) async fn says(&mut self, words: &str) -> String {
-        let mut said = Vec::new();
-        let found = timeout(DEADLINE, async {
+    pub(crate) async fn wait_for_log(&mut self, needle: &str) -> String {
+        let mut lines = Vec::new();
+        let found = timeout(TEST_TIMEOUT, async {
             while let Some(line) = self.log.next_line().await.unwrap() {
-                said.push(line.clone());
-                if line.contains(words) {
+                lines.push(line.clone());
+                if line.contains(needle) {
                     return Some(line);
                 }
             }
             None
         });
-        found.await.ok().flatten().unwrap_or_else(|| panic!("it never said {words:?}: {said:#?}"))
+        found.await.ok().flatten().unwrap_or_else(|| panic!("it never said {needle:?}: {lines:#?}"))
     }
 
     /// Asks it to end, and waits until it has.
     pub(crate) async fn stop(mut self) {
-        let id = i32::try_from(self.child.id().unwrap()).unwrap();
-        kill_process(Pid::from_raw(id).unwrap(), Signal::TERM).unwrap();
-        let status = timeout(DEADLINE, self.child.wait()).await.unwrap().unwrap();
+        let pid = i32::try_from(self.child.id().unwrap()).unwrap();
+        kill_process(Pid::from_raw(pid).unwrap(), Signal::TERM).unwrap();
+        let status = timeout(TEST_TIMEOUT, self.child.wait()).await.unwrap().unwrap();
         assert!(status.success(), "{status}");
     }
 
@@ -96,9 +96,9 @@ impl Bridge {
 }
 
 /// A node of the relay.
-pub(crate) struct Relay(pub(crate) TcpListener);
+pub(crate) struct FakeRelay(pub(crate) TcpListener);
 
-impl Relay {
+impl FakeRelay {
     pub(crate) async fn start() -> Self {
         Self(TcpListener::bind("127.0.0.1:0").await.unwrap())
     }
@@ -108,38 +108,43 @@ impl Relay {
     }
 
     /// Lets the bridge in that comes next.
-    pub(crate) async fn accept(&self) -> Line<TcpStream> {
-        self.accept_from(ID).await
+    pub(crate) async fn accept(&self) -> MqttConn<TcpStream> {
+        self.accept_from(RADIO_ID).await
     }
 
     /// Lets in the one of that radio.
-    pub(crate) async fn accept_from(&self, id: &str) -> Line<TcpStream> {
-        self.accept_for(id, &[ENVELOPES]).await
+    pub(crate) async fn accept_from(&self, id: &str) -> MqttConn<TcpStream> {
+        self.accept_with_filters(id, &[ENVELOPE_FILTER]).await
     }
 
     /// Lets in the one of that radio, which asks for that.
-    pub(crate) async fn accept_for(&self, id: &str, filters: &[&str]) -> Line<TcpStream> {
-        let (socket, _) = timeout(DEADLINE, self.0.accept()).await.expect("nobody comes").unwrap();
-        let mut line = Line::new(socket).await;
-        line.answers(id, ConnectAckReason::ConnectionAccepted).await;
-        let Some(Packet::Subscribe { topic_filters, .. }) = line.next().await else {
+    pub(crate) async fn accept_with_filters(
+        &self,
+        id: &str,
+        filters: &[&str],
+    ) -> MqttConn<TcpStream> {
+        let (socket, _) =
+            timeout(TEST_TIMEOUT, self.0.accept()).await.expect("nobody comes").unwrap();
+        let mut conn = MqttConn::new(socket).await;
+        conn.handle_connect(id, ConnectAckReason::ConnectionAccepted).await;
+        let Some(Packet::Subscribe { topic_filters, .. }) = conn.recv().await else {
             panic!("it asks for nothing")
         };
-        let asked: Vec<_> = topic_filters.iter().map(|(filter, _)| &**filter).collect();
-        assert_eq!(asked, filters);
+        let subscribed: Vec<_> = topic_filters.iter().map(|(filter, _)| &**filter).collect();
+        assert_eq!(subscribed, filters);
         assert!(topic_filters.iter().all(|(_, qos)| *qos == QoS::AtLeastOnce));
-        line
+        conn
     }
 }
 
 /// A bridge that is connected.
-pub(crate) struct Line<S> {
+pub(crate) struct MqttConn<S> {
     socket: WebSocketStream<S>,
     codec: Codec,
     input: BytesMut,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Line<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> MqttConn<S> {
     /// Takes the WebSocket that a bridge asks for.
     pub(crate) async fn new(socket: S) -> Self {
         #[allow(clippy::result_large_err, reason = "the library's own")]
@@ -155,20 +160,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Line<S> {
     }
 
     /// Reads the login, and answers it.
-    pub(crate) async fn answers(&mut self, id: &str, return_code: ConnectAckReason) {
-        let Some(Packet::Connect(connect)) = self.next().await else { panic!("no login") };
+    pub(crate) async fn handle_connect(&mut self, id: &str, return_code: ConnectAckReason) {
+        let Some(Packet::Connect(connect)) = self.recv().await else { panic!("no login") };
         assert_eq!((&*connect.client_id, connect.username.as_deref()), (id, Some(id)));
         assert_eq!(connect.password.unwrap(), "secret");
-        self.say(Packet::ConnectAck(ConnectAck { return_code, session_present: false })).await;
+        self.send(Packet::ConnectAck(ConnectAck { return_code, session_present: false })).await;
     }
 
     /// The next packet; `None` once it is gone.
-    pub(crate) async fn next(&mut self) -> Option<Packet> {
+    pub(crate) async fn recv(&mut self) -> Option<Packet> {
         loop {
             if let Some((packet, _)) = self.codec.decode(&mut self.input).unwrap() {
                 return Some(packet);
             }
-            match timeout(DEADLINE, self.socket.next()).await.expect("it says nothing") {
+            match timeout(TEST_TIMEOUT, self.socket.next()).await.expect("it says nothing") {
                 Some(Ok(Message::Binary(bytes))) => self.input.extend_from_slice(&bytes),
                 Some(Ok(Message::Close(_)) | Err(_)) | None => return None,
                 Some(Ok(other)) => panic!("{other:?}"),
@@ -177,25 +182,26 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Line<S> {
     }
 
     /// The next envelope; acknowledged.
-    pub(crate) async fn envelope(&mut self) -> Published {
-        let (id, published) = self.unacknowledged().await;
-        self.say(Packet::PublishAck { packet_id: id }).await;
-        published
+    pub(crate) async fn recv_and_ack(&mut self) -> MqttProxyMessage {
+        let (id, message) = self.recv_publish().await;
+        self.send(Packet::PublishAck { packet_id: id }).await;
+        message
     }
 
     /// The next envelope.
-    pub(crate) async fn unacknowledged(&mut self) -> (NonZeroU16, Published) {
-        match self.next().await {
+    pub(crate) async fn recv_publish(&mut self) -> (NonZeroU16, MqttProxyMessage) {
+        match self.recv().await {
             Some(Packet::Publish(publish)) => {
                 assert_eq!(publish.qos, QoS::AtLeastOnce);
-                let published = Published { topic: publish.topic.into(), data: publish.payload };
-                (publish.packet_id.unwrap(), published)
+                let message =
+                    MqttProxyMessage { topic: publish.topic.into(), data: publish.payload };
+                (publish.packet_id.unwrap(), message)
             }
             other => panic!("no envelope: {other:?}"),
         }
     }
 
-    pub(crate) async fn say(&mut self, packet: Packet) {
+    pub(crate) async fn send(&mut self, packet: Packet) {
         let mut out = BytesMut::new();
         self.codec.encode(packet, &mut out).unwrap();
         self.socket.send(Message::Binary(out.freeze())).await.unwrap();
@@ -203,11 +209,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Line<S> {
 
     /// Publishes an envelope to the radio.
     pub(crate) async fn publish(&mut self, id: u16, envelope: Bytes) {
-        self.publish_at("msh/EU_868/2/e/PKI/!580e288e", id, envelope).await;
+        self.publish_to("msh/EU_868/2/e/PKI/!580e288e", id, envelope).await;
     }
 
     /// Publishes something else to it.
-    pub(crate) async fn publish_at(&mut self, topic: &str, id: u16, payload: Bytes) {
+    pub(crate) async fn publish_to(&mut self, topic: &str, id: u16, payload: Bytes) {
         let publish = Publish {
             dup: false,
             retain: false,
@@ -217,14 +223,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Line<S> {
             payload,
             properties: None,
         };
-        self.say(Packet::Publish(Box::new(publish))).await;
+        self.send(Packet::Publish(Box::new(publish))).await;
     }
 }
 
 /// A radio with a network, which says what a test wants.
-pub(crate) struct Radio(TcpListener);
+pub(crate) struct FakeRadio(TcpListener);
 
-impl Radio {
+impl FakeRadio {
     pub(crate) async fn start() -> Self {
         Self(TcpListener::bind("127.0.0.1:0").await.unwrap())
     }
@@ -234,53 +240,67 @@ impl Radio {
     }
 
     /// Waits for the bridge, and tells it how the radio is set.
-    pub(crate) async fn accept(&self, is_by_proxy: bool) -> Cable {
-        let (socket, _) = timeout(DEADLINE, self.0.accept()).await.expect("nobody comes").unwrap();
-        let mut cable = Cable { socket, frames: Frames::default() };
-        let Told::WantSettings(request) = cable.hears().await else { panic!("it asks nothing") };
-        let settings = Some(ChannelSettings { has_uplink: true, has_downlink: true });
-        let root = "msh/EU_868".into();
-        let mqtt = MqttSettings { is_enabled: true, is_encrypted: true, root, is_by_proxy };
-        cable.tell(Tells::Me(Me { number: NUMBER })).await;
-        cable.tell(Tells::Module(Module { mqtt: Some(mqtt) })).await;
-        cable.tell(Tells::Channel(ChannelSlot { index: 0, settings, role: 1 })).await;
-        cable.tell(Tells::Complete(request)).await;
-        cable
+    pub(crate) async fn accept(&self, proxy_enabled: bool) -> RadioConn {
+        let (socket, _) =
+            timeout(TEST_TIMEOUT, self.0.accept()).await.expect("nobody comes").unwrap();
+        let mut conn = RadioConn { socket, decoder: FrameDecoder::default() };
+        let ToRadioPayload::WantConfig(request) = conn.recv().await else {
+            panic!("it asks nothing")
+        };
+        let settings = Some(ChannelSettings { uplink_enabled: true, downlink_enabled: true });
+        let root_topic = "msh/EU_868".into();
+        let mqtt = MqttModuleConfig {
+            enabled: true,
+            encryption_enabled: true,
+            root: root_topic,
+            proxy_enabled,
+        };
+        conn.send(FromRadioPayload::MyInfo(MyNodeInfo { number: RADIO_NUMBER })).await;
+        conn.send(FromRadioPayload::ModuleConfig(ModuleConfig { mqtt: Some(mqtt) })).await;
+        conn.send(FromRadioPayload::Channel(ChannelSlot { index: 0, settings, role: 1 })).await;
+        conn.send(FromRadioPayload::ConfigComplete(request)).await;
+        conn
     }
 }
 
 /// A connection to that radio.
-pub(crate) struct Cable {
+pub(crate) struct RadioConn {
     socket: TcpStream,
-    frames: Frames,
+    decoder: FrameDecoder,
 }
 
-impl Cable {
-    pub(crate) async fn tell(&mut self, tells: Tells) {
-        self.socket.write_all(&frame(&FromRadio { id: 1, tells: Some(tells) })).await.unwrap();
+impl RadioConn {
+    pub(crate) async fn send(&mut self, payload: FromRadioPayload) {
+        self.socket
+            .write_all(&encode_frame(&FromRadio { id: 1, payload: Some(payload) }))
+            .await
+            .unwrap();
     }
 
     /// Publishes the envelope with that number.
     pub(crate) async fn publish(&mut self, number: u32) {
-        self.tell(Tells::Publish(published(number))).await;
+        self.send(FromRadioPayload::MqttProxy(published(number))).await;
     }
 
-    pub(crate) async fn hears(&mut self) -> Told {
+    pub(crate) async fn recv(&mut self) -> ToRadioPayload {
         let mut buffer = [0; 1024];
         loop {
-            if let Some(message) = self.frames.message::<ToRadio>() {
-                return message.told.unwrap();
+            if let Some(message) = self.decoder.next_message::<ToRadio>() {
+                return message.payload.unwrap();
             }
-            let read = timeout(DEADLINE, self.socket.read(&mut buffer)).await.unwrap().unwrap();
-            assert!(read > 0, "the bridge is gone");
-            self.frames.feed(&buffer[..read]);
+            let len = timeout(TEST_TIMEOUT, self.socket.read(&mut buffer)).await.unwrap().unwrap();
+            assert!(len > 0, "the bridge is gone");
+            self.decoder.feed(&buffer[..len]);
         }
     }
 }
 
 /// An envelope of the radio.
-pub(crate) fn published(number: u32) -> Published {
+pub(crate) fn published(number: u32) -> MqttProxyMessage {
     let packet = Some(MeshPacket { id: number, ..MeshPacket::default() });
-    let envelope = Envelope { packet, channel_id: "LongFast".into(), gateway_id: ID.into() };
-    Published { topic: format!("msh/EU_868/2/e/LongFast/{ID}"), data: envelope.write() }
+    let envelope = Envelope { packet, channel_id: "LongFast".into(), gateway_id: RADIO_ID.into() };
+    MqttProxyMessage {
+        topic: format!("msh/EU_868/2/e/LongFast/{RADIO_ID}"),
+        data: envelope.to_bytes(),
+    }
 }

@@ -6,24 +6,24 @@ use heliograph_contracts::{
     AckItem, Acknowledgement,
     model::{DeviceId, Message, Priority},
 };
-use heliograph_websocket::{self as websocket, Outbox};
+use heliograph_websocket::{self as websocket, SendBuffer};
 
-use super::Open;
+use super::DeviceConnection;
 use crate::{
-    address::Address,
+    address::PublicUrls,
     metrics::{self},
-    socket::packed::say,
+    socket::packed::send_frame,
     wire::write_message,
 };
 
 /// Pings after messages that may be under way; a Pong answers all before it.
-const PINGS_MAX: usize = 16;
+const MAX_PENDING_PINGS: usize = 16;
 
 /// A Ping that covers the messages written before it.
-pub(super) struct Cover {
+pub(super) struct AckPing {
     nonce: u64,
     /// How many of the unacknowledged messages it covers, counted from the connection's start.
-    upto: u64,
+    covered_count: u64,
 }
 
 /// What waits for a Pong.
@@ -32,18 +32,18 @@ pub(super) struct Unacknowledged {
     /// Each message, and whether a Pong is final for it.
     pub(super) items: VecDeque<(Priority, u64, bool)>,
     /// How many were acknowledged before `items`.
-    before: u64,
-    pub(super) pings: VecDeque<Cover>,
+    acked_count: u64,
+    pub(super) pings: VecDeque<AckPing>,
 }
 
-impl Open {
-    pub(super) fn deliver(&mut self, message: &Message, address: &Address, out: &mut Outbox) {
-        write(out, self.is_packed, message, &self.principal.device, address);
-        let item = message.place();
-        self.unwritten.push(item);
-        if self.acknowledgement == Acknowledgement::Pong {
+impl DeviceConnection {
+    pub(super) fn deliver(&mut self, message: &Message, urls: &PublicUrls, out: &mut SendBuffer) {
+        write_message_frame(out, self.is_msgpack, message, &self.principal.device, urls);
+        let position = message.position();
+        self.unwritten.push(position);
+        if self.ack_mode == Acknowledgement::Pong {
             let is_final = self.is_pong_final(message);
-            self.unacknowledged.items.push_back((item.0, item.1, is_final));
+            self.unacknowledged.items.push_back((position.0, position.1, is_final));
         }
     }
 
@@ -59,49 +59,53 @@ impl Open {
     }
 
     /// Adds a Ping whose Pong acknowledges all messages before it.
-    pub(super) fn cover(&mut self, out: &mut Outbox) {
-        let waiting = &mut self.unacknowledged;
-        let upto = waiting.before + waiting.items.len() as u64;
-        let covered = waiting.pings.back().map_or(waiting.before, |ping| ping.upto);
-        if upto == covered || waiting.pings.len() >= PINGS_MAX {
+    pub(super) fn send_ack_ping(&mut self, out: &mut SendBuffer) {
+        let unacked = &mut self.unacknowledged;
+        let covered_count = unacked.acked_count + unacked.items.len() as u64;
+        let covered = unacked.pings.back().map_or(unacked.acked_count, |ping| ping.covered_count);
+        if covered_count == covered || unacked.pings.len() >= MAX_PENDING_PINGS {
             return;
         }
-        waiting.pings.push_back(Cover { nonce: out.ping(), upto });
+        unacked.pings.push_back(AckPing { nonce: out.push_ping(), covered_count });
     }
 
     /// The socket has taken everything.
-    pub(in crate::socket) fn flushed(&mut self) {
-        if let Some(village) = &mut self.village {
-            metrics::delivered(village.flushed());
+    pub(in crate::socket) fn on_flushed(&mut self) {
+        if let Some(attached_devices) = &mut self.attached_devices {
+            metrics::record_delivered(attached_devices.on_flushed());
         }
         if self.unwritten.is_empty() {
             return;
         }
         let written = std::mem::take(&mut self.unwritten);
-        metrics::delivered(written.len());
-        self.session.written(&written);
+        metrics::record_delivered(written.len());
+        self.session.mark_delivered(&written);
     }
 
     /// A Pong to a Ping of ours came, which also answers those before it.
-    pub(in crate::socket) fn pong(&mut self, nonce: u64) {
-        let waiting = &mut self.unacknowledged;
-        let is_answered = |ping: &&Cover| nonce.wrapping_sub(ping.nonce) <= u64::MAX / 2;
-        let answered = waiting.pings.iter().take_while(is_answered).count();
-        let Some(Cover { upto, .. }) = waiting.pings.drain(..answered).next_back() else { return };
-        let count = usize::try_from(upto - waiting.before).expect("bounded by what is waiting");
+    pub(in crate::socket) fn on_pong(&mut self, nonce: u64) {
+        let unacked = &mut self.unacknowledged;
+        let is_confirmed = |ping: &&AckPing| nonce.wrapping_sub(ping.nonce) <= u64::MAX / 2;
+        let confirmed = unacked.pings.iter().take_while(is_confirmed).count();
+        let Some(AckPing { covered_count, .. }) = unacked.pings.drain(..confirmed).next_back()
+        else {
+            return;
+        };
+        let count = usize::try_from(covered_count - unacked.acked_count)
+            .expect("bounded by what is waiting");
         let (mut acknowledged, mut retained) = (Vec::new(), Vec::new());
-        for (priority, seq, is_final) in waiting.items.drain(..count) {
+        for (priority, seq, is_final) in unacked.items.drain(..count) {
             if is_final {
                 acknowledged.push(AckItem::Seq(priority, seq));
             } else {
                 retained.push((priority, seq));
             }
         }
-        waiting.before = upto;
-        if waiting.items.is_empty() {
+        unacked.acked_count = covered_count;
+        if unacked.items.is_empty() {
             // An idle connection owns no queue.
-            waiting.items = VecDeque::new();
-            waiting.pings = VecDeque::new();
+            unacked.items = VecDeque::new();
+            unacked.pings = VecDeque::new();
         }
         self.session.acknowledge(&acknowledged);
         self.session.retain(&retained);
@@ -109,15 +113,15 @@ impl Open {
 }
 
 /// Adds a message as its recipient gets it.
-pub(super) fn write(
-    out: &mut Outbox,
-    is_packed: bool,
+pub(super) fn write_message_frame(
+    out: &mut SendBuffer,
+    is_msgpack: bool,
     message: &Message,
     recipient: &DeviceId,
-    address: &Address,
+    urls: &PublicUrls,
 ) {
     let mut frame = websocket::take_write_buffer();
-    write_message(&mut frame, message, recipient, address);
-    say(out, is_packed, &frame);
+    write_message(&mut frame, message, recipient, urls);
+    send_frame(out, is_msgpack, &frame);
     websocket::return_write_buffer(frame);
 }

@@ -7,47 +7,52 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use heliograph_contracts::{AckItem, Principal, RelayError};
-use heliograph_websocket::{Outbox, codec::CloseCode};
+use heliograph_websocket::{SendBuffer, codec::CloseCode};
 
-use super::Open;
+use super::DeviceConnection;
 use crate::gateway::Gateway;
 
 /// The question whether the key behind a ticket still is one, or why the connection's is none any more.
-pub(super) struct Confirming {
-    question: BoxFuture<'static, Result<(), RelayError>>,
+pub(super) struct KeyCheck {
+    future: BoxFuture<'static, Result<(), RelayError>>,
     /// What the device got earlier and does not acknowledge by itself.
-    had: Vec<AckItem>,
+    implicit_acks: Vec<AckItem>,
 }
 
-impl Confirming {
-    pub(super) fn ticket(gateway: &Gateway, who: &Principal, had: Vec<AckItem>) -> Box<Self> {
+impl KeyCheck {
+    pub(super) fn for_ticket(
+        gateway: &Gateway,
+        principal: &Principal,
+        implicit_acks: Vec<AckItem>,
+    ) -> Box<Self> {
         let (relay, deadline) = (Arc::clone(&gateway.relay), gateway.deadline());
-        let who = who.clone();
-        let question = Box::pin(async move { relay.confirm(&who, deadline).await });
-        Box::new(Self { question, had })
+        let principal = principal.clone();
+        let future = Box::pin(async move { relay.verify_principal(&principal, deadline).await });
+        Box::new(Self { future, implicit_acks })
     }
 }
 
-impl Open {
+impl DeviceConnection {
     /// The key has ended: whoever is banned must not come back with another one.
-    pub(super) fn ask_why(&mut self) {
+    pub(super) fn check_revocation_reason(&mut self) {
         let (relay, deadline) = (Arc::clone(&self.gateway.relay), self.gateway.deadline());
         let device = self.principal.device.clone();
-        let question = Box::pin(async move {
+        let future = Box::pin(async move {
             match relay.device(&device, deadline).await {
-                Ok(Some(facts)) if facts.is_banned => Err(RelayError::Banned),
+                Ok(Some(info)) if info.is_banned => Err(RelayError::Banned),
                 _ => Err(RelayError::Unauthenticated),
             }
         });
-        self.confirming = Some(Box::new(Confirming { question, had: Vec::new() }));
+        self.key_check = Some(Box::new(KeyCheck { future, implicit_acks: Vec::new() }));
     }
 
-    pub(super) fn poll_confirming(&mut self, out: &mut Outbox, cx: &mut Context<'_>) {
-        let Some(confirming) = &mut self.confirming else { return };
-        let Poll::Ready(answer) = confirming.question.as_mut().poll(cx) else { return };
-        let had = self.confirming.take().map(|confirming| confirming.had).unwrap_or_default();
-        match answer {
-            Ok(()) => drop(self.session.acknowledge(&had)),
+    pub(super) fn poll_key_check(&mut self, out: &mut SendBuffer, cx: &mut Context<'_>) {
+        let Some(key_check) = &mut self.key_check else { return };
+        let Poll::Ready(result) = key_check.future.as_mut().poll(cx) else { return };
+        let implicit_acks =
+            self.key_check.take().map(|key_check| key_check.implicit_acks).unwrap_or_default();
+        match result {
+            Ok(()) => drop(self.session.acknowledge(&implicit_acks)),
             Err(RelayError::Unauthenticated) => out.close(CloseCode::KeyRevoked),
             Err(RelayError::Banned) => out.close(CloseCode::Forbidden),
             Err(_) => out.close(CloseCode::TryAgainLater),

@@ -7,55 +7,59 @@
 use std::{future::poll_fn, sync::Arc, task::Poll};
 
 use futures_util::future::BoxFuture;
-use heliograph_contracts::{Accepted, Outgoing, RelayError, Session, model::DeviceId};
-use heliograph_server::{Problem, Way};
+use heliograph_contracts::{Accepted, NewMessage, RelayError, Session, model::DeviceId};
+use heliograph_server::{Problem, TrafficDirection};
 use tokio::time::Instant;
 
-use super::Open;
-use crate::{codes, gateway::Gateway, pace::rate_of, socket::attached::Turns};
+use super::DeviceConnection;
+use crate::{codes, gateway::Gateway, pace::device_rate, socket::attached::SendLock};
 
 /// Messages of one device on an uplink that may wait for its rate; a further one is refused, since all that are under way
 /// have room together.
-const WAITING_MAX: usize = 16;
+const MAX_THROTTLED_MESSAGES: usize = 16;
 
 /// A message that goes once its sender's rate allows it.
-pub(super) struct Paced {
+pub(super) struct ThrottledSend {
     pub(super) gateway: Arc<Gateway>,
-    pub(super) turns: Turns,
+    pub(super) send_lock: SendLock,
     pub(super) rate: u64,
 }
 
-impl Open {
-    /// See [`Protocol::may_read`](heliograph_websocket::Protocol::may_read).
-    pub(crate) fn may(&self, way: Way) -> Result<usize, Instant> {
-        if !self.gateway.paces.is_on() {
+impl DeviceConnection {
+    /// See [`Protocol::read_allowance`](heliograph_websocket::Protocol::read_allowance).
+    pub(crate) fn available_bandwidth(
+        &self,
+        direction: TrafficDirection,
+    ) -> Result<usize, Instant> {
+        if !self.gateway.bandwidth.is_enabled() {
             return Ok(usize::MAX);
         }
-        let (terms, now) = (self.gateway.relay.terms(), Instant::now());
-        let of_link = self.link[way as usize].may(terms.link_rate, now)?;
-        let own = match &self.village {
+        let (policy, now) = (self.gateway.relay.client_policy(), Instant::now());
+        let link_allowance =
+            self.link_buckets[direction as usize].available(policy.link_rate, now)?;
+        let device_allowance = match &self.attached_devices {
             // Whoever speaks pays for it.
             Some(_) => usize::MAX,
             None => {
                 let device = &self.principal.device;
-                let rate = rate_of(&*self.gateway.relay, device, &terms);
-                self.gateway.paces.pacer.may(device, way, rate, now)?
+                let rate = device_rate(&*self.gateway.relay, device, &policy);
+                self.gateway.bandwidth.limiter.available(device, direction, rate, now)?
             }
         };
-        Ok(of_link.min(own))
+        Ok(link_allowance.min(device_allowance))
     }
 
     /// So many bytes were read or written.
-    pub(crate) fn went(&mut self, way: Way, bytes: usize) {
-        if !self.gateway.paces.is_on() {
+    pub(crate) fn consume_bandwidth(&mut self, direction: TrafficDirection, bytes: usize) {
+        if !self.gateway.bandwidth.is_enabled() {
             return;
         }
-        let (terms, now) = (self.gateway.relay.terms(), Instant::now());
-        self.link[way as usize].went(bytes, terms.link_rate, now);
-        if self.village.is_none() {
+        let (policy, now) = (self.gateway.relay.client_policy(), Instant::now());
+        self.link_buckets[direction as usize].consume(bytes, policy.link_rate, now);
+        if self.attached_devices.is_none() {
             let device = &self.principal.device;
-            let rate = rate_of(&*self.gateway.relay, device, &terms);
-            self.gateway.paces.pacer.went(device, way, bytes, rate, now);
+            let rate = device_rate(&*self.gateway.relay, device, &policy);
+            self.gateway.bandwidth.limiter.consume(device, direction, bytes, rate, now);
         }
     }
 
@@ -63,51 +67,66 @@ impl Open {
     ///
     /// # Errors
     /// 429 where too many of it wait already.
-    pub(super) fn pace(&mut self, speaker: Option<&DeviceId>) -> Result<Option<Paced>, Problem> {
-        let Some(village) = &mut self.village else { return Ok(None) };
-        let turns = village.turns(speaker);
+    pub(super) fn throttle_send(
+        &mut self,
+        sender: Option<&DeviceId>,
+    ) -> Result<Option<ThrottledSend>, Problem> {
+        let Some(attached_devices) = &mut self.attached_devices else { return Ok(None) };
+        let send_lock = attached_devices.send_lock(sender);
         let mut rate = 0;
-        if self.gateway.paces.is_on() {
-            let (terms, now) = (self.gateway.relay.terms(), Instant::now());
-            let speakers = village.speakers(speaker, now);
-            let device = speaker.unwrap_or(&self.principal.device);
-            rate = rate_of(&*self.gateway.relay, device, &terms);
-            if self.link[Way::In as usize].is_short(terms.link_rate, now) {
-                let share = (terms.link_rate / speakers).max(1);
+        if self.gateway.bandwidth.is_enabled() {
+            let (policy, now) = (self.gateway.relay.client_policy(), Instant::now());
+            let active_senders = attached_devices.record_sender(sender, now);
+            let device = sender.unwrap_or(&self.principal.device);
+            rate = device_rate(&*self.gateway.relay, device, &policy);
+            if self.link_buckets[TrafficDirection::Inbound as usize].is_low(policy.link_rate, now) {
+                let share = (policy.link_rate / active_senders).max(1);
                 rate = if rate == 0 { share } else { rate.min(share) };
             }
         }
         // Beside this one and the device's own: those that wait. None overtakes them.
-        let waiting = Arc::strong_count(&turns) - 2;
-        if waiting >= WAITING_MAX {
+        let waiting = Arc::strong_count(&send_lock) - 2;
+        if waiting >= MAX_THROTTLED_MESSAGES {
             return Err(codes::RATE_LIMITED.into());
         }
-        let is_paced = rate > 0 || waiting > 0;
-        Ok(is_paced.then(|| Paced { gateway: Arc::clone(&self.gateway), turns, rate }))
+        let is_throttled = rate > 0 || waiting > 0;
+        Ok(is_throttled.then(|| ThrottledSend {
+            gateway: Arc::clone(&self.gateway),
+            send_lock,
+            rate,
+        }))
     }
 }
 
-impl Paced {
+impl ThrottledSend {
     /// Sends a message in its turn, after those that wait for the same device's rate.
     pub(super) fn send(
         self,
         session: Arc<dyn Session>,
-        outgoing: Outgoing,
+        message: NewMessage,
     ) -> BoxFuture<'static, Result<Accepted, RelayError>> {
         Box::pin(async move {
-            let Self { gateway, turns, rate } = self;
-            let (pacer, device) = (&gateway.paces.pacer, outgoing.sender.clone());
-            let turn = turns.lock().await;
-            while let Err(until) = pacer.may(&device, Way::In, rate, Instant::now()) {
+            let Self { gateway, send_lock, rate } = self;
+            let (limiter, device) = (&gateway.bandwidth.limiter, message.sender.clone());
+            let guard = send_lock.lock().await;
+            while let Err(until) =
+                limiter.available(&device, TrafficDirection::Inbound, rate, Instant::now())
+            {
                 tokio::time::sleep_until(until).await;
             }
-            pacer.went(&device, Way::In, outgoing.content.len(), rate, Instant::now());
+            limiter.consume(
+                &device,
+                TrafficDirection::Inbound,
+                message.content.len(),
+                rate,
+                Instant::now(),
+            );
             // The cluster keeps the order in which messages are first asked for.
-            let mut sending = session.send(outgoing, gateway.deadline());
-            let first = poll_fn(|cx| Poll::Ready(sending.as_mut().poll(cx))).await;
-            drop(turn);
-            match first {
-                Poll::Ready(sent) => sent,
+            let mut sending = session.send(message, gateway.deadline());
+            let first_poll = poll_fn(|cx| Poll::Ready(sending.as_mut().poll(cx))).await;
+            drop(guard);
+            match first_poll {
+                Poll::Ready(result) => result,
                 Poll::Pending => sending.await,
             }
         })

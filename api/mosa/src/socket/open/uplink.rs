@@ -7,166 +7,189 @@ use heliograph_contracts::{
     model::{DeviceId, Priority},
 };
 use heliograph_server::Problem;
-use heliograph_websocket::Outbox;
+use heliograph_websocket::SendBuffer;
 
-use super::{Open, Outcome, write};
+use super::{Completion, DeviceConnection, write_message_frame};
 use crate::{
-    address::Address,
+    address::PublicUrls,
     codes,
-    fields::Object,
+    fields::JsonObject,
     socket::{
-        attached::{Attachment, Guest, Village},
+        attached::{AttachedDevice, AttachedDevices, Attachment},
         frames,
-        mailbox::Next,
-        packed::say,
+        mailbox::QueueItem,
+        packed::send_frame,
     },
     wire::parse_received,
 };
 
-impl Open {
+impl DeviceConnection {
     /// Which attached device a frame is of; `None` for the connection's own. Where nobody was ever attached it is its
     /// own whatever `sender_id` says.
-    pub(super) fn speaker(&self, object: &Object<'_>) -> Result<Option<Attachment>, Problem> {
-        let Some(village) = &self.village else { return Ok(None) };
-        match object.text("sender_id").map_err(|error| vec![error])? {
-            Some(id) if id != self.principal.device.as_str() => match village.find(&id) {
-                Some(speaker) => Ok(Some(speaker.clone())),
+    pub(super) fn attached_sender(
+        &self,
+        object: &JsonObject<'_>,
+    ) -> Result<Option<Attachment>, Problem> {
+        let Some(devices) = &self.attached_devices else { return Ok(None) };
+        match object.string("sender_id").map_err(|error| vec![error])? {
+            Some(id) if id != self.principal.device.as_str() => match devices.find(&id) {
+                Some(attachment) => Ok(Some(attachment.clone())),
                 None => Err(codes::NOT_ATTACHED.into()),
             },
             _ => Ok(None),
         }
     }
 
-    pub(super) fn attach(
+    pub(super) fn on_attach(
         &mut self,
-        object: &Object<'_>,
-        out: &mut Outbox,
+        object: &JsonObject<'_>,
+        out: &mut SendBuffer,
         cx: &mut Context<'_>,
     ) -> Result<(), Problem> {
-        self.allow(None)?;
-        let wrong = |error| vec![error];
-        let token = object.required_text("token").map_err(wrong)?;
-        let named = object.text("device_id").map_err(wrong)?;
-        let named = named.map(|_| object.device("device_id")).transpose().map_err(wrong)?;
+        self.check_rate_limit(None)?;
+        let into_errors = |error| vec![error];
+        let token = object.required_string("token").map_err(into_errors)?;
+        let expected_device = object.string("device_id").map_err(into_errors)?;
+        let expected_device = expected_device
+            .map(|_| object.device_id("device_id"))
+            .transpose()
+            .map_err(into_errors)?;
         let received = parse_received(object)?;
         let key = ApiKey::from_text(&token);
         let (relay, deadline) = (Arc::clone(&self.gateway.relay), self.gateway.deadline());
-        let bytes = self.hold(size_of_val(&received[..]))?;
-        self.village().attaching += 1;
-        let flight = Box::pin(async move {
-            (Outcome::Attach(relay.authenticate(&key, deadline).await, named, received), bytes)
+        let bytes = self.reserve_memory(size_of_val(&received[..]))?;
+        self.attached_devices_mut().pending_attaches += 1;
+        let future = Box::pin(async move {
+            (
+                Completion::Attach(
+                    relay.authenticate(&key, deadline).await,
+                    expected_device,
+                    received,
+                ),
+                bytes,
+            )
         });
-        self.start(flight, out, cx);
+        self.start_request(future, out, cx);
         Ok(())
     }
 
     /// Once there is one, what names another sender is not taken for this device's own any more.
-    pub(super) fn village(&mut self) -> &mut Village {
-        let budget = self.claim.budget();
-        self.village.get_or_insert_with(|| Box::new(Village::new(budget.claim())))
+    pub(super) fn attached_devices_mut(&mut self) -> &mut AttachedDevices {
+        let budget = self.reservation.budget();
+        self.attached_devices
+            .get_or_insert_with(|| Box::new(AttachedDevices::new(budget.reservation())))
     }
 
-    pub(super) fn attach_now(
+    pub(super) fn finish_attach(
         &mut self,
         principal: Principal,
-        named: Option<&DeviceId>,
+        expected_device: Option<&DeviceId>,
         received: &[(Priority, u64)],
-        out: &mut Outbox,
+        out: &mut SendBuffer,
     ) -> Result<(), Problem> {
-        if named.is_some_and(|named| *named != principal.device) {
+        if expected_device.is_some_and(|expected_device| *expected_device != principal.device) {
             return Err(codes::FORBIDDEN.into());
         }
         if principal.device == self.principal.device {
             return Err(codes::ALREADY_AUTHENTICATED.into());
         }
-        let (relay, mailbox) = (Arc::clone(&self.gateway.relay), Arc::clone(&self.mailbox));
+        let (relay, send_queue) = (Arc::clone(&self.gateway.relay), Arc::clone(&self.send_queue));
         let device = principal.device.clone();
-        let village = self.village();
-        if !village.has_room_for(&principal.device) {
+        let devices = self.attached_devices_mut();
+        if !devices.can_attach(&principal.device) {
             return Err(codes::ATTACHED_MAX.into());
         }
-        village
-            .attach(&*relay, &mailbox, principal, received)
+        devices
+            .attach(&*relay, &send_queue, principal, received)
             .map_err(|_exhausted| codes::OVERLOADED)?;
         // A Pong says that the uplink has a message, not that the device behind it has.
-        self.acknowledgement = Acknowledgement::Explicit;
-        say(out, self.is_packed, &frames::attached(&device));
+        self.ack_mode = Acknowledgement::Explicit;
+        send_frame(out, self.is_msgpack, &frames::attached(&device));
         Ok(())
     }
 
-    pub(super) fn detach(&mut self, object: &Object<'_>, out: &mut Outbox) -> Result<(), Problem> {
-        let device = object.required_text("device_id").map_err(|error| vec![error])?;
-        if let Some(village) = &mut self.village
+    pub(super) fn on_detach(
+        &mut self,
+        object: &JsonObject<'_>,
+        out: &mut SendBuffer,
+    ) -> Result<(), Problem> {
+        let device = object.required_string("device_id").map_err(|error| vec![error])?;
+        if let Some(devices) = &mut self.attached_devices
             && let Ok(device) = DeviceId::new(&device)
         {
-            village.detach(&device);
+            devices.detach(&device);
         }
-        say(out, self.is_packed, &frames::detached(&device, None));
+        send_frame(out, self.is_msgpack, &frames::detached(&device, None));
         Ok(())
     }
 
     /// Takes up what the client said while devices were being attached.
-    pub(super) fn take_up(&mut self, out: &mut Outbox, cx: &mut Context<'_>) {
-        let deferred = self.village.as_mut().and_then(|village| village.take_deferred());
+    pub(super) fn process_deferred(&mut self, out: &mut SendBuffer, cx: &mut Context<'_>) {
+        let deferred = self.attached_devices.as_mut().and_then(|devices| devices.take_deferred());
         let Some(text) = deferred else { return };
-        let object = Object::parse(text.as_bytes()).expect("it was one when it came");
-        self.frame(&text, &object, out, cx);
+        let object = JsonObject::parse(text.as_bytes()).expect("it was one when it came");
+        self.on_frame(&text, &object, out, cx);
     }
 
     /// Lets attached devices go whose subscription the cluster has ended, even while the socket takes nothing.
-    pub(super) fn let_go(&mut self, out: &mut Outbox) {
-        if self.village.is_none() {
+    pub(super) fn detach_closed(&mut self, out: &mut SendBuffer) {
+        if self.attached_devices.is_none() {
             return;
         }
-        for (guest, reason) in self.mailbox.take_ended() {
-            if reason == CloseReason::NodeRestarts {
+        for (attached, reason) in self.send_queue.take_closed() {
+            if reason == CloseReason::NodeRestarting {
                 // So does the connection.
-                self.leave();
+                self.start_drain();
                 continue;
             }
-            self.let_one_go(&guest, reason, out);
+            self.force_detach(&attached, reason, out);
         }
     }
 
-    fn let_one_go(&mut self, guest: &Arc<Guest>, reason: CloseReason, out: &mut Outbox) {
-        let Some(village) = &mut self.village else { return };
-        if village.of(guest).is_none() {
+    fn force_detach(
+        &mut self,
+        attached: &Arc<AttachedDevice>,
+        reason: CloseReason,
+        out: &mut SendBuffer,
+    ) {
+        let Some(devices) = &mut self.attached_devices else { return };
+        if devices.current_attachment(attached).is_none() {
             return;
         }
-        village.detach(guest.device());
+        devices.detach(attached.device());
         let problem = match reason {
             CloseReason::KeyRevoked => codes::TOKEN_INVALID,
             _ => codes::OVERLOADED,
         };
-        let frame = frames::detached(guest.device().as_str(), Some(&problem.into()));
-        say(out, self.is_packed, &frame);
+        let frame = frames::detached(attached.device().as_str(), Some(&problem.into()));
+        send_frame(out, self.is_msgpack, &frame);
     }
 
     /// Writes what came for an attached device, unless that has left.
-    pub(super) fn hand_on(
+    pub(super) fn deliver_to_attached(
         &mut self,
-        guest: &Arc<Guest>,
-        next: Next,
-        address: &Address,
-        out: &mut Outbox,
+        attached: &Arc<AttachedDevice>,
+        item: QueueItem,
+        urls: &PublicUrls,
+        out: &mut SendBuffer,
     ) {
-        let Some(village) = &mut self.village else { return };
-        if village.of(guest).is_none() {
+        let Some(devices) = &mut self.attached_devices else { return };
+        if devices.current_attachment(attached).is_none() {
             return;
         }
-        match next {
-            Next::Message(message) => {
-                if village.delivered(guest, message.place()).is_err() {
-                    self.let_one_go(guest, CloseReason::SlowReader, out);
+        match item {
+            QueueItem::Message(message) => {
+                if devices.record_queued(attached, message.position()).is_err() {
+                    self.force_detach(attached, CloseReason::SlowReader, out);
                     return;
                 }
-                write(out, self.is_packed, &message, guest.device(), address);
+                write_message_frame(out, self.is_msgpack, &message, attached.device(), urls);
             }
-            Next::Skipped(priority, [from, to], reason) => {
-                let frame = frames::skipped(priority, from, to, reason, Some(guest.device()));
-                say(out, self.is_packed, &frame);
+            QueueItem::Skipped(priority, [from, to], reason) => {
+                let frame = frames::skipped(priority, from, to, reason, Some(attached.device()));
+                send_frame(out, self.is_msgpack, &frame);
             }
-            Next::Live(frame) => say(out, self.is_packed, &frame),
+            QueueItem::Ephemeral(frame) => send_frame(out, self.is_msgpack, &frame),
         }
     }
 }

@@ -8,7 +8,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::within;
+use super::with_timeout;
 
 /// A response, read to the end.
 #[derive(Debug)]
@@ -20,7 +20,7 @@ pub struct Response {
 
 impl Response {
     pub fn header(&self, name: &str) -> Option<&str> {
-        let mut found = self.headers.iter().filter(|(known, _)| known == name);
+        let mut found = self.headers.iter().filter(|(key, _)| key == name);
         found.next().map(|(_, value)| value.as_str())
     }
 
@@ -30,7 +30,7 @@ impl Response {
     }
 
     /// The problem's code; checks that it is a whole problem document.
-    pub fn problem(&self) -> String {
+    pub fn problem_code(&self) -> String {
         assert_eq!(self.header("content-type"), Some("application/problem+json"), "{self:?}");
         let json = self.json();
         assert_eq!(json["status"], self.status);
@@ -41,7 +41,7 @@ impl Response {
     }
 
     /// The fields that the problem names.
-    pub fn fields(&self) -> Vec<String> {
+    pub fn error_fields(&self) -> Vec<String> {
         let json = self.json();
         let errors = json["errors"].as_array().cloned().unwrap_or_default();
         errors.iter().map(|error| error["field"].as_str().unwrap().to_owned()).collect()
@@ -73,14 +73,14 @@ pub fn request(method: &str, path: &str) -> Request {
 impl Request {
     /// Sets a header; an empty value removes it.
     pub fn header(mut self, name: &str, value: &str) -> Self {
-        self.headers.retain(|(known, _)| known != name);
+        self.headers.retain(|(key, _)| key != name);
         if !value.is_empty() {
             self.headers.push((name.into(), value.into()));
         }
         self
     }
 
-    pub fn key(self, key: &heliograph_contracts::ApiKey) -> Self {
+    pub fn bearer(self, key: &heliograph_contracts::ApiKey) -> Self {
         self.header("authorization", &format!("Bearer {}", key.expose()))
     }
 
@@ -89,7 +89,7 @@ impl Request {
         self
     }
 
-    pub fn bytes(&self) -> Vec<u8> {
+    pub fn to_bytes(&self) -> Vec<u8> {
         let mut text = format!("{} {} HTTP/1.1\r\nhost: gateway.test\r\n", self.method, self.path);
         for (name, value) in &self.headers {
             text.push_str(&format!("{name}: {value}\r\n"));
@@ -104,17 +104,17 @@ impl Request {
     }
 
     /// All that comes until the connection ends, whatever length its head names.
-    pub async fn text(self, address: SocketAddr) -> String {
+    pub async fn send_raw(self, address: SocketAddr) -> String {
         let (mut stream, mut text) = (TcpStream::connect(address).await.unwrap(), String::new());
-        stream.write_all(&self.header("connection", "close").bytes()).await.unwrap();
-        within(stream.read_to_string(&mut text)).await.unwrap();
+        stream.write_all(&self.header("connection", "close").to_bytes()).await.unwrap();
+        with_timeout(stream.read_to_string(&mut text)).await.unwrap();
         text
     }
 
     pub async fn send(self, address: SocketAddr) -> Response {
-        within(async {
+        with_timeout(async {
             let mut stream = TcpStream::connect(address).await.unwrap();
-            stream.write_all(&self.bytes()).await.unwrap();
+            stream.write_all(&self.to_bytes()).await.unwrap();
             read_response(&mut stream).await.expect("an answer")
         })
         .await
@@ -123,22 +123,22 @@ impl Request {
 
 /// Reads one response; `None` when the connection ends before.
 pub async fn read_response(stream: &mut TcpStream) -> Option<Response> {
-    let mut read = Vec::new();
+    let mut buffer = Vec::new();
     loop {
-        if let Some(response) = parse(&mut read) {
+        if let Some(response) = parse_response(&mut buffer) {
             return Some(response);
         }
         let mut chunk = [0; 16 * 1024];
         match stream.read(&mut chunk).await {
             Ok(0) | Err(_) => return None,
-            Ok(bytes) => read.extend_from_slice(&chunk[..bytes]),
+            Ok(bytes) => buffer.extend_from_slice(&chunk[..bytes]),
         }
     }
 }
 
-fn parse(read: &mut Vec<u8>) -> Option<Response> {
-    let end = read.windows(4).position(|window| window == b"\r\n\r\n")?;
-    let head = String::from_utf8(read[..end].to_vec()).unwrap();
+fn parse_response(buffer: &mut Vec<u8>) -> Option<Response> {
+    let end = buffer.windows(4).position(|window| window == b"\r\n\r\n")?;
+    let head = String::from_utf8(buffer[..end].to_vec()).unwrap();
     let mut lines = head.split("\r\n");
     let status = lines.next().unwrap().split(' ').nth(1).unwrap().parse().unwrap();
     let headers: Vec<_> = lines
@@ -147,7 +147,7 @@ fn parse(read: &mut Vec<u8>) -> Option<Response> {
         .collect();
     let length = headers.iter().find(|(name, _)| name == "content-length");
     let length: usize = length.map_or(0, |(_, value)| value.parse().unwrap());
-    let body = read.get(end + 4..end + 4 + length)?.to_vec();
-    read.drain(..end + 4 + length);
+    let body = buffer.get(end + 4..end + 4 + length)?.to_vec();
+    buffer.drain(..end + 4 + length);
     Some(Response { status, headers, body })
 }

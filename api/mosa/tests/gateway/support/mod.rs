@@ -7,12 +7,13 @@ pub mod ws;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use heliograph_contracts::{
-    Admission, ContactChange, ContactState, Relay as _, entities::Domains, model::DeviceId, twins,
+    ContactChange, ContactState, RegistrationPolicy, Relay as _, entities::HandlerRegistry,
+    model::DeviceId, twins,
 };
-use heliograph_mosa::Mosa;
+use heliograph_mosa::MosaFrontend;
 use heliograph_server::{
-    Answers, Config as ServerConfig, Door, Health, House, Port, PortConfig, Security, Server,
-    StartError, Subnet,
+    Frontend, FrontendContext, HealthFrontend, ListenerConfig, Port, Security, Server,
+    ServerBuilder, ServerConfig, ServerStartError, Subnet,
 };
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::time::Instant;
@@ -21,118 +22,121 @@ use tokio_util::sync::CancellationToken;
 pub use twins::InMemoryRelay;
 
 /// How long anything in a test may take.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A server over a fake relay.
-pub struct Rig {
+pub struct TestServer {
     pub relay: Arc<InMemoryRelay>,
     pub address: SocketAddr,
     pub shutdown: CancellationToken,
-    server: Option<Server>,
+    inner: Option<Server>,
 }
 
 /// What a server is made of.
-pub struct Config {
-    pub port: PortConfig,
-    pub mosa: heliograph_mosa::Config,
+pub struct TestConfig {
+    pub port: ListenerConfig,
+    pub mosa: heliograph_mosa::MosaConfig,
 }
 
 /// Plain text on a free port.
-pub fn config() -> Config {
-    let port = PortConfig::new("127.0.0.1:0".parse().unwrap(), Security::Plain);
-    Config { port, mosa: heliograph_mosa::Config::default() }
+pub fn test_config() -> TestConfig {
+    let port = ListenerConfig::new("127.0.0.1:0".parse().unwrap(), Security::Plaintext);
+    TestConfig { port, mosa: heliograph_mosa::MosaConfig::default() }
 }
 
 /// Lets everybody in where operators are answered: to keep others out is the business of another door.
-struct Unlocked;
+struct NoAdminAuth;
 
-impl Door for Unlocked {
+impl Frontend for NoAdminAuth {
     fn name(&self) -> &'static str {
         "unlocked"
     }
 
-    fn open(self: Box<Self>, _: &House, answers: &mut Answers<'_>) {
-        answers.on(Port::Operators).guard(&Arc::new(()), |(), _| Ok(()));
+    fn register(self: Box<Self>, _: &FrontendContext, builder: &mut ServerBuilder<'_>) {
+        builder.routes(Port::Admin).guard(&Arc::new(()), |(), _| Ok(()));
     }
 }
 
 /// A server over this relay.
-pub fn open(
-    config: Config,
+pub fn open_server(
+    config: TestConfig,
     relay: &Arc<InMemoryRelay>,
     shutdown: CancellationToken,
-) -> Result<Server, StartError> {
+) -> Result<Server, ServerStartError> {
     let metrics = PrometheusBuilder::new().build_recorder().handle();
-    let health = Health::new(metrics, Subnet::private());
-    let mosa = Mosa::new(config.mosa).unwrap();
-    let doors: [Box<dyn Door>; 3] = [Box::new(health), Box::new(Unlocked), Box::new(mosa)];
-    let domains = Domains::new(doors.iter().flat_map(|door| door.domains())).unwrap();
-    let operators = PortConfig::for_few("127.0.0.1:0".parse().unwrap(), Security::Plain);
-    let ports = ServerConfig { clients: config.port, operators: Some(operators), health: None };
-    Server::open(ports, twins::over(Arc::clone(relay), domains), doors, shutdown)
+    let health = HealthFrontend::new(metrics, Subnet::private());
+    let mosa = MosaFrontend::new(config.mosa).unwrap();
+    let frontends: [Box<dyn Frontend>; 3] =
+        [Box::new(health), Box::new(NoAdminAuth), Box::new(mosa)];
+    let handlers =
+        HandlerRegistry::new(frontends.iter().flat_map(|frontend| frontend.entity_handlers()))
+            .unwrap();
+    let admin = ListenerConfig::internal("127.0.0.1:0".parse().unwrap(), Security::Plaintext);
+    let ports = ServerConfig { client: config.port, admin: Some(admin), health: None };
+    Server::start(ports, twins::cluster_with(Arc::clone(relay), handlers), frontends, shutdown)
 }
 
-impl Rig {
+impl TestServer {
     pub fn start() -> Self {
-        Self::with(config())
+        Self::start_with(test_config())
     }
 
-    pub fn with(config: Config) -> Self {
-        Self::over(Arc::default(), config)
+    pub fn start_with(config: TestConfig) -> Self {
+        Self::start_with_relay(Arc::default(), config)
     }
 
     /// Lets those register alone.
-    pub fn admit(&self, admission: Admission) {
-        self.relay.set_terms(|terms| terms.registration = admission);
+    pub fn set_registration_policy(&self, registration: RegistrationPolicy) {
+        self.relay.update_client_policy(|policy| policy.registration = registration);
     }
 
     /// Another node of the same cluster.
-    pub fn beside(&self) -> Self {
-        Self::over(Arc::clone(&self.relay), config())
+    pub fn start_peer(&self) -> Self {
+        Self::start_with_relay(Arc::clone(&self.relay), test_config())
     }
 
     /// All clients of tests come from one address.
-    fn over(relay: Arc<InMemoryRelay>, config: Config) -> Self {
-        relay.set_terms(|terms| terms.connections_by_address = 0);
+    fn start_with_relay(relay: Arc<InMemoryRelay>, config: TestConfig) -> Self {
+        relay.update_client_policy(|policy| policy.max_connections_per_address = 0);
         let shutdown = CancellationToken::new();
-        let server = open(config, &relay, shutdown.clone()).unwrap();
-        Self { relay, address: server.local_addr(), shutdown, server: Some(server) }
+        let inner = open_server(config, &relay, shutdown.clone()).unwrap();
+        Self { relay, address: inner.local_addr(), shutdown, inner: Some(inner) }
     }
 
     /// Stops the server and waits until it has.
     pub async fn stop(mut self) {
         self.shutdown.cancel();
-        let server = self.server.take().unwrap();
-        tokio::time::timeout(PATIENCE, server.stopped()).await.expect("the server stops");
+        let inner = self.inner.take().unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, inner.stopped()).await.expect("the server stops");
     }
 
     /// Has a device approve another one.
     pub async fn approve(&self, device: &str, other: &str) {
         let [device, other] = [device, other].map(|name| DeviceId::new(name).unwrap());
         let change = ContactChange::Set(other, Some(ContactState::Approved));
-        self.relay.change_contacts(&device, change, None, Instant::now()).await.unwrap();
+        self.relay.update_contacts(&device, change, None, Instant::now()).await.unwrap();
     }
 
     /// Where operators are answered.
-    pub fn operators(&self) -> SocketAddr {
-        self.server().address(Port::Operators).unwrap()
+    pub fn admin_addr(&self) -> SocketAddr {
+        self.inner().address(Port::Admin).unwrap()
     }
 
     /// The server itself.
-    pub fn server(&self) -> &Server {
-        self.server.as_ref().unwrap()
+    pub fn inner(&self) -> &Server {
+        self.inner.as_ref().unwrap()
     }
 }
 
-impl Drop for Rig {
+impl Drop for TestServer {
     fn drop(&mut self) {
         self.shutdown.cancel();
     }
 }
 
 /// Runs `work` with a deadline.
-pub async fn within<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, work).await.expect("in time")
+pub async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TEST_TIMEOUT, future).await.expect("in time")
 }
 
 /// Now, in Unix seconds.

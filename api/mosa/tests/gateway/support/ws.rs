@@ -4,7 +4,9 @@ use std::{collections::VecDeque, net::SocketAddr};
 
 use futures_util::{SinkExt as _, StreamExt as _};
 use heliograph_contracts::ApiKey;
-use heliograph_websocket::codec::{Decoder, Event, Flow, Opcode, Role, write_masked_frame};
+use heliograph_websocket::codec::{
+    DecodeEvent, Decoder, EndpointRole, Flow, Opcode, write_masked_frame,
+};
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -15,23 +17,23 @@ use tokio_tungstenite::{
     tungstenite::{Message, protocol::CloseFrame},
 };
 
-use super::within;
+use super::with_timeout;
 
-pub struct Ws(pub WebSocketStream<TcpStream>);
+pub struct WsClient(pub WebSocketStream<TcpStream>);
 
 /// What came.
 #[derive(Debug)]
-pub enum Got {
+pub enum WsEvent {
     Json(Value),
     Ping(Vec<u8>),
     Pong(Vec<u8>),
     Close(Option<u16>),
-    End,
+    Eof,
 }
 
-impl Ws {
+impl WsClient {
     pub async fn connect(address: SocketAddr) -> Self {
-        within(async {
+        with_timeout(async {
             let stream = TcpStream::connect(address).await.unwrap();
             let (ws, _) = client_async(format!("ws://{address}/ws"), stream).await.unwrap();
             Self(ws)
@@ -43,52 +45,54 @@ impl Ws {
     pub async fn open(address: SocketAddr, key: &ApiKey) -> Self {
         let mut ws = Self::connect(address).await;
         ws.send(&json!({"type": "auth", "token": key.expose()})).await;
-        assert_eq!(ws.json().await["type"], "auth_success");
+        assert_eq!(ws.next_json().await["type"], "auth_success");
         ws
     }
 
     pub async fn send(&mut self, frame: &Value) {
-        self.raw(Message::text(frame.to_string())).await;
+        self.send_raw(Message::text(frame.to_string())).await;
     }
 
-    pub async fn raw(&mut self, message: Message) {
-        within(self.0.send(message)).await.unwrap();
+    pub async fn send_raw(&mut self, message: Message) {
+        with_timeout(self.0.send(message)).await.unwrap();
     }
 
     /// The next thing that comes, Pings included.
-    pub async fn next(&mut self) -> Got {
-        within(async {
+    pub async fn next(&mut self) -> WsEvent {
+        with_timeout(async {
             match self.0.next().await {
-                Some(Ok(Message::Text(text))) => Got::Json(serde_json::from_str(&text).unwrap()),
-                Some(Ok(Message::Ping(payload))) => Got::Ping(payload.to_vec()),
-                Some(Ok(Message::Pong(payload))) => Got::Pong(payload.to_vec()),
+                Some(Ok(Message::Text(text))) => {
+                    WsEvent::Json(serde_json::from_str(&text).unwrap())
+                }
+                Some(Ok(Message::Ping(payload))) => WsEvent::Ping(payload.to_vec()),
+                Some(Ok(Message::Pong(payload))) => WsEvent::Pong(payload.to_vec()),
                 Some(Ok(Message::Close(frame))) => {
-                    Got::Close(frame.map(|CloseFrame { code, .. }| code.into()))
+                    WsEvent::Close(frame.map(|CloseFrame { code, .. }| code.into()))
                 }
                 Some(Ok(other)) => panic!("{other:?}"),
-                Some(Err(_)) | None => Got::End,
+                Some(Err(_)) | None => WsEvent::Eof,
             }
         })
         .await
     }
 
     /// The next JSON frame.
-    pub async fn json(&mut self) -> Value {
+    pub async fn next_json(&mut self) -> Value {
         loop {
             match self.next().await {
-                Got::Json(value) => return value,
-                Got::Ping(_) | Got::Pong(_) => {}
+                WsEvent::Json(value) => return value,
+                WsEvent::Ping(_) | WsEvent::Pong(_) => {}
                 other => panic!("a frame was expected, {other:?} came"),
             }
         }
     }
 
     /// The code the server closes with.
-    pub async fn closed(&mut self) -> u16 {
+    pub async fn wait_for_close(&mut self) -> u16 {
         loop {
             match self.next().await {
-                Got::Close(code) => return code.expect("a code"),
-                Got::End => panic!("the connection ended without a close frame"),
+                WsEvent::Close(code) => return code.expect("a code"),
+                WsEvent::Eof => panic!("the connection ended without a close frame"),
                 _ => {}
             }
         }
@@ -96,13 +100,13 @@ impl Ws {
 }
 
 /// A client that answers nothing by itself, over our own codec.
-pub struct Bare {
+pub struct RawWsClient {
     stream: TcpStream,
     decoder: Decoder,
-    got: VecDeque<Got>,
+    events: VecDeque<WsEvent>,
 }
 
-impl Bare {
+impl RawWsClient {
     /// Connects and authenticates.
     pub async fn open(address: SocketAddr, key: &ApiKey) -> Self {
         let request = super::http::get("/ws")
@@ -110,20 +114,22 @@ impl Bare {
             .header("upgrade", "websocket")
             .header("sec-websocket-version", "13")
             .header("sec-websocket-key", "dGhlIHNhbXBsZSBub25jZQ==");
-        let stream = within(async {
+        let stream = with_timeout(async {
             let mut stream = TcpStream::connect(address).await.unwrap();
-            stream.write_all(&request.bytes()).await.unwrap();
+            stream.write_all(&request.to_bytes()).await.unwrap();
             let response = super::http::read_response(&mut stream).await.unwrap();
             assert_eq!(response.status, 101);
             stream
         })
         .await;
-        let decoder = Decoder::new(Role::Client, 1024 * 1024);
-        let mut bare = Self { stream, decoder, got: VecDeque::new() };
+        let decoder = Decoder::new(EndpointRole::Client, 1024 * 1024);
+        let mut client = Self { stream, decoder, events: VecDeque::new() };
         let auth = json!({"type": "auth", "token": key.expose()}).to_string();
-        bare.send(Opcode::Text, auth.as_bytes()).await;
-        assert!(matches!(bare.next().await, Got::Json(auth) if auth["type"] == "auth_success"));
-        bare
+        client.send(Opcode::Text, auth.as_bytes()).await;
+        assert!(
+            matches!(client.next().await, WsEvent::Json(auth) if auth["type"] == "auth_success")
+        );
+        client
     }
 
     pub async fn send(&mut self, opcode: Opcode, payload: &[u8]) {
@@ -131,42 +137,44 @@ impl Bare {
     }
 
     /// Sends the first part of a message, which goes on.
-    pub async fn begin(&mut self, opcode: Opcode, payload: &[u8]) {
+    pub async fn send_first_fragment(&mut self, opcode: Opcode, payload: &[u8]) {
         let mut bytes = Vec::new();
         write_masked_frame(&mut bytes, opcode, payload, [1, 2, 3, 4]);
         bytes[0] &= 0x7f;
         // The server may have heard enough.
-        let _ = within(self.stream.write_all(&bytes)).await;
+        let _ = with_timeout(self.stream.write_all(&bytes)).await;
     }
 
     /// Whether the socket still took it.
     pub async fn try_send(&mut self, opcode: Opcode, payload: &[u8]) -> bool {
         let mut bytes = Vec::new();
         write_masked_frame(&mut bytes, opcode, payload, [1, 2, 3, 4]);
-        within(self.stream.write_all(&bytes)).await.is_ok()
+        with_timeout(self.stream.write_all(&bytes)).await.is_ok()
     }
 
-    pub async fn next(&mut self) -> Got {
-        while self.got.is_empty() {
+    pub async fn next(&mut self) -> WsEvent {
+        while self.events.is_empty() {
             let mut chunk = [0; 4096];
-            let bytes = within(self.stream.read(&mut chunk)).await.unwrap();
+            let bytes = with_timeout(self.stream.read(&mut chunk)).await.unwrap();
             if bytes == 0 {
-                return Got::End;
+                return WsEvent::Eof;
             }
-            let got = &mut self.got;
+            let events = &mut self.events;
             self.decoder
                 .feed(&mut chunk[..bytes], |event| {
-                    got.push_back(match event {
-                        Event::Text(text) => Got::Json(serde_json::from_str(text).unwrap()),
-                        Event::Ping(payload) => Got::Ping(payload.to_vec()),
-                        Event::Pong(payload) => Got::Pong(payload.to_vec()),
-                        Event::Close(code) => Got::Close(code),
-                        Event::Binary(_) => panic!("the gateway sends no binary frames"),
+                    events.push_back(match event {
+                        DecodeEvent::Text(text) => {
+                            WsEvent::Json(serde_json::from_str(text).unwrap())
+                        }
+                        DecodeEvent::Ping(payload) => WsEvent::Ping(payload.to_vec()),
+                        DecodeEvent::Pong(payload) => WsEvent::Pong(payload.to_vec()),
+                        DecodeEvent::Close(code) => WsEvent::Close(code),
+                        DecodeEvent::Binary(_) => panic!("the gateway sends no binary frames"),
                     });
                     Flow::Continue
                 })
                 .unwrap();
         }
-        self.got.pop_front().unwrap()
+        self.events.pop_front().unwrap()
     }
 }
